@@ -369,7 +369,7 @@ class Settings:
         1, "servers that keep each part of the weights: fewer than that may be lost", metavar="R", least=1, of=SERVED
     )
     slice_bytes: int | None = flag(
-        None, "of a message to a server (default: a 16th of what it keeps, 256 KiB to 4 MiB)", least=64, of=SERVED
+        None, "of a message to a server (default: a 16th of what it keeps, 128 KiB to 4 MiB)", least=64, of=SERVED
     )
 
     consensus_every: int = flag(

@@ -24,6 +24,7 @@ from pipeline.core.draw import shuffled
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.mesh import frames
 from pipeline.replicas.mesh.allreduce import mean_of
+from pipeline.replicas.mesh.credit import Credit
 from pipeline.replicas.mesh.frames import FrameKind, Header
 from pipeline.replicas.mesh.mailbox import Mailbox, PartKey
 from pipeline.replicas.mesh.mesh import Mesh
@@ -686,3 +687,33 @@ def test_survivors_of_a_frozen_member_go_on_when_it_is_declared_lost() -> None:
             assert who == 2 and when - got[9] < SOON_S
         introduce(made)
         assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 1 << 40)[0] == 0.5
+
+
+# --- questions on credit
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "nbytes", "most"),
+    [(0.0, 1 << 20, 3), (0.0, 1 << 10, 256), (0.04, 1 << 20, 48)],
+    ids=["large ones", "small ones", "a long way"],
+)
+def test_as_many_questions_leave_as_keep_the_link_busy(round_trip_s: float, nbytes: int, most: int) -> None:
+    credit, left = Credit(round_trip_s), 0
+    while not credit.used_up:
+        left += credit.take(nbytes)
+    assert left == most
+    credit.answered()
+    assert credit.take(nbytes) and credit.used_up
+
+
+def test_who_waits_for_credit_goes_when_nobody_reads_answers_any_more() -> None:
+    credit = Credit(0.0)
+    while not credit.used_up:
+        credit.take(1 << 20)
+    assert at_once({0: lambda: credit.take(1), 1: credit.close})[0] is False
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other kernels are not asked")
+def test_the_kernel_tells_how_long_a_way_is() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as there, socket.create_connection(there.getsockname()) as sock:
+        assert 0 < frames.round_trip_s(sock) < PATIENCE_S

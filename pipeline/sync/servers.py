@@ -31,7 +31,7 @@ from pipeline.sync.dialogue import Dialogue, Payload, Standing, ask, ask_for_vec
 from pipeline.sync.protocol import ERROR, Part
 
 ALIGNED = 16  # numbers: no word of a packed payload, and no vector of a fused rule, lies on two slices
-MOST_SLICE_BYTES, LEAST_SLICE_BYTES, SLICES = 4 << 20, 256 << 10, 16
+MOST_SLICE_BYTES, LEAST_SLICE_BYTES, SLICES = 4 << 20, 128 << 10, 16
 SMALLER, SMALLEST_BYTES = 8, 64 << 10  # times are the first ones, but not smaller than this; nor are the last ones
 
 
@@ -145,7 +145,7 @@ class ServedWeights:
 
     Args:
         compressor: makes small what is pushed; what it leaves out is pushed with the next. seed: of one that draws.
-        slice_bytes: at most; a 16th of what a server keeps by default, between 256 KiB and 4 MiB.
+        slice_bytes: at most; a 16th of what a server keeps by default, between 128 KiB and 4 MiB.
         rules: what servers must know, as JSON.
         keys: what the servers' optimiser remembers of every weight. whole: it measures whole parameters, so that none
             may lie on two slices.

@@ -12,9 +12,10 @@ import hmac
 import json
 import socket
 import struct
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from math import prod
+from math import inf, prod
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -30,6 +31,7 @@ MAX_BYTES = 1 << 40  # that may follow a header
 MOST_PIECES = 512  # of one system call; Linux takes 1024
 ALIGNED = 64  # bytes, where a tensor of a state begins
 DTYPES_BY_NAME = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES}
+_OF_NUMPY = frozenset({torch.uint8, torch.int32, torch.int64, torch.float32, torch.float64})
 
 View = memoryview
 
@@ -71,6 +73,7 @@ def stream_id(name: str) -> int:
 _HEADER = struct.Struct("!BIIqIQI")
 _KINDS = frozenset(FrameKind)
 _LENGTH = struct.Struct("!Q")
+_LEAST_ROUND_TRIP = struct.Struct("=148xI")  # tcpi_min_rtt of Linux' tcp_info, in microseconds
 
 
 class Sent(NamedTuple):
@@ -211,6 +214,15 @@ def set_deadline(sock: socket.socket, timeout_s: float, *, receiving: bool = Tru
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, value)
 
 
+def round_trip_s(sock: socket.socket) -> float:
+    """The shortest that the kernel has seen on this connection; inf where it does not tell."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError, struct.error):
+            told = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LEAST_ROUND_TRIP.size)
+            return float(_LEAST_ROUND_TRIP.unpack(told)[0]) / 1e6 or inf
+    return inf
+
+
 def say_bye(sock: socket.socket) -> None:
     """Says that the end of this connection is in good order, if that costs no waiting; nobody may be sending."""
     with contextlib.suppress(OSError):
@@ -236,6 +248,8 @@ def is_cut(sock: socket.socket) -> bool:
 
 def view_of(tensor: Tensor) -> View:
     """The bytes of a contiguous (n,) tensor in host memory."""
+    if tensor.dtype in _OF_NUMPY and not tensor.requires_grad:  # each call of torch's lets other threads go first
+        return tensor.numpy().view("B").data
     return tensor.detach().view(torch.uint8).numpy().data
 
 

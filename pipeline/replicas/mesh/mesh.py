@@ -128,7 +128,7 @@ class Mesh(Talking):
             with contextlib.ExitStack() as using:
                 with blaming():
                     sock = using.enter_context(link.use())
-                yield SocketLine(sock, blaming, self._count)
+                yield using.enter_context(contextlib.closing(SocketLine(sock, blaming, self._count)))
         except Exception:  # an answer was not read to its end, and the next one begins behind it
             self._drop(peer, purpose, link)
             raise

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 from itertools import accumulate
 
 import torch
@@ -17,6 +18,7 @@ from pipeline.transport.protocol import Layout, bytes_of, dense, describe, layou
 
 _WORD = 8  # bytes of a number
 MOST_NUMBERS = 1 << 16
+KNOWN = 128  # heads that are remembered: the same ones come at every update
 
 
 def pack(payload: Payload) -> list[View | bytes]:
@@ -26,13 +28,18 @@ def pack(payload: Payload) -> list[View | bytes]:
         ValueError: a type that cannot be sent.
     """
     tensors = [dense(on_host(tensor)) for tensor in payload]
-    numbers = describe(tuple(layout_of(tensor) for tensor in tensors))
-    head = struct.pack(f"={1 + len(numbers)}q", len(numbers), *numbers)
-    pieces: list[View | bytes] = [head + bytes(-len(head) % ALIGNED)]
+    pieces: list[View | bytes] = [_head(tuple(map(layout_of, tensors)))]
     for tensor in tensors:
         if tensor.nbytes:
             pieces += [view_of(tensor if tensor.dim() == 1 else bytes_of(tensor)), bytes(-tensor.nbytes % ALIGNED)]
     return pieces
+
+
+@lru_cache(KNOWN)
+def _head(layouts: tuple[Layout, ...]) -> bytes:
+    numbers = describe(layouts)
+    head = struct.pack(f"={1 + len(numbers)}q", len(numbers), *numbers)
+    return head + bytes(-len(head) % ALIGNED)
 
 
 def unpack(memory: Tensor) -> Payload:
@@ -44,15 +51,22 @@ def unpack(memory: Tensor) -> Payload:
     try:
         data = view_of(memory)
         (count,) = struct.unpack_from("=q", data)
-        if not 0 <= count <= MOST_NUMBERS:
+        if not 0 <= count <= min(MOST_NUMBERS, len(data) // _WORD - 1):
             raise ValueError(f"it would begin with {count} numbers")
-        layouts = undescribe(struct.unpack_from(f"={count}q", data, _WORD))
-        sizes = [_padded(_WORD * (1 + count)), *(_padded(layout.nbytes) for layout in layouts)]
-        if sum(sizes) != memory.nbytes:
-            raise ValueError(f"{sum(sizes)} bytes would be it")
-        return tuple(_tensor(memory, at, layout) for at, layout in zip(accumulate(sizes), layouts, strict=False))
+        places, end = _places(bytes(data[: _WORD * (1 + count)]))
+        if end != memory.nbytes:
+            raise ValueError(f"{end} bytes would be it")
+        return tuple(_tensor(memory, at, layout) for at, layout in places)
     except (struct.error, IndexError, RuntimeError, TypeError, ValueError) as error:
         raise ValueError(f"{memory.nbytes} bytes are no payload: {error}") from None
+
+
+@lru_cache(KNOWN)
+def _places(head: bytes) -> tuple[tuple[tuple[int, Layout], ...], int]:
+    """At which byte each tensor begins, and how it lies; and where all ends."""
+    layouts = undescribe(struct.unpack(f"={len(head) // _WORD}q", head)[1:])
+    *starts, end = accumulate([_padded(len(head)), *(_padded(layout.nbytes) for layout in layouts)])
+    return tuple(zip(starts, layouts, strict=True)), end
 
 
 def _padded(nbytes: int) -> int:
@@ -70,5 +84,5 @@ def _tensor(memory: Tensor, at: int, layout: Layout) -> Tensor:
 def on_host(x: Tensor) -> Tensor:
     """x in host memory, through pinned memory when it comes from a GPU."""
     if x.device.type == "cpu":
-        return x.detach()
+        return x.detach() if x.requires_grad else x
     return torch.empty(x.shape, dtype=x.dtype, pin_memory=True).copy_(x.detach())

@@ -17,6 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from pipeline.replicas.mesh import frames
+from pipeline.replicas.mesh.credit import Credit
 from pipeline.replicas.mesh.frames import Header, Sent
 from pipeline.replicas.mesh.talking import Pieces
 
@@ -35,6 +36,7 @@ class SocketLine:
         count: Callable[[Sent], None],
     ) -> None:
         self._sock, self._blaming, self._count = sock, blaming, count
+        self._credit = Credit(frames.round_trip_s(sock))
         self._failure: Exception | None = None  # of the thread that sends
         self._came: SimpleQueue[tuple[int, Any] | Exception] | None = None  # of the one that reads
 
@@ -47,6 +49,8 @@ class SocketLine:
 
     def _send(self, header: Header, questions: Iterable[Pieces]) -> None:
         for question in questions:
+            if not self._credit.take(sum(map(len, question))):
+                return
             self._count(frames.send_frame(self._sock, header, *question))
 
     def _send_beside(self, header: Header, questions: Iterable[Pieces]) -> None:
@@ -86,4 +90,9 @@ class SocketLine:
             if self._failure is not None:
                 raise self._failure from None
             raise
+        self._credit.answered()
         return head.kind, memory
+
+    def close(self) -> None:
+        """Questions that have not left yet stay here."""
+        self._credit.close()
