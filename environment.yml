@@ -8,6 +8,7 @@ dependencies:
   - pip:
       - "torch>=2.6"
       - "numpy>=1.26"
+      - "numba>=0.60"
       - "torchvision>=0.21"
       - "transformers>=4.48"
       - "tokenizers>=0.20"

@@ -17,7 +17,8 @@ from pipeline.sync.compression.by_parameter import ByParameter, buckets
 from pipeline.sync.compression.catalogue import COMPRESSORS
 from pipeline.sync.compression.chance import take
 from pipeline.sync.compression.error_feedback import ErrorFeedback, SentDifferences
-from pipeline.sync.compression.pieces import PIECE, pieces
+from pipeline.sync.compression.fused import loops_for
+from pipeline.sync.compression.pieces import PIECE, pieces, sum_of_sizes
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.compression.qsgd import Qsgd
 from pipeline.sync.dialogue import Payload
@@ -372,3 +373,36 @@ def test_a_number_that_makes_no_sense_is_refused(name: str) -> None:
 def test_servers_keep_no_matrices() -> None:
     with pytest.raises(UserError, match=r"^--compressor low-rank with --kvstore dist_sync: servers keep"):
         Settings(kvstore="dist_sync", compressor="low-rank")
+
+
+# --- compiled loops
+
+
+@pytest.mark.parametrize("name", ["int8", "2bit", "2bit:0.1", "qsgd", "qsgd:3", "qsgd:17", "terngrad"])
+@pytest.mark.parametrize("scale", [1.0, 0.0, 1e-42, 1e30])
+@pytest.mark.parametrize("size", [9, LONG])
+def test_compiled_loops_send_and_keep_the_bits_of_tensor_operations(
+    name: str, scale: float, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert loops_for(vector(LONG))
+    x = vector(size)
+    x[:8] = torch.tensor([0.5, -0.5, 0.1, -0.1, 127, 1.5, 2.5, -0.0])  # on thresholds, and between two levels
+    x *= scale
+
+    def twice() -> list[Tensor]:
+        coder = ErrorFeedback(named(name))
+        first, memory = coder.encode(x, coder.init(x, 3))
+        second, memory = coder.encode(x, memory)
+        return [*first, *second, memory[0]]
+
+    assert loops_for(x)
+    compiled = twice()
+    monkeypatch.setattr("pipeline.sync.compression.fused.import_module", lambda name: None)
+    assert not loops_for(x)
+    assert all(torch.equal(one, other) for one, other in zip(compiled, twice(), strict=True))
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e-42, 1e37])
+def test_sizes_of_a_long_vector_add_up_beyond_the_range_of_its_numbers(scale: float) -> None:
+    x = vector(LONG) * scale
+    assert float(sum_of_sizes(x)) == pytest.approx(float(x.double().abs().sum()), rel=1e-6, abs=0)

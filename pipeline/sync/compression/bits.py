@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from pipeline.sync.compression.pieces import piece_size, pieces
+from pipeline.sync.compression.pieces import PIECE, piece_size, pieces
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes
 
@@ -44,6 +44,9 @@ def packed_bytes(count: int, bits: int) -> list[int]:
 
 def pack(codes: Iterable[Tensor], bits: int, x: Tensor) -> Tensor:
     """Codes from 0 to 2^bits - 1, uint8 or int32, of one of x's `pieces` after another, as (m,) uint8."""
+    if bits in (1, 8) and x.numel() <= PIECE:  # as most parameters are: nothing has to be put together
+        (only,) = codes
+        return squeezed(only, bits).to(torch.uint8)
     packed, widths = torch.empty(sum(packed_bytes(x.numel(), bits)), dtype=torch.uint8, device=x.device), fields(bits)
     for each, places in zip(codes, _places(packed, bits, x), strict=True):
         if len(widths) == 1:

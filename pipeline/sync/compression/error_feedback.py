@@ -24,7 +24,11 @@ from pipeline.sync.protocol import Part
 
 @dataclass(frozen=True)
 class ErrorFeedback:
-    """EF14. Memory: e, (n,); as much room for the next e, so that this one stays whole; the compressor's."""
+    """EF14. Memory: e, (n,); as much room for the next e, so that this one stays whole; the compressor's.
+
+    A compressor without memory may do all of it in one pass: `encode_with_error(x, e, room)` writes the next e and
+    gives the payload, or None for vectors with which it cannot.
+    """
 
     compressor: Compressor
 
@@ -36,6 +40,9 @@ class ErrorFeedback:
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         error, room, *own = memory
+        at_once = getattr(self.compressor, "encode_with_error", None)
+        if at_once and (payload := at_once(x, error, room)):
+            return payload, (room, error, *own)
         p = torch.add(x, error, out=room)
         payload, after = self.compressor.encode(p, tuple(own))
         return payload, (p.sub_(self.decode(payload, p)), error, *after)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from pipeline.sync.compression.bits import filled
 from pipeline.sync.compression.chance import noise, rounded
+from pipeline.sync.compression.fused import loops_for
 from pipeline.sync.compression.levels import unit_of
 from pipeline.sync.compression.pieces import largest_in, piece_size, pieces
 from pipeline.sync.compression.protocol import Drawing, Memoryless
@@ -27,6 +28,10 @@ class Int8(Memoryless):
     """To the nearest. Payload: (n,) int8; u of the blocks, float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
+        if loops := loops_for(x):
+            levels, units = _empty_payload(x)
+            loops.nearest_levels(x.numpy(), BLOCK, MOST, levels.numpy(), units.numpy())
+            return (levels, units), memory
         return _encode(x, repeat(None)), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
@@ -45,9 +50,12 @@ class UnbiasedInt8(Drawing, Int8):
         return _encode(x, chance), (after,)
 
 
+def _empty_payload(x: Tensor) -> Payload:
+    return torch.empty_like(x, dtype=torch.int8), x.new_empty(-(-x.numel() // BLOCK), dtype=torch.float32)
+
+
 def _encode(x: Tensor, chance: Iterable[Tensor | None]) -> Payload:
-    levels = torch.empty_like(x, dtype=torch.int8)
-    units = torch.empty(-(-x.numel() // BLOCK), dtype=torch.float32, device=x.device)
+    levels, units = _empty_payload(x)
     for piece, level, unit, drawn in zip(pieces(x), pieces(levels), _units_of(units, x), chance, strict=False):
         blocks = _blocks(piece)
         unit.copy_(unit_of(largest_in(blocks, 1), MOST))

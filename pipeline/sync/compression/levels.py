@@ -10,6 +10,7 @@ from torch import Tensor
 
 from pipeline.sync.compression.bits import pack, unpack
 from pipeline.sync.compression.chance import noise, rounded
+from pipeline.sync.compression.fused import loops_for
 from pipeline.sync.compression.pieces import pieces
 
 _FLOATS = torch.finfo(torch.float32)
@@ -35,6 +36,10 @@ def encode_levels(x: Tensor, unit: Tensor, bits: int, state: Tensor) -> tuple[Te
     chance, after = noise(state, x)
 
     def codes(piece: Tensor, drawn: Tensor) -> Tensor:
+        if loops := loops_for(piece):
+            found = torch.empty_like(piece, dtype=torch.uint8 if bits <= 8 else dtype)
+            loops.drawn_levels(piece.numpy(), float(unit), s, drawn.numpy(), found.numpy())
+            return found
         levels = rounded(piece.to(torch.float32) / unit, drawn).clamp_(-s, s).to(dtype)
         return (levels.view(torch.uint8) if bits <= 8 else levels) + s
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import isfinite
 
 import torch
 from torch import Tensor
+
+from pipeline.sync.compression.fused import LEAST, loops_for
 
 PIECE = 1 << 19  # numbers; a multiple of whatever is packed together
 
@@ -23,6 +26,10 @@ def pieces(x: Tensor) -> tuple[Tensor, ...]:
 
 def sum_of_sizes(x: Tensor) -> Tensor:
     """|x|_1, () float64."""
+    if x.is_cpu and x.dtype is torch.float32 and x.numel() < LEAST:  # its last bits must not depend on what is loaded
+        return torch.scalar_tensor(abs(x.detach().numpy()).sum(dtype="float64"), dtype=torch.float64)
+    if (loops := loops_for(x)) and isfinite(total := loops.sum_of_sizes(x.numpy())):
+        return torch.scalar_tensor(total, dtype=torch.float64)
     return _exact(x, lambda piece, dtype: piece.abs().sum(dtype=dtype)).sum()
 
 

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from pipeline.errors import UserError
 from pipeline.sync.compression.bits import filled, flags, looked_up, table
+from pipeline.sync.compression.fused import loops_for
 from pipeline.sync.compression.pieces import piece_size, pieces
 from pipeline.sync.compression.protocol import Memoryless
 from pipeline.sync.dialogue import Payload
@@ -37,13 +38,27 @@ class TwoBit(Memoryless):
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         return (codes_of_large(x, self.threshold),), memory
 
+    def encode_with_error(self, x: Tensor, error: Tensor, left: Tensor) -> Payload | None:
+        """See `ErrorFeedback`."""
+        if not (loops := loops_for(x)):
+            return None
+        words = _no_codes(x)
+        loops.two_bits_with_error(
+            x.numpy(), error.numpy(), self.threshold, _GATHER, left.numpy(), words.numpy().view("B")
+        )
+        return (words,)
+
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         return large_ones(payload[0], torch.tensor(self.threshold), like)
 
 
+def _no_codes(x: Tensor) -> Tensor:
+    return x.new_zeros(-(-x.numel() // WORD), dtype=torch.int32)
+
+
 def codes_of_large(x: Tensor, threshold: float) -> Tensor:
     """Which numbers are at least this large, and their signs: the words, (ceil(n / 16),) int32."""
-    words = torch.zeros(-(-x.numel() // WORD), dtype=torch.int32, device=x.device)
+    words = _no_codes(x)
     packed = torch.split(words.view(torch.uint8), piece_size(x) // 4)
     for piece, place in zip(pieces(x), packed, strict=True):
         above, below = flags(ge, piece, threshold), flags(le, piece, -threshold)
