@@ -11,6 +11,7 @@
                      those that wait for them, over 100 Mbit/s; of a model with the proportions of VGG-16, whose last
                      three of 16 layers have 89 % of the weights, on a device that needs as long for an iteration as
                      the link for the weights (the worker sleeps meanwhile)
+    async            the same of `--kvstore dist_async`
 
 The servers are real ones, in processes and on hosts of their own. A worker, whose link has 1 Gbit/s, talks to them as a
 synchroniser does, over the mesh, and does nothing else. Both ways of a part take turns round after round; times are
@@ -31,7 +32,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -52,14 +53,14 @@ THRESHOLD = 0.5  # of 2bit; a fifth of what is pushed reaches it
 class Way:
     """Weights go to so many servers, small or whole, and come back or not; without servers, bytes to a plain socket.
 
-    trains: iterations, whose messages may travel while it computes (`overlaps`).
+    trains: iterations with this kvstore, whose messages may travel while it computes (`overlaps`).
     """
 
     name: str
     servers: int = 1
     compressor: str | None = None
     pulls: bool = True
-    trains: bool = False
+    trains: str = ""
     overlaps: bool = False
 
 
@@ -93,15 +94,18 @@ PARTS: Mapping[str, Part] = {
         link=SLOW_LINK,
         target=8.0,
     ),
-    "overlap": Part(
-        ways=(
-            Way(name="push, pull and computing in turn", trains=True),
-            Way(name="at once", trains=True, overlaps=True),
-        ),
-        sizes_mb=(5,),
-        link=SLOW_LINK,
-        target=1.25,
-    ),
+    **{
+        name: Part(
+            ways=(
+                Way(name="push, pull and computing in turn", trains=kvstore),
+                Way(name="at once", trains=kvstore, overlaps=True),
+            ),
+            sizes_mb=(5,),
+            link=SLOW_LINK,
+            target=1.25,
+        )
+        for name, kvstore in (("overlap", "dist_sync"), ("async", "dist_async"))
+    },
 }
 ITERATIONS = 4  # that are timed together, so that what is left of the last pull counts little
 
@@ -225,33 +229,43 @@ def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], obj
     from pipeline.replicas.early_gradients import EarlyGradients
     from pipeline.replicas.flat_state import StageVector
     from pipeline.replicas.gradients import DialogueReducer
-    from pipeline.stage.executor import NoMixer
-    from pipeline.stage.optimizers import make_optimizer
+    from pipeline.replicas.mixers import Mixer, ReceivingMixer
+    from pipeline.settings import Settings
+    from pipeline.stage.executor import NoMixer, NoReducer
     from pipeline.stage.stage import BlockModule, Chunk, Stage
-    from pipeline.sync.dist_sync import DistSync
-    from pipeline.sync.servers import ServedWeights
+    from pipeline.sync import make_synchroniser
+    from pipeline.train.optim import optimizer_of
 
-    seconds = x.nbytes * 8 / SLOW_BITS_S
+    seconds, settings = x.nbytes * 8 / SLOW_BITS_S, Settings(kvstore=way.trains)
     blocks = [BlockModule(at, f"{at}.", layer) for at, layer in enumerate(layers(x.numel(), seconds))]
-    stage = Stage([Chunk(blocks)], make_optimizer("sgd", learning_rate=0.1), device=torch.device("cpu"))
-    vector, sync = StageVector(stage), DistSync(ServedWeights())
+    stage, sync = (
+        Stage([Chunk(blocks)], optimizer_of(settings), device=torch.device("cpu")),
+        make_synchroniser(settings),
+    )
+    vector = StageVector(stage, gradients=sync.updates_elsewhere)
     sync.begin(vector.read(), vector.parts)
     contacts = Contacts(Alone(), mesh, MixStats(), stage_number, 0, shares=(1.0,))
-    mixer = NoMixer()
-    reducer = DialogueReducer(stage.weights, vector, sync, contacts, mixer)
-    if way.overlaps:
-        beside = OwnThread("exchanging gradients", longest_s=TIMEOUT_S)
-        early = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=beside)
-        reducer = DialogueReducer(stage.weights, vector, sync, contacts, mixer, lambda send: early(send=send), beside)
+    beside = OwnThread("exchanging gradients", longest_s=TIMEOUT_S)
+    watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=beside)
+    early = (lambda send: watching(send=send)) if way.overlaps else None
+    mixer, reducer = NoMixer(), NoReducer()
+    if sync.updates_elsewhere:
+        kind = ReceivingMixer if way.overlaps else Mixer
+        mixer = kind(vector, sync, contacts, guard=nullcontext(), background=beside, early=early)
+    else:
+        reducer = DialogueReducer(stage.weights, vector, sync, contacts, mixer, early, beside if way.overlaps else None)
 
     def go() -> None:
         for iteration in range(ITERATIONS):
             (y,) = stage.forward(iteration, (torch.ones(1),))
             reducer.open()
+            mixer.request(0.1)
             stage.backward(iteration, (torch.ones_like(y),))
             reducer.finish()
             stage.update(0.1)
             mixer.updated()
+            mixer.wait()
+            mixer.mix()
         stage.weights.reach()
 
     return go

@@ -24,6 +24,7 @@ from pipeline.errors import PeerLost
 from pipeline.replicas.arriving import Arriving
 from pipeline.replicas.background import AtOnce, OwnThread
 from pipeline.replicas.conversation import Contacts, MixStats
+from pipeline.replicas.early_gradients import EarlyGradients
 from pipeline.replicas.flat_state import StageVector
 from pipeline.replicas.gradients import DialogueReducer
 from pipeline.replicas.mesh.mesh import Mesh
@@ -281,6 +282,56 @@ def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> N
             states.append({name: tensor.clone() for name, tensor in stage.model_state().items()})
     assert_equal(*states, tolerance=0)
     assert all(not torch.equal(states[0][name], begun) for name, begun in stage_of().model_state().items())
+
+
+class Counting(Store):
+    """A server that counts the slices with which it has made updates."""
+
+    steps = 0
+
+    def answer(self, stream: str, peer: int, payload: Payload) -> Payload | None:
+        self.steps += stream == "step"
+        return super().answer(stream, peer, payload)
+
+
+def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[dict[str, Tensor], list[float]]:
+    """Weights after three updates, and the part of each that was made before its U; `late` None: nothing is early."""
+    stage, store, parts = stage_of(KeptGradients), Counting(), []
+    with contacts_to(store) as (contacts, beside):
+        vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
+
+        def early(send: Any) -> EarlyGradients:
+            return EarlyGradients(stage.weights, vector, late=late, send=send, background=beside)
+
+        mixer = kind(
+            vector, sync, contacts, guard=nullcontext(), background=beside, early=None if late is None else early
+        )
+        for number in range(3):
+            mixer.request(0.1 / (1 + number))
+            step(stage, number)
+            beside.start(lambda: None).result()
+            parts.append(store.steps / max(1, len(sync.slices)) - number)
+            stage.update(0.0)
+            mixer.updated()
+            mixer.wait()
+            mixer.mix()
+        state = {name: tensor.clone() for name, tensor in stage.model_state().items()}
+        beside.start(lambda: None).result()
+    assert {changes for *_, changes in store.ledger()} == {3}
+    return state, parts
+
+
+@pytest.mark.parametrize("kind", [Mixer, ReceivingMixer])
+@pytest.mark.parametrize("tied", [False, True])
+def test_servers_update_the_last_layers_while_the_backward_runs(
+    kind: type[Mixer], tied: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With the same bits as after it. Not at the first update, which brings them the weights."""
+    monkeypatch.setattr("pipeline.replicas.early_gradients.LEAST", 1)
+    late = frozenset({stage_of().weights.slots[0].name} if tied else ())
+    found, (first, *others) = trained_on_servers(kind, late)
+    assert first == 0 and all(0.5 < part < 1 if tied else part == 1 for part in others)
+    assert_equal(found, trained_on_servers(Mixer, None)[0], tolerance=0)
 
 
 def test_what_never_comes_stays_as_it_was_and_errors_are_raised() -> None:

@@ -203,6 +203,16 @@ def trained(kept: Kept, *options: str, steps: int = 5, sync: Synchroniser | None
     return x
 
 
+def test_a_pipeline_that_is_lost_during_a_backward_keeps_its_weights_whole() -> None:
+    kept, sync = Kept(2), sync_of("--kvstore", "dist_async", "--slice-bytes", "256")
+    x = torch.cat([trained(kept, sync=sync, steps=1), weights(2)])
+    early, answer = sync.send_early(weights(2), 352, 2), None
+    while not isinstance(early.send(answer), AskServers):  # and there it ends
+        answer = Standing(0, 0, (0,), shares=(0.5, 0.5))
+    assert kept.talk(sync.mix(x, 2, None)) is x
+    assert not torch.equal(kept.talk(sync.mix(x, 3, None))[352:COUNT], x[352:COUNT])
+
+
 RULES = {
     "sgd": ("--momentum", "0.9", "--weight-decay", "0.01", "--no-decay-norm-bias"),
     "adamw": ("--optimizer", "adamw", "--weight-decay", "0.1"),

@@ -54,6 +54,12 @@ class Arriving:
                 self._there = self._at
                 self._changed.notify_all()
 
+    def complete(self, whole: Tensor | None) -> None:
+        """Takes what has not come this way from a vector that begins with all of x, if there is one."""
+        if whole is not None:
+            self._at = self._there
+            self.put(whole[self._there : self.x.numel()])
+
     def wait(self, count: int) -> None:
         """Returns when the first numbers, so many, are there, or nothing more will come; raises what went wrong."""
         with self._changed:

@@ -74,19 +74,25 @@ class EarlyGradients:
         last = max(self._missing, default=-1)
         start = self._parts[last + 1].start if last + 1 < len(self._parts) else self._flat.numel()
         if self._sent - start >= LEAST:
-            self._sent, flat = start, self._flat
-            self._under_way.append(self._background.start(lambda: self._send(flat, start)))
+            self._sent = start  # by its turn more may be final, and then leaves with it
+            self._under_way.append(self._background.start(lambda: self._send(self._flat, self._sent)))
 
     @torch.no_grad()
     def finish(self) -> Tensor:
         """All gradients, (weights,), when what was sent has arrived; raises what went wrong there."""
-        self._open = False
         slots, gradients = self._weights.slots, self._weights.gradients
         for slot, gradient in zip(slots, gradients, strict=True):
             if self._places[slot.name] in self._missing:
                 view = self._views[slot.name]
                 view.zero_() if gradient is None else view.copy_(gradient)
-        under_way, self._under_way = self._under_way, []
+        self.wait()
+        return self._flat
+
+    def wait(self) -> None:
+        """The same for whoever has all gradients elsewhere."""
+        self._open, under_way, self._under_way = False, self._under_way, []
         for sent in under_way:
             sent.result()
-        return self._flat
+
+
+MakeEarly = Callable[[Callable[[Tensor, int], None]], EarlyGradients]  # of its `send`

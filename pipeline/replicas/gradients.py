@@ -22,7 +22,7 @@ from pipeline.errors import GroupBroken, Overdue, PeerLost
 from pipeline.replicas.arriving import Arriving
 from pipeline.replicas.background import Background
 from pipeline.replicas.conversation import HARMLESS, Contacts, converse
-from pipeline.replicas.early_gradients import EarlyGradients
+from pipeline.replicas.early_gradients import MakeEarly
 from pipeline.replicas.flat_state import StageVector
 from pipeline.stage.executor import WeightMixer
 from pipeline.stage.weights import Slot, Weights
@@ -203,7 +203,7 @@ class DialogueReducer:
         sync: Synchroniser,
         contacts: Contacts,
         mixer: WeightMixer,
-        early: Callable[[Callable[[Tensor, int], None]], EarlyGradients] | None = None,
+        early: MakeEarly | None = None,
         beside: Background | None = None,
         now: Callable[[], float] = perf_counter,
     ) -> None:

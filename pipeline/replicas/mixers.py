@@ -23,6 +23,7 @@ from pipeline.core.peers import Peer
 from pipeline.replicas.arriving import Arriving
 from pipeline.replicas.background import Background
 from pipeline.replicas.conversation import HARMLESS, Contacts, converse
+from pipeline.replicas.early_gradients import MakeEarly
 from pipeline.replicas.flat_state import StageVector
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.stage.executor import NoMixer
@@ -48,6 +49,7 @@ class Mixer:
     Args:
         guard: held while weights change. background: where dialogues are carried out.
         momentum: what becomes of the optimiser's when weights were replaced by a mean.
+        early: makes what hands gradients over while the backward runs, where updates are made elsewhere.
 
     Attributes:
         step: updates that were made; a synchroniser's steps count from 1.
@@ -62,6 +64,7 @@ class Mixer:
         guard: AbstractContextManager[Any],
         background: Background,
         momentum: MomentumPolicy | None = None,
+        early: MakeEarly | None = None,
         now: Callable[[], float] = perf_counter,
     ) -> None:
         self._weights, self._sync, self._contacts, self._guard = weights, sync, contacts, guard
@@ -69,6 +72,8 @@ class Mixer:
         self._policy = TIMINGS[sync.timing]
         self.step = 0
         self._rate = 0.0  # of the last update
+        self._early = None if early is None else early(self._send_early)
+        self._requested = 0  # the step whose gradients those are
         self._asked: Future[Group] | None = None
         self._x = weights.read()  # what a dialogue begins with
         self._result: Tensor | None = None
@@ -107,12 +112,22 @@ class Mixer:
         self._rate = rate
         self._momentum.before()
         self._carry_out(Moment.JOIN)
+        if self._early is not None:
+            self._requested = self.step + 1
+            self._early.open()
+
+    def _send_early(self, gradient: Tensor, start: int) -> None:
+        converse(self._sync.send_early(gradient, start, self._requested, learning_rate=self._rate), self._contacts)
 
     def updated(self) -> None:
         self.step += 1
 
     def wait(self) -> None:
         self._carry_out(Moment.WAIT)
+        if self._early is not None:
+            started = self._now()
+            self._early.wait()
+            self._contacts.stats.spent(mixing_s=self._now() - started)
 
     def mix(self) -> None:
         started = self._now()
@@ -265,7 +280,7 @@ class ReceivingMixer(Mixer):
         started, step, rate = self._now(), self.step, self._rate
         x = self._begin_with()  # which waits for all that was still to come
         arriving, talk = Arriving(x[: self._weights.weights]), self._sync.mix(x, step, None, learning_rate=rate)
-        arriving.bring(lambda: converse(talk, self._contacts, arriving), self._background)
+        arriving.bring(lambda: arriving.complete(converse(talk, self._contacts, arriving)), self._background)
         arriving.wait(1)
         with self._guard:
             self._weights.receive(arriving.x, self._contacts.stats.counted(arriving.wait, self._now))

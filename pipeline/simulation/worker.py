@@ -99,8 +99,11 @@ class SentEarly:
         self._under_way = self._background.start(lambda: self._send(self._flat, 0))
 
     def finish(self) -> Tensor:
-        self._under_way.result()
+        self.wait()
         return self._flat
+
+    def wait(self) -> None:
+        self._under_way.result()
 
 
 class VirtualWorker:
@@ -232,19 +235,24 @@ class VirtualWorker:
             self.assembly.contacts,
             guard=nullcontext(),
             background=AtOnce() if blocking else InBackground(engine, self.machine),
+            early=self._make_early() if self.sync.updates_elsewhere and not self.job.norm else None,
             now=engine.time,
         )
 
+    def _make_early(self) -> Any:
+        if not self.sync.sends_early:
+            return None
+        return partial(SentEarly, self.numbers, InBackground(self.run.engine, self.machine))
+
     def _make_reducer(self) -> DialogueReducer:
         numbers: Any = self.numbers
-        background = InBackground(self.run.engine, self.machine)
         return DialogueReducer(
             numbers.weights,
             numbers,
             self.sync,
             self.assembly.contacts,
             self.mixer,
-            partial(SentEarly, numbers, background) if self.sync.sends_early else None,  # type: ignore[arg-type]
+            self._make_early(),
             now=self.run.engine.time,
         )
 

@@ -5,7 +5,8 @@ MXNet's kvstore `dist_async`; Dean et al., "Large Scale Distributed Deep Network
     replica   g = gradient at its x          x <- w
     servers   w <- update(w, g, rate)        the optimiser, with one state for all replicas, is there
 
-The rate travels with the gradient. What is known against stale gradients is a rule of the servers'
+The rate travels with the gradient. The last layers' go there, and their weights come back, while the backward still
+runs; they are used when it is over. What is known against stale gradients is a rule of the servers'
 (`pipeline.replicas.servers.rules`).
 """
 
@@ -31,18 +32,29 @@ class DistAsync(OnServers):
 
     partners: Partners = "none"
     updates_elsewhere: bool = True
+    sends_early: bool = True
     gives_early: bool = True
 
     def __init__(self, weights: ServedWeights, *, batch_size: int = 1) -> None:
         super().__init__(weights)
         self._batch_size = batch_size
+        self._came: list[Tensor] = []  # the end of the next weights, from its last stretch to its first
+
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
+        if self._begun:  # else servers may have no weights yet
+            self._came.append((yield from self._step(gradient, start, step, learning_rate)))
+
+    def _step(self, gradient: Tensor, start: int | None, step: int, rate: float) -> Dialogue[Tensor]:
+        return self._served.step(gradient, rate, start=start, unit=1 / self._batch_size, update=step)
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
-        n = self._count
+        n, came, self._came = self._count, self._came, []
         yield from self._start(x[:n])
-        weights = yield from self._served.step(x[n : 2 * n], learning_rate, unit=1 / self._batch_size, update=step)
+        came.append((yield from self._step(x[n : 2 * n], None, step, learning_rate)))
+        if sum(map(len, came)) != n:  # this pipeline was declared lost during the backward
+            return x
         self._changes += 1
-        return cat([weights, x[n:]])
+        return cat([*reversed(came), x[n:]])
 
     def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
         """The servers' weights, and the mean of all else."""

@@ -33,7 +33,7 @@ class DistSync(OnServers):
         super().__init__(gradients)
         self._batch_size = batch_size
 
-    def send_early(self, gradient: Tensor, start: int, step: int) -> Dialogue[None]:
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
         yield from self._offer(gradient, start, step)
 
     def _offer(self, gradient: Tensor, start: int | None, step: int) -> Dialogue[None]:

@@ -140,8 +140,11 @@ class Synchroniser(Protocol):
     def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
         """What all live replicas, who have wound up, adopt at a stop, equal bit for bit; raises as `average`."""
 
-    def send_early(self, gradient: Tensor, start: int, step: int) -> Dialogue[None]:
-        """Hears, while the backward runs, that a gradient is final from number `start` on; `combine` gets all of it."""
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
+        """Hears, while the backward runs, that a gradient is final from number `start` on.
+
+        `combine` gets all of it; or `mix`, where it `updates_elsewhere`, and only then is the learning rate told.
+        """
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
         """The gradient to make update `step` with, of this replica's (weights,); as `mix` otherwise."""
@@ -232,7 +235,7 @@ class Plain:
     def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
         return average(group, x)
 
-    def send_early(self, gradient: Tensor, start: int, step: int) -> Dialogue[None]:
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
         return None
         yield
 

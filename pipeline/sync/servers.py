@@ -169,15 +169,16 @@ class ServedWeights:
         self._rules, self._whole = {**(rules or {}), "whole": whole}, whole
         self._parts: Sequence[Part] = ()
         self.slices: tuple[Slice, ...] = ()
+        self._cut_for: object = None
         self._number = 0
-        self._offered_from: float = inf  # of the gradient that is being offered, the servers have the rest
+        self._gone_from: float = inf  # of the gradient that is being pushed, the servers have the rest
         self._coders: dict[Slice, WithFeedback] = {}
         self._error: Tensor | None = None  # what was left out, in units of what was pushed, (n,), before there are any
         self._theirs: Mapping[str, Tensor] = {}  # what the optimiser remembers, as it was at the last `read`
 
     def begin(self, parts: Sequence[Part]) -> None:
         """Hears which parameters lie in the vector; forgets what has been pushed."""
-        self._parts, self._coders, self._error = parts, {}, None
+        self._parts, self._coders, self._error, self._cut_for = parts, {}, None, None
 
     def start(self, x: Tensor) -> Dialogue[Tensor]:
         """The servers' weights; x, where they have none yet."""
@@ -215,9 +216,17 @@ class ServedWeights:
         """The servers' weights after `factor` delta was added; delta without `reply`. Compression sees delta / unit."""
         return self._push("add" if reply else "add only", delta, factor=factor, unit=unit, reply=reply, update=update)
 
-    def step(self, gradient: Tensor, rate: float, *, unit: float = 1.0, update: int = 0) -> Dialogue[Tensor]:
-        """The servers' weights after their optimiser has made an update with this gradient at this learning rate."""
-        return self._push("step", gradient, factor=1.0, unit=unit, rate=rate, update=update)
+    def step(
+        self, gradient: Tensor, rate: float, *, start: int | None = None, unit: float = 1.0, update: int = 0
+    ) -> Dialogue[Tensor]:
+        """Lets the servers' optimiser make an update with what it has not had yet of a gradient, at this learning rate.
+
+        Returns the weights of that stretch afterwards, (m,). `start` as for `offer`.
+        """
+        left = yield from self._not_yet_there(gradient, start)
+        if not left:
+            return gradient[:0]
+        return (yield from self._push("step", gradient, left, factor=1.0, unit=unit, rate=rate, update=update))
 
     def offer(
         self, gradient: Tensor, *, start: int | None = None, unit: float = 1.0, update: int = 0
@@ -227,11 +236,16 @@ class ServedWeights:
         Args:
             start: so far it is final from there on; None: all of it is, and the next one is another gradient.
         """
-        slices = self._slices((yield from locate()), gradient)
-        left = [each for each in slices if (start or 0) <= each.start < self._offered_from]
-        self._offered_from = inf if start is None else min([self._offered_from, *(each.start for each in left)])
+        left = yield from self._not_yet_there(gradient, start)
         if left:
             yield from self._push("offer", gradient, left, factor=1.0, unit=unit, reply=False, update=update)
+
+    def _not_yet_there(self, gradient: Tensor, start: int | None) -> Dialogue[list[Slice]]:
+        """The slices from `start` on that have not left; from now on they count as gone."""
+        slices = self._slices((yield from locate()), gradient)
+        left = [each for each in slices if (start or 0) <= each.start < self._gone_from]
+        self._gone_from = inf if start is None else min([self._gone_from, *(each.start for each in left)])
+        return left
 
     def mean(self, group: Group, like: Tensor) -> Dialogue[Tensor]:
         """The mean of what the group's members have offered, added up in their order; the same bits for all."""
@@ -251,7 +265,7 @@ class ServedWeights:
         rate: float = 0.0,
         reply: bool = True,
     ) -> Dialogue[Tensor]:
-        """Pushes these slices of x, or all; the servers' vector, or x without `reply`."""
+        """Pushes these slices of x, which are neighbours, or all; what servers have there, or x without `reply`."""
         self._number += 1
         standing = yield from locate()
         slices = slices or self._slices(standing, x)
@@ -261,7 +275,8 @@ class ServedWeights:
         numbers = torch.tensor([factor * scale, rate], dtype=torch.float64)
         questions = yield from self._questions(x, lambda each: (numbers, *payloads[each]), slices)
         if reply:
-            return (yield from ask_for_vector(questions, stream, x))
+            count = sum(each.stop - each.start for each in slices)
+            return (yield from ask_for_vector(questions, stream, x[:count]))[:count]
         yield from ask(questions, stream)
         return x
 
@@ -285,6 +300,8 @@ class ServedWeights:
 
         So are the last ones, after which there is nothing left to push while answers come.
         """
+        if self._cut_for == (x.nbytes, standing.shares):
+            return self.slices
         usual = min(MOST_SLICE_BYTES, max(LEAST_SLICE_BYTES, int(x.nbytes * max(standing.shares)) // SLICES))
         most = self._slice_bytes or usual
         first = most if most <= LEAST_SLICE_BYTES else max(SMALLEST_BYTES, most // SMALLER)
@@ -294,7 +311,7 @@ class ServedWeights:
         slices = cut(x.numel(), shares, most // x.itemsize, **lengths)
         if self._whole:
             slices = dealt(between_parts(slices, self._parts, x.numel()), standing.shares)
-        self.slices = slices
+        self.slices, self._cut_for = slices, (x.nbytes, standing.shares)
         return self.slices
 
     def _asked(self, stream: str, like: Tensor, question: Callable[[Slice], Payload]) -> Dialogue[list[Tensor]]:
@@ -332,5 +349,5 @@ class ServedWeights:
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         """What the optimiser remembers is told to servers that have no weights yet."""
         known = {key: tensor.clone() for key, tensor in tensors.items()}
-        self._coders, self._error, self._offered_from = {}, known.pop(ERROR, None), inf
+        self._coders, self._error, self._gone_from = {}, known.pop(ERROR, None), inf
         self._theirs = known

@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from pipeline.data.dynamic_batches import TicketBook
 from pipeline.data.epochs import Segments
 from pipeline.data.plan import Plan
 from pipeline.errors import UserError
-from pipeline.replicas.background import AtOnce, OwnThread
+from pipeline.replicas.background import AtOnce, Background, OwnThread
 from pipeline.replicas.collectives import Collectives, FixedCollectives
 from pipeline.replicas.consensus import ConsensusProbe
 from pipeline.replicas.coordinated import CoordinatedCollectives
-from pipeline.replicas.early_gradients import EarlyGradients
+from pipeline.replicas.early_gradients import EarlyGradients, MakeEarly
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.fixed import FixedReplicas
 from pipeline.replicas.flat_state import StageVector
@@ -124,7 +123,7 @@ def _elastic(
         buffers=settings.sync_buffers,
     )
     mixes = "parameters" in sync.acts_on
-    mixer = _make_mixer(settings, sync, stage, vector, collectives, guard) if mixes else NothingToMix()
+    mixer = _make_mixer(plan, sync, stage, vector, collectives, guard) if mixes else NothingToMix()
     book = TicketBook(
         assembly.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )
@@ -167,10 +166,16 @@ def _make_reducer(
     if not sync.sends_early:
         return DialogueReducer(stage.weights, vector, sync, contacts, mixer)
     background = OwnThread("exchanging gradients", longest_s=longest_s)
-    late = late_parameters(plan, collectives.world.stage)
-    early = partial(EarlyGradients, stage.weights, vector, late=late, background=background)
+    early = _early(plan, stage, vector, collectives, background)
     beside = background if _takes_early(stage, sync) else None
-    return DialogueReducer(stage.weights, vector, sync, contacts, mixer, lambda send: early(send=send), beside)
+    return DialogueReducer(stage.weights, vector, sync, contacts, mixer, early, beside)
+
+
+def _early(
+    plan: RunPlan, stage: Stage, vector: StageVector, collectives: Collectives, background: Background
+) -> MakeEarly:
+    late = late_parameters(plan, collectives.world.stage)
+    return lambda send: EarlyGradients(stage.weights, vector, late=late, send=send, background=background)
 
 
 def _takes_early(stage: Stage, sync: Synchroniser) -> bool:
@@ -186,7 +191,7 @@ def late_parameters(plan: RunPlan, stage: int) -> frozenset[str]:
 
 
 def _make_mixer(
-    settings: Settings,
+    plan: RunPlan,
     sync: Synchroniser,
     stage: Stage,
     vector: StageVector,
@@ -194,15 +199,17 @@ def _make_mixer(
     guard: AbstractContextManager[Any],
 ) -> Mixer:
     longest_s, receives = MANY * collectives.world.timeout_s, _takes_early(stage, sync)
+    pushes = sync.updates_elsewhere and sync.sends_early and not plan.shape.norm  # which scales gradients afterwards
+    waits = sync.timing == "blocking" and not receives and not pushes
+    background = AtOnce() if waits else OwnThread("mixing in the background", longest_s=longest_s)
     return (ReceivingMixer if receives else Mixer)(
         vector,
         sync,
         collectives.assembly.contacts,
         guard=guard,
-        background=AtOnce()
-        if sync.timing == "blocking" and not receives
-        else OwnThread("mixing in the background", longest_s=longest_s),
-        momentum=_momentum_policy(settings, sync, stage),
+        background=background,
+        momentum=_momentum_policy(plan.settings, sync, stage),
+        early=_early(plan, stage, vector, collectives, background) if pushes else None,
     )
 
 
