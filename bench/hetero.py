@@ -54,7 +54,7 @@ SLOW = REPLICAS - 1  # the replica that is slower
 FORWARD_MS, BACKWARD_MS = 2.0, 3.0
 WAVE = 2  # micro-batches of a pipeline of two stages
 SLOWER = 10  # times as long takes each of two stages, since there are twice as many processes
-PAUSES = "random:probability=0.02,seconds=0.2"  # before a forward or a backward; two waves
+PAUSES, PAUSED_WAVES = 0.02, 2  # how often there is one before a forward or a backward, and how long it lasts
 GROUPS = "groups_of_"  # what counts of groups are called in a summary
 LIMIT_S = 120  # for one run
 REFERENCE_S = {1.0: 0.61, 2.0: 0.75, 5.0: 0.85}  # its scheduler alone, 100 steps of 5 ms
@@ -229,7 +229,9 @@ def _line(row: Row) -> str:
 def train(way: str, factor: float | None, options: argparse.Namespace) -> Outcome:
     """One job under heturun."""
     steps, batch, stages = options.steps, options.batch_size, options.stages
-    forward_ms, backward_ms = (SLOWER ** (stages - 1) * each for each in (FORWARD_MS, BACKWARD_MS))
+    forward_ms, backward_ms = (
+        options.step_ms * each / (FORWARD_MS + BACKWARD_MS) for each in (FORWARD_MS, BACKWARD_MS)
+    )
     emulate = f"{forward_ms:g},{backward_ms:g},{options.model_mb:g}"
     with tempfile.TemporaryDirectory() as folder:
         command = [
@@ -240,14 +242,15 @@ def train(way: str, factor: float | None, options: argparse.Namespace) -> Outcom
             "--disp-batches", str(10 * steps), "--trace-steps", "1", *WAYS[stages][way],
         ]  # fmt: skip
         if factor is None:
-            command += ["--hetero", PAUSES]
+            pause_s = PAUSED_WAVES * WAVE * options.step_ms / 1e3
+            command += ["--hetero", f"random:probability={options.pauses:g},seconds={pause_s:g}"]
         elif factor != 1:
             command += ["--hetero", f"slow:pipeline={SLOW},factor={factor:g}"]
         log = Path(folder) / "log"
         with log.open("w") as output:
             status = run(command, folder, output)
         if status:
-            raise SystemExit(f"{way} at {factor:g}x ended with status {status}:\n{log.read_text()[-4000:]}")
+            raise SystemExit(f"{way} ended with status {status}:\n{log.read_text()[-4000:]}")
         summary = json.loads((Path(folder) / "out" / "summary.json").read_text(encoding="utf-8"))
     return outcome_of(summary["ranks"], batch)
 
@@ -340,7 +343,7 @@ def _rows(
     if factor is None:
         ideal = statistics.median(outcome.seconds for outcome in outcomes[None, NOBODY])
         return [row_of(None, way, outcomes[None, way], ideal) for way in options.ways]
-    factors, step_s = slowdowns(factor), SLOWER ** (options.stages - 1) * (FORWARD_MS + BACKWARD_MS) / 1e3
+    factors, step_s = slowdowns(factor), options.step_ms / 1e3
     ideal = ideal_s(factors, options.steps, step_s)
     rows = [Row(factor, "ideal", ideal, 1.0, {})]
     for way in options.ways:
@@ -358,10 +361,16 @@ def main() -> None:
     parser.add_argument("--factors", type=float, nargs="+", default=[1.0, 2.0, 5.0])
     parser.add_argument("--stages", type=int, choices=WAYS, default=1, help="of each pipeline")
     parser.add_argument(
-        "--pauses", action="store_true", help="instead of a slow one, with two stages: all stop at times"
+        "--pauses",
+        type=float,
+        nargs="?",
+        const=PAUSES,
+        metavar="PROBABILITY",
+        help=f"instead of a slow one, with two stages: all stop at times (default: {PAUSES})",
     )
     parser.add_argument("--ways", nargs="+", metavar="WAY", help=f"of {', '.join((*ONE_STAGE, ALONE, *TWO_STAGES))}")
     parser.add_argument("--steps", type=int, default=100, help="per replica, on average")
+    parser.add_argument("--step-ms", type=float, help="with two stages: of a micro-batch in each (default: 50)")
     parser.add_argument("--batch-size", type=int, default=8)
     parser.add_argument("--model-mb", type=float, default=1.0, help="weights of each stage")
     parser.add_argument("--output", help="also write the table to this file")
@@ -372,8 +381,9 @@ def main() -> None:
     if options.client is not None:
         client(options)
         return
-    if options.pauses and options.stages == 1:
-        parser.error("--pauses: give --stages 2 too")
+    if (options.pauses or options.step_ms) and options.stages == 1:
+        parser.error(f"{'--pauses' if options.pauses else '--step-ms'}: give --stages 2 too")
+    options.step_ms = options.step_ms or SLOWER ** (options.stages - 1) * (FORWARD_MS + BACKWARD_MS)
     ways = [*WAYS[options.stages], *([ALONE] if options.stages == 1 else [])]
     unknown = set(options.ways or ()) - set(ways)
     if unknown:

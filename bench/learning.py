@@ -212,6 +212,7 @@ SERVED = (
     "-w 4 --launcher local -- --model bench/learning.py:net --dataset fashion-mnist --placement 2x2 --partition 4,4 "
     "--batch-size 64 --heartbeat-timeout 60 --learning-rate 0.01 --lr-schedule cosine --warmup-epochs 0.2 --epochs 3"
 )
+LATE = "--momentum 0.5 --learning-rate 0.05"  # the same rate / (1 - momentum): what comes late acts as momentum too
 RESNET = (
     "-w 8 --launcher threads -- --model resnet20 --image-size 14 --placement 1x8 --pipeline dp --batch-size 16 "
     "--channels-last --lr-schedule cosine --warmup-steps 10 --epochs 1 --heartbeat-timeout 900 --timeout 1200"
@@ -292,6 +293,13 @@ STUDIES: dict[str, Study] = {
         measure=train,
         says=in_pairs,
     ),
+    "epoch": Study(
+        title="The same for all 60,000 pictures, 469 updates",
+        options=f"{RESNET} --dataset fashion-mnist",
+        runs=(way("all-reduce"), way("CHOCO, sign, ring")),
+        measure=train,
+        says=in_pairs,
+    ),
     "gossip": Study(
         title="ResNet-20, 8 replicas on a ring, 54 updates: who trains with coarse messages",
         options=f"{RESNET} {FEWER}",
@@ -343,9 +351,9 @@ STUDIES: dict[str, Study] = {
         runs=(
             Run("all-reduce"),
             Run("hetpipe, D = 1", "--pipeline hetpipe --staleness 1"),
-            Run("dist_async", "--kvstore dist_async --momentum 0.8"),
-            Run("dist_sync, 2bit, T = 0.5", "--kvstore dist_sync --gc-type 2bit"),
-            Run("dist_sync, 2bit, T = 4", "--kvstore dist_sync --gc-type 2bit --gc-threshold 4"),
+            Run("dist_async", "--kvstore dist_async --momentum 0.5 --learning-rate 0.025"),  # twice as many updates
+            Run("dist_sync, 2bit, T = 0.5", f"--kvstore dist_sync --gc-type 2bit {LATE}"),
+            Run("dist_sync, 2bit, T = 4", f"--kvstore dist_sync --gc-type 2bit --gc-threshold 4 {LATE}"),
         ),
         measure=train,
         says=in_pairs,
