@@ -23,7 +23,7 @@ from pipeline.cluster.cores import host_memory
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.models.costs import block_sizes, profile_blocks
+from pipeline.models.costs import block_sizes, guessed_sizes, profile_blocks
 from pipeline.models.criterion import BertPretraining, Classification
 from pipeline.models.profile_file import (
     BlockCost,
@@ -39,6 +39,7 @@ from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.shape import Shape
 from pipeline.stage.memory import WorkerMemory, memory_of
+from pipeline.train.given_profile import GivenProfile
 from pipeline.train.measuring import link_cost, measure, rounds
 
 CPU = Conditions("mlp", 2, "4", "cpu", "float32")
@@ -151,6 +152,69 @@ def test_a_run_that_is_known_not_to_fit_here_is_refused_and_of_another_host_noth
     monkeypatch.setenv("HETURUN_ELSEWHERE", "1")
     run_here(tmp_path, profile=str(file), dry_run=True)
     assert "has so much is not known here" in capsys.readouterr().out
+
+
+def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, **values: Any) -> None:
+    """One update with 8 kB of weights, which by its shapes needs 2.6 MB, on a host that has so many bytes."""
+    monkeypatch.setattr("pipeline.train.memory_ahead.host_memory", lambda: nbytes)
+    run_here(folder, task={"train_size": 4096}, **{"batch_size": 4096, "microbatches": 1, "epochs": 1} | values)
+
+
+def test_a_run_whose_activations_do_not_fit_is_refused_without_a_profile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(UserError, match="MiB of memory, and"):
+        run_with_memory(tmp_path, monkeypatch, 2_000_000)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("nbytes", "values"), [(2_400_000, {}), (2_000_000, {"microbatches": 4})])
+def test_a_run_that_may_fit_begins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, values: dict[str, int]
+) -> None:
+    """Within the error of shapes, or in parts."""
+    run_with_memory(tmp_path, monkeypatch, nbytes, **values)
+    assert (tmp_path / "out" / "summary.json").exists()
+
+
+def test_a_run_whose_kernels_may_keep_less_than_shapes_tell_is_only_warned(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pipeline.train.run.Trainer", lambda *given: sys.exit("it begins"))  # compiling takes long
+    with pytest.raises(SystemExit, match="it begins"):
+        run_with_memory(tmp_path, monkeypatch, 2_000_000, compile=True)
+    assert "this may not fit" in capsys.readouterr().out
+
+
+def test_a_small_run_does_not_wait_for_shapes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pipeline.train.memory_ahead.block_sizes", lambda *given, **more: pytest.fail("it waits"))
+    run_with_memory(tmp_path, monkeypatch, 100_000_000)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("resnet20", {"num_classes": 10, "stem": "cifar", "image_size": 32}),
+        ("bert", {"config": '{"num_hidden_layers": 2, "vocab_size": 200}', "seq_length": 512}),
+    ],
+)
+def test_a_guess_of_activations_is_more_than_shapes_tell(name: str, options: dict[str, Any]) -> None:
+    model = make_model(name, **options)
+    guessed, told = (
+        sum(cost.activation_bytes or 0 for cost in sizes(model, batch=4) or ())
+        for sizes in (guessed_sizes, block_sizes)
+    )
+    assert told < guessed < 10 * told
+
+
+def test_a_profile_is_read_once_as_soon_as_it_is_there(tmp_path: Path) -> None:
+    file = tmp_path / "p.json"
+    profile = GivenProfile(tiny_settings(tmp_path, profile=str(file)), tiny_task(), torch.device("cpu"))
+    assert profile.costs() is None
+    run_here(tmp_path, measure=str(file))
+    costs = profile.costs()
+    file.write_text("no profile")
+    assert costs and profile.costs() is costs
 
 
 @thorough

@@ -23,6 +23,10 @@ from pipeline.models.layered import LayeredModel, Tensors, as_tuple, build_block
 from pipeline.models.live_bytes import LiveBytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, profile_of, read_costs
 
+# bytes that a block keeps for each of its units and each number of the model's inputs, and what was seen of that
+KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4
+KEPT_PER_TOKEN = 32  # BERT-base: 3, a narrow one that reads 512 tokens: 16
+
 
 def conditions_of(
     model: LayeredModel, *, batch: int, device: torch.device | str, autocast: torch.dtype | None = None
@@ -97,9 +101,24 @@ def block_sizes(
                 kept, more = _memory(module, tensors, autocast, finish)
                 tensors = _cut_off(_forward(module, _cut_off(tensors), autocast, None)[0])
                 costs.append(BlockCost(block.name, 0.0, 0.0, _bytes(tensors), _bytes(module.parameters()), kept, more))
-    except (NotImplementedError, RuntimeError, ValueError, TypeError):
+    except (AssertionError, NotImplementedError, RuntimeError, ValueError, TypeError):
         return None
     return costs
+
+
+def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
+    """The bytes of each block's parameters, and a high guess of its activations, for which no forward is run.
+
+    It goes by the block's units (channels, neurons: the rows of its parameters) and by the size of the model's inputs.
+    """
+    inputs = model.sample(1)
+    per_unit = batch * max(x.numel() * (KEPT_PER_PIXEL if x.is_floating_point() else KEPT_PER_TOKEN) for x in inputs)
+    with torch.device("meta"):  # shapes only
+        built = [(block.name, list(block.build().parameters())) for block in model.blocks]
+    return [
+        BlockCost(name, 0.0, 0.0, 0, _bytes(parameters), per_unit * sum(len(each) for each in parameters if each.ndim))
+        for name, parameters in built
+    ]
 
 
 Timed = tuple[Tensors, float, float]  # outputs, seconds forward, seconds backward

@@ -9,6 +9,7 @@ from pipeline.errors import UserError
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
+from pipeline.train.given_profile import GivenProfile
 from pipeline.train.plan import Task, plan_run
 from pipeline.train.run import choose_cut, find_begun_for_all, say_on_rank_zero
 from pipeline.train.trainer import Trainer
@@ -27,7 +28,7 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
         raise UserError("to validate takes samples: give data with a part for validation")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     others, say = FixedCollectives(world), say_on_rank_zero(world)
-    counts = choose_cut(settings, task, others, say)
+    counts = choose_cut(settings, task, others, say, profile=GivenProfile(settings, task, world.device))
     begun = find_begun_for_all(settings, others, samples=None)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=say, begun=begun)
     others.connect()

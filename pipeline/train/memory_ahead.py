@@ -1,14 +1,15 @@
 """What a run will need of memory, said before it begins; one that cannot fit does not begin.
 
 --dry-run               all of it: with a --profile that was measured, else by the shapes of all tensors
-before every training   the same with a --profile; else weights, their versions, gradients and momenta alone, for the
-                        shapes of all tensors take seconds to work out: if not even these fit, nothing will
+before every training   the same; but shapes take seconds to work out, so that a run begins without them if a high guess
+                        of its activations fits, and they may be wrong, so that a run is refused only beyond their error
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from pathlib import Path
+from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import nn
@@ -16,20 +17,31 @@ from torch import nn
 from pipeline.cluster.cores import host_memory
 from pipeline.cluster.world import World
 from pipeline.errors import UserError, attempt
-from pipeline.models.costs import block_sizes, blocks_and_sizes, load_profile
+from pipeline.models.costs import block_sizes, blocks_and_sizes, guessed_sizes
 from pipeline.models.partition import aligned, shown_bytes
 from pipeline.models.profile_file import BlockCost
 from pipeline.settings import Settings
 from pipeline.stage.bare_optimizer import bare_optimizer
 from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.stage.optimizer_state import STEP, state_keys
+from pipeline.stage.seeding import GENERATOR_LOCK
+from pipeline.train.given_profile import GivenProfile
 from pipeline.train.optim import optimizer_of
 from pipeline.train.plan import AMP, RunPlan, Task, samples_at_once
 
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
+ERROR_OF_SHAPES = 0.15  # they may tell so much more than is needed
 
 
-def say_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], None], *, elsewhere: bool = False) -> None:
+def say_memory(
+    plan: RunPlan,
+    task: Task,
+    world: World,
+    say: Callable[[str], None],
+    *,
+    profile: GivenProfile,
+    elsewhere: bool = False,
+) -> None:
     """The table of --dry-run.
 
     elsewhere: this is not the host that it would run on, of whose memory nothing is known then.
@@ -37,7 +49,7 @@ def say_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], Non
     Raises:
         UserError: more is needed than this host has, as far as the workers are on it.
     """
-    costs, by = _costs(plan.settings, task, world.device)
+    costs, by = _costs(plan.settings, task, profile)
     found = memories(plan, task, costs)
     say(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
     if elsewhere:
@@ -46,33 +58,52 @@ def say_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], Non
         check_fits(found, world)
 
 
-def check_memory(plan: RunPlan, task: Task, world: World) -> None:
-    """UserError if what is known to be needed is more than there is."""
-    costs = attempt(lambda: _measured(plan.settings, task, world.device))
+def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], None], *, profile: GivenProfile) -> None:
+    """UserError if what is known to be needed is more than there is; where that is only likely, a line says so."""
+    costs = attempt(lambda: _measured(profile))
     if costs is None or isinstance(costs, UserError):  # measured of something else, which others complain of
-        costs = [BlockCost(name, 0.0, 0.0, 0, size) for name, size in blocks_and_sizes(task.model)]
-    check_fits(memories(plan, task, costs), world)
+        with GENERATOR_LOCK:  # blocks are built for a look at them
+            _check_unmeasured(plan, task, world, say)
+    else:
+        check_fits(memories(plan, task, costs), world)
 
 
-def _measured(settings: Settings, task: Task, device: torch.device) -> Sequence[BlockCost] | None:
+def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[str], None]) -> None:
+    """Shapes tell what a CPU's plain kernels keep; those of a GPU or the compiler may keep far less, of attention."""
+    settings = plan.settings
+    guessed = guessed_sizes(task.model, batch=samples_at_once(settings))
+    if not _shortage(memories(plan, task, guessed), world):
+        return
+    check_fits(memories(plan, task, [replace(cost, activation_bytes=None) for cost in guessed]), world)
+    sizes = _by_shapes(settings, task)
+    if sizes is None:
+        return
+    shortage = _shortage(memories(plan, task, sizes), world, error=ERROR_OF_SHAPES)
+    if shortage and world.device.type == "cpu" and not settings.compile:
+        raise UserError(shortage)
+    if shortage:
+        say(f"this may not fit: by the shapes of tensors {shortage}")
+
+
+def _measured(profile: GivenProfile) -> Sequence[BlockCost] | None:
     """What --profile says of the blocks, if it knows of their activations."""
-    if settings.profile is None or not Path(settings.profile).exists():
-        return None
-    batch, autocast = samples_at_once(settings), AMP[settings.amp]
-    costs = load_profile(Path(settings.profile), task.model, batch=batch, device=device, autocast=autocast).costs
-    return costs if all(cost.activation_bytes is not None for cost in costs) else None
+    costs = profile.costs()
+    return costs if costs and all(cost.activation_bytes is not None for cost in costs) else None
 
 
-def _costs(settings: Settings, task: Task, device: torch.device) -> tuple[Sequence[BlockCost], str]:
+def _by_shapes(settings: Settings, task: Task) -> Sequence[BlockCost] | None:
+    """The blocks' sizes, without the loss if that looks at numbers; None if the model does."""
+    batch = samples_at_once(settings)
+    sizes = partial(block_sizes, task.model, batch=batch, autocast=AMP[settings.amp])
+    return sizes(loss=task.first_loss(batch, torch.device("cpu"))) or sizes()
+
+
+def _costs(settings: Settings, task: Task, profile: GivenProfile) -> tuple[Sequence[BlockCost], str]:
     """The blocks' sizes, and where they are from."""
-    costs = _measured(settings, task, device)
+    costs = _measured(profile)
     if costs is not None:
         return costs, f"as measured in {settings.profile}"
-    batch, autocast = samples_at_once(settings), AMP[settings.amp]
-    loss = task.first_loss(batch, torch.device("cpu"))
-    sizes = block_sizes(task.model, batch=batch, autocast=autocast, loss=loss)
-    if sizes is None:  # one that looks at numbers
-        sizes = block_sizes(task.model, batch=batch, autocast=autocast)
+    sizes = _by_shapes(settings, task)
     if sizes is not None:
         return sizes, "by the shapes of tensors"
     plain = [BlockCost(name, 0.0, 0.0, 0, size) for name, size in blocks_and_sizes(task.model)]
@@ -115,6 +146,12 @@ def device_memory(device: torch.device) -> int:
 
 def check_fits(found: Sequence[WorkerMemory], world: World) -> None:
     """UserError if the workers on this host need more than it has, or this one more than its GPU has."""
+    if shortage := _shortage(found, world):
+        raise UserError(shortage)
+
+
+def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0) -> str:
+    """What is missing and what to do, in words; "" unless it is more than the part `error` of what there is."""
     stage = world.stage
     if world.device.type == "cuda":
         needed, there = found[stage].total, device_memory(world.device)
@@ -123,8 +160,9 @@ def check_fits(found: Sequence[WorkerMemory], world: World) -> None:
         here = [place for place in world.places if place.host == world.places[world.rank].host]
         needed, there = sum(found[place.stage].total for place in here), host_memory()
         what, where = f"{len(here)} worker(s) need", world.host
-    if needed > there:
-        raise UserError(
-            f"{what} about {shown_bytes(needed)} of memory, and {where} has {shown_bytes(there)}; "
-            "take more stages, another --partition, more --microbatches or a smaller --batch-size"
-        )
+    if needed <= there * (1 + error):
+        return ""
+    return (
+        f"{what} about {shown_bytes(needed)} of memory, and {where} has {shown_bytes(there)}; "
+        "take more stages, another --partition, more --microbatches or a smaller --batch-size"
+    )

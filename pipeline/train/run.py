@@ -30,7 +30,6 @@ from pipeline.models.partition import (
     conditions_of,
     cut_points,
     cut_table,
-    load_profile,
     needs_profile,
     save_profile,
 )
@@ -48,6 +47,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.catalogue import SERVED, is_elastic
 from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.archive import check_empty
+from pipeline.train.given_profile import GivenProfile
 from pipeline.train.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.measuring import measure
 from pipeline.train.memory_ahead import check_memory, say_memory
@@ -108,10 +108,11 @@ def look_ahead(settings: Settings, task: Task, world: World, *, elastic: bool) -
     """Says what the run will be and need, without the others."""
     if settings.profile and not Path(settings.profile).exists():
         settings = replace(settings, profile=None)  # a look leaves nothing behind
-    counts = cut_alone(settings, task, world) or _balanced(settings, task, world, print_line)
+    profile = GivenProfile(settings, task, world.device)
+    counts = cut_alone(settings, task, world) or _balanced(settings, task, world, print_line, profile=profile)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=print_line, elastic=elastic)
     print_line(describe_run(plan, world))
-    say_memory(plan, task, world, print_line, elsewhere="HETURUN_ELSEWHERE" in os.environ)
+    say_memory(plan, task, world, print_line, profile=profile, elsewhere="HETURUN_ELSEWHERE" in os.environ)
 
 
 def train_rank(settings: Settings, task: Task, others: Collectives, transport: Transport | None = None) -> None:
@@ -123,13 +124,14 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     hetero = hetero.on(world.places, seed=settings.seed)
     lease = lease_of(hetero, world)
     lease.come_back()
-    counts = choose_cut(settings, task, others, say)
+    profile = GivenProfile(settings, task, world.device)
+    counts = choose_cut(settings, task, others, say, profile=profile)
     begun = find_begun_for_all(settings, others, samples=task.train.size)
     plan = plan_run(
         settings, task, counts, pipelines=world.num_pipelines, say=say, elastic=others.outlives_this, begun=begun
     )
     say(describe_run(plan, world))
-    check_memory(plan, task, world)
+    check_memory(plan, task, world, print_line, profile=profile)
     others.connect()
     if not others.late:  # else the others are training already, and what they need is there
         outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
@@ -201,7 +203,9 @@ def check_layout(settings: Settings, world: World) -> None:
         )
 
 
-def choose_cut(settings: Settings, task: Task, others: Collectives, say: Say) -> tuple[int, ...]:
+def choose_cut(
+    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: GivenProfile
+) -> tuple[int, ...]:
     """Blocks per stage: as given, as the reference cuts this model, or balanced by a profile that rank 0 measures."""
     given = cut_alone(settings, task, others.world)
     if given is not None:
@@ -209,11 +213,13 @@ def choose_cut(settings: Settings, task: Task, others: Collectives, say: Say) ->
     others.connect()
     found: Any = None
     if others.decides and not others.late:
-        found = attempt(lambda: _checked_and_balanced(settings, task, others, say))
+        found = attempt(lambda: _checked_and_balanced(settings, task, others, say, profile=profile))
     return tuple(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
 
 
-def _checked_and_balanced(settings: Settings, task: Task, others: Collectives, say: Say) -> tuple[int, ...]:
+def _checked_and_balanced(
+    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: GivenProfile
+) -> tuple[int, ...]:
     """The balanced cut; measuring may take minutes, so what is wrong whatever it finds is said before."""
     world, elastic = others.world, others.outlives_this
     alike = [BlockCost(block.name, 1.0, 1.0, 0, 0) for block in task.model.blocks]
@@ -223,7 +229,7 @@ def _checked_and_balanced(settings: Settings, task: Task, others: Collectives, s
     try_outputs(outputs, rank=world.rank, host=world.host)
     if settings.checkpoint is not None and settings.resume_directory is None:
         check_empty(Path(settings.checkpoint))
-    return _balanced(settings, task, world, say)
+    return _balanced(settings, task, world, say, profile=profile)
 
 
 def cut_alone(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
@@ -246,12 +252,10 @@ def find_begun_for_all(settings: Settings, others: Collectives, *, samples: int 
     return Begun.from_values(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
 
 
-def _balanced(settings: Settings, task: Task, world: World, say: Say) -> tuple[int, ...]:
+def _balanced(settings: Settings, task: Task, world: World, say: Say, *, profile: GivenProfile) -> tuple[int, ...]:
     batch, autocast = samples_at_once(settings), AMP[settings.amp]
-    path = Path(settings.profile) if settings.profile else None
-    if path is not None and path.exists():
-        costs = load_profile(path, task.model, batch=batch, device=world.device, autocast=autocast).costs
-    else:
+    path, costs = profile.path, profile.costs()
+    if costs is None:
         if path is not None:
             try_outputs([Output("profile", path, "whole file")], rank=world.rank, host=world.host)
         measured = profile_blocks(
