@@ -25,12 +25,28 @@ class Background(Protocol):
         """Nothing more will be started."""
 
 
+class _GoneWell(Future[None]):
+    """Has ended before anybody looks, so that no look needs its lock."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.set_result(None)
+
+    def done(self) -> bool:
+        return True
+
+    def result(self, timeout: float | None = None) -> None:
+        return None
+
+    def exception(self, timeout: float | None = None) -> None:
+        return None
+
+
 class AtOnce:
     """Does it in `start`: for those who would wait for the end anyway."""
 
     def __init__(self) -> None:
-        self._done: Future[None] = Future()  # the same for all that goes well
-        self._done.set_result(None)
+        self._done = _GoneWell()  # the same for all that goes well
 
     def start(self, work: Callable[[], None]) -> Future[None]:
         try:

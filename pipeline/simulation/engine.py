@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from heapq import heappop, heappush
 from typing import Any, TypeVar
 
@@ -32,14 +33,18 @@ class Machine:
         self.late: list[Callable[[], object]] = []  # what happened while it stood still
 
 
+Events = deque[tuple[Machine | None, Callable[[], object]]]  # of one moment, in the order in which they were told
+
+
 class Engine:
     """The clock, the events to come, and the tasks. `now` is in seconds."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.count = 0  # events so far
-        self._events: list[tuple[float, int, Machine | None, Callable[[], object]]] = []  # a heap
-        self._soon: deque[tuple[Machine | None, Callable[[], object]]] = deque()  # those at this time that came last
+        self._moments: list[float] = []  # a heap; replicas that are alike do many things at each
+        self._later: dict[float, Events] = {}
+        self._soon: Events = deque()  # those at this time
         self._hub, self._stopped = getcurrent(), False
         self._homes: dict[greenlet, Machine] = {}
 
@@ -52,22 +57,23 @@ class Engine:
     def at(self, time: float, act: Callable[[], object], machine: Machine | None = None) -> None:
         """Calls `act` then, unless its machine is dead; when it goes on, if it stands still."""
         self.count += 1
-        if time > self.now:
-            heappush(self._events, (time, self.count, machine, act))
-        else:
-            self._soon.append((machine, act))
+        events = self._later.get(time) if time > self.now else self._soon
+        if events is None:
+            events = self._later[time] = deque()
+            heappush(self._moments, time)
+        events.append((machine, act))
 
     def run(self, until: float = float("inf")) -> None:
         """Until nothing more happens, that time, or somebody says `stop`."""
         self._hub, self._stopped = getcurrent(), False
-        events, soon = self._events, self._soon
+        moments, soon = self._moments, self._soon
         while not self._stopped:
-            if soon and not (events and events[0][0] <= self.now):
-                machine, act = soon.popleft()
-            elif events and events[0][0] <= until:
-                self.now, _, machine, act = heappop(events)
-            else:
-                break
+            if not soon:
+                if not moments or moments[0] > until:
+                    break
+                self.now = heappop(moments)
+                soon = self._soon = self._later.pop(self.now)
+            machine, act = soon.popleft()
             if machine is None or (machine.alive and not machine.frozen):
                 act()
             elif machine.alive:
@@ -98,12 +104,25 @@ class Engine:
 
         def go_on(*said: object) -> None:
             nonlocal woken
-            if not woken and task in self._homes:  # else it was killed meanwhile
+            if not woken:
                 woken = True
-                self.at(self.now, task.switch, self._homes[task])
+                self._wake(task)
 
         wake(go_on)
         self._hub.switch()
+
+    def waker(self) -> Callable[..., None]:
+        """Ends the next `pause` of the task that calls this; quicker than `wait_for`, but to be called once only."""
+        return partial(self._wake, getcurrent())
+
+    def pause(self) -> None:
+        """The task that calls this goes on when its `waker` is called."""
+        self._hub.switch()
+
+    def _wake(self, task: greenlet, *said: object) -> None:
+        machine = self._homes.get(task)
+        if machine is not None:  # else it was killed meanwhile
+            self.at(self.now, task.switch, machine)
 
     def future(self) -> Future[Any]:
         """One for whose result a task waits on this clock."""
@@ -179,7 +198,8 @@ class VirtualFuture:
 
     def _await(self) -> None:
         if not self._done:
-            self._engine.wait_for(self._callbacks.append)
+            self._callbacks.append(self._engine.waker())
+            self._engine.pause()
 
 
 class VirtualCondition:

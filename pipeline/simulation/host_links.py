@@ -9,7 +9,7 @@ ring to its neighbour, else the same part of them to everybody.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from itertools import pairwise, product
@@ -40,13 +40,13 @@ class HostLinks:
     def __init__(self, engine: Engine, pace: Callable[[str, str], LinkPace]) -> None:
         self._engine, self._pace = engine, cache(pace)
         self._free_at: dict[tuple[str, str], float] = {}
-        self.sent: Counter[tuple[str, str]] = Counter()
+        self.sent = defaultdict[tuple[str, str], float](int)
 
     def due(self, source: str, to: str, nbytes: float) -> float:
         """When so many bytes that leave now have arrived."""
         link, now = (source, to), self._engine.now
         latency_s, rate = self._pace(source, to)
-        self.sent[link] += nbytes  # type: ignore[assignment]  # a share of some bytes
+        self.sent[link] += nbytes
         if source == to or nbytes < SMALL_BYTES:
             return now + latency_s + nbytes / rate
         self._free_at[link] = sent = max(now, self._free_at.get(link, 0.0)) + nbytes / rate

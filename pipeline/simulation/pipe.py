@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable
-from functools import partial
 
 from pipeline.errors import PeerLost
 from pipeline.simulation.engine import Engine
@@ -39,7 +38,8 @@ class Pipe:
     def take(self, edge: Edge) -> tuple[int, Tensors]:
         """The next one, when it has come."""
         while not self.queues[edge]:
-            self.engine.wait_for(partial(self.waiting.__setitem__, edge))
+            self.waiting[edge] = self.engine.waker()
+            self.engine.pause()
         return self.queues[edge].popleft()
 
 

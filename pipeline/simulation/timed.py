@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
@@ -37,6 +38,17 @@ from pipeline.transport.protocol import Tensors
 SMALL_MESSAGES = {"N": 64, "C": 24}  # norms, tickets: channel -> bytes
 
 
+@dataclass(frozen=True, slots=True)
+class _TimedEdge:
+    """An edge: its two hosts, the bytes of a message, their rate under --hetero, and what is sent, with its arrival."""
+
+    source: str
+    to: str
+    nbytes: int
+    limit: float | None
+    sent: deque[tuple[float, tuple[int, Tensors]]] = field(default_factory=deque)
+
+
 class TimedPipe(Pipe):
     """The messages of one pipeline, whose workers are these."""
 
@@ -45,11 +57,14 @@ class TimedPipe(Pipe):
         self._job, self._network, self._row = job, network, row
         self._limits = job.hetero.edges(row) if job.hetero.links else {}
         self._limited_until = defaultdict[tuple[int, int], float](float)
-        self._ways: dict[Edge, tuple[str, str, int]] = {}  # hosts, and the bytes of a message
-        self._sent = defaultdict[Edge, deque[tuple[float, tuple[int, Tensors]]]](deque)  # with the times of arrival
+        self._ways: dict[Edge, _TimedEdge] = {}
 
     def put(self, edge: Edge, message: tuple[int, Tensors]) -> None:
-        due, sent = self.due(edge), self._sent[edge]
+        way = self._ways.get(edge) or self._open(edge)
+        due, sent = self._network.due(way.source, way.to, way.nbytes), way.sent
+        if way.limit is not None:
+            free_at = max(self.engine.now, self._limited_until[edge[:2]]) + way.nbytes / way.limit
+            self._limited_until[edge[:2]], due = free_at, max(due, free_at)
         if sent and sent[-1][0] > due:
             due = sent[-1][0]  # they arrive in order
         sent.append((due, message))
@@ -58,25 +73,20 @@ class TimedPipe(Pipe):
             self.engine.at(due, waiting)
 
     def take(self, edge: Edge) -> tuple[int, Tensors]:
-        sent = self._sent[edge]
+        sent = (self._ways.get(edge) or self._open(edge)).sent
         if not sent:
-            self.engine.wait_for(partial(self.waiting.__setitem__, edge))
+            self.waiting[edge] = self.engine.waker()
+            self.engine.pause()
         due, message = sent.popleft()
         if due > self.engine.now:
             self.engine.sleep(due - self.engine.now)
         return message
 
-    def due(self, edge: Edge) -> float:
-        if edge not in self._ways:
-            source, to, _ = edge
-            self._ways[edge] = (self._row[source].host, self._row[to].host, self._bytes_on(*edge))
-        way = self._ways[edge]
-        due, limit = self._network.due(*way), self._limits.get(edge[:2]) if self._limits else None
-        if limit is None:
-            return due
-        free_at = max(self.engine.now, self._limited_until[edge[:2]]) + way[2] / limit
-        self._limited_until[edge[:2]] = free_at
-        return max(due, free_at)
+    def _open(self, edge: Edge) -> _TimedEdge:
+        source, to, _ = edge
+        hosts = self._row[source].host, self._row[to].host
+        way = self._ways[edge] = _TimedEdge(*hosts, self._bytes_on(*edge), self._limits.get((source, to)))
+        return way
 
     def _bytes_on(self, source: int, to: int, channel: str) -> int:
         kind, lap = channel[0], int(channel[1:] or 0)
