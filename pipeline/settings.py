@@ -24,7 +24,7 @@ from pipeline.core.option_values import (
 from pipeline.core.own_file import is_own
 from pipeline.core.rate_checks import check_learning_rate
 from pipeline.core.topologies.catalogue import TOPOLOGIES, spelt_as_here
-from pipeline.errors import UserError
+from pipeline.core.value_checks import check_files, check_values
 from pipeline.models.catalogue import check_model, models_of, options_of
 from pipeline.schedules.checks import check_schedule
 from pipeline.schedules.orders import SCHEDULES
@@ -37,6 +37,7 @@ from pipeline.sync.catalogue import (
     MIXING,
     SERVED,
     SYNCHRONISERS,
+    USUAL_TREE,
     chosen,
     spelt,
 )
@@ -267,7 +268,7 @@ class Settings:
     )
     topology: str | None = flag(
         None,
-        f"whom replicas gossip with: {NAMES}, or a FILE of edges (default: ring; of relaysum chain)",
+        f"whom replicas gossip with: {NAMES}, or a FILE of edges (default: ring; of relaysum {USUAL_TREE})",
         choices=TOPOLOGIES,
         numbered=True,
         own=True,
@@ -410,13 +411,13 @@ class Settings:
     export: str | None = flag(None, "write the trained weights as safetensors", metavar="FILE")
 
     def __post_init__(self) -> None:
-        _check_values(self)
+        check_values(self, FLAGS, tasks=TASKS)
         check_model(self, FLAGS)
         check_schedule(self, splits_batches=self.pipeline in SPLITTING)
         check_learning_rate(self, FLAGS)
         check_replicas(self, FLAGS, splits_batches=self.pipeline in SPLITTING)
         check_simulated(self)
-        _check_files(self)
+        check_files(self)
 
     @property
     def num_microbatches(self) -> int:
@@ -476,25 +477,3 @@ FLAGS = tuple(flags_of(Settings))
 def default_settings(task: str) -> Settings:
     """The settings of a task ("resnet" or "bert") whose command line is empty."""
     return Settings(task=task, **{each.field: each.instead[task] for each in FLAGS if task in each.instead})
-
-
-def _check_values(settings: Settings) -> None:
-    """Each by itself."""
-    if settings.task not in TASKS:
-        raise UserError(f"--task {settings.task}: choose from {', '.join(TASKS)}")
-    for each in FLAGS:
-        each.check(getattr(settings, each.field), settings.task)
-    if settings.test_io not in (0, 1):
-        raise UserError(f"--test-io {settings.test_io}: give 0 (train) or 1 (only read, and print samples/s)")
-    for name, share in (("momentum", settings.momentum), ("dropout", settings.dropout)):
-        if share >= 1:
-            raise UserError(f"{option(name)} {share:g}: expected a number from 0 to below 1")
-
-
-def _check_files(settings: Settings) -> None:
-    if settings.init_partial and settings.init is None:
-        raise UserError("--init-partial needs --init FILE: what should the training start from?")
-    if settings.checkpoint_every and settings.checkpoint is None:
-        raise UserError("--checkpoint-every needs --checkpoint DIR: where should the checkpoints go?")
-    if settings.resume == "" and settings.checkpoint is None:
-        raise UserError("--resume without a folder resumes from --checkpoint DIR, which was not given")

@@ -56,6 +56,6 @@ def _named(name: str, settings: SyncSettings) -> Synchroniser:
     if entry.gossips and entry.local:
         from pipeline.sync.local_sgd import exchanges
 
-        made_here.go_local(exchanges(settings, usual=1))
+        made_here.go_local(exchanges(settings, of=name))
     known: Synchroniser = made_here
     return known

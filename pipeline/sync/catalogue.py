@@ -13,6 +13,7 @@ from pipeline.core.catalogue import CatalogueEntry, Chosen, as_markdown
 from pipeline.core.own_file import constant, is_own, places
 
 ALLREDUCE = "allreduce"
+USUAL_TREE = "chain"  # the topology of those that need a tree
 Given = Callable[[str], "str | bool | None"]  # field of the settings -> what was given for it, if anything
 
 
@@ -208,7 +209,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         home="pipeline.sync.relaysum:relaysum",
         help="RelaySGD, for replicas whose data differ: sums of weights are passed on along a tree, so that "
         "everybody's count as much; `--topology chain`, `star` or `binary-trees`",
-        beside=("--topology", "chain"),
+        beside=("--topology", USUAL_TREE),
         gossips=True,
     ),
     "local_sign_sgd": Sync(
@@ -246,6 +247,15 @@ def spelt(given: str) -> str:
         return given
     name = given.replace("-", "_")
     return {**ALSO, **SHORTER}.get(name, name)
+
+
+def local_steps_of(name: str, given: int | None = None) -> int:
+    """Updates between two exchanges of a synchroniser: as given, or what is usual for it.
+
+    >>> local_steps_of("local_sgd"), local_steps_of("d_psgd"), local_steps_of("preduce"), local_steps_of("sgp", 8)
+    (4, 1, 1, 8)
+    """
+    return given or (LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1)
 
 
 def of_store(kvstore: str, *, compressed: bool = False) -> str:

@@ -14,14 +14,12 @@ from pipeline.errors import UserError
 from pipeline.sync.catalogue import (
     ALLREDUCE,
     ELASTIC,
-    GOSSIPING,
-    LOCAL,
-    LOCAL_STEPS,
     SERVED,
     STORES,
     SWITCHES,
     SYNCHRONISERS,
     chosen,
+    local_steps_of,
     spelt,
 )
 from pipeline.sync.compression.catalogue import COMPRESSORS, read_compressor
@@ -59,8 +57,8 @@ def _check_led_momentum(settings: Any) -> None:
         return
     if settings.optimizer != "sgd" or not settings.momentum:
         raise UserError("--sync-momentum quasi-global needs --optimizer sgd and a --momentum")
-    usual = LOCAL_STEPS if sync in LOCAL and sync not in GOSSIPING else 1
-    for name, steps in (("local_steps", settings.local_steps or usual), ("overlap_steps", settings.overlap_steps)):
+    local = local_steps_of(sync, settings.local_steps)
+    for name, steps in (("local_steps", local), ("overlap_steps", settings.overlap_steps)):
         if steps > 1:
             raise UserError(
                 f"--sync-momentum quasi-global with {option(name)} {steps}: it needs an average right after every "
@@ -103,7 +101,7 @@ def _check_local_sgd(settings: Any) -> None:
                 raise UserError(f"{option(name)} needs --outer slowmo or --outer diloco")
     if (settings.outer_momentum or 0) >= 1:
         raise UserError(f"--outer-momentum {settings.outer_momentum:g}: expected 0 or more and below 1, or steps grow")
-    steps = settings.local_steps or LOCAL_STEPS
+    steps = local_steps_of("local_sgd", settings.local_steps)
     if settings.host_steps is not None and steps % settings.host_steps:
         raise UserError(
             f"--host-steps {settings.host_steps} with --local-steps {steps}: "

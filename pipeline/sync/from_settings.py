@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from pipeline.sync.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.allreduce import AllReduce
-from pipeline.sync.catalogue import LOCAL_STEPS
+from pipeline.sync.catalogue import local_steps_of
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.dist_async import SQUARES, DistAsync
 from pipeline.sync.dist_sync import DistSync
@@ -135,7 +135,7 @@ def adpsgd(settings: SyncSettings) -> Synchroniser:
 
 def local_sgd(settings: SyncSettings) -> Synchroniser:
     plan = LocalSteps(
-        local_steps=settings.local_steps or LOCAL_STEPS,
+        local_steps=local_steps_of("local_sgd", settings.local_steps),
         initial_steps=settings.initial_steps,
         single_process=settings.initial_step_method == "single_process",
         host_steps=settings.host_steps,

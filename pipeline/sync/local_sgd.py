@@ -21,6 +21,7 @@ from torch import Tensor
 
 from pipeline.core.group import Group
 from pipeline.errors import GroupBroken
+from pipeline.sync.catalogue import local_steps_of
 from pipeline.sync.dialogue import Dialogue, Standing, average, broadcast, unless_broken
 from pipeline.sync.outer import Outer
 from pipeline.sync.protocol import Part, Partners, Plain
@@ -56,9 +57,9 @@ class LocalSteps:
         return gcd(regular, self.initial_steps) if self.single_process else 1
 
 
-def exchanges(settings: SyncSettings, *, usual: int) -> LocalSteps:
+def exchanges(settings: SyncSettings, *, of: str) -> LocalSteps:
     """After which updates others than local SGD exchange: after each of the initial ones."""
-    steps = settings.local_steps or usual
+    steps = local_steps_of(of, settings.local_steps)
     return LocalSteps(local_steps=steps, initial_steps=settings.initial_steps, single_process=False)
 
 

@@ -21,7 +21,6 @@ from torch import Tensor
 from pipeline.core.group import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.all_gather import all_gather
-from pipeline.sync.catalogue import LOCAL_STEPS
 from pipeline.sync.compression.by_parameter import buckets
 from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
 from pipeline.sync.compression.sign import ScaledSign
@@ -127,8 +126,8 @@ def fingerprint(x: Tensor) -> Tensor:
 
 
 def local_sign_sgd(settings: SyncSettings) -> LocalSign:
-    return LocalSign(ForgottenSign(), steps=exchanges(settings, usual=LOCAL_STEPS))
+    return LocalSign(ForgottenSign(), steps=exchanges(settings, of="local_sign_sgd"))
 
 
 def local_ef_sign_sgd(settings: SyncSettings) -> LocalSign:
-    return LocalSign(ScaledSign(), steps=exchanges(settings, usual=LOCAL_STEPS))
+    return LocalSign(ScaledSign(), steps=exchanges(settings, of="local_ef_sign_sgd"))

@@ -23,6 +23,7 @@ from torch import Tensor
 from pipeline.core.peers import Peer
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology, read_topology
+from pipeline.sync.catalogue import USUAL_TREE
 from pipeline.sync.dialogue import Dialogue
 from pipeline.sync.gossip import Gossip, Neighbours
 
@@ -115,4 +116,4 @@ def _sum(x: Tensor, count: int, came: Mapping[Peer, Relayed]) -> tuple[Tensor, i
 
 
 def relaysum(settings: SyncSettings) -> RelaySum:
-    return RelaySum(read_topology(settings.topology or "chain"))
+    return RelaySum(read_topology(settings.topology or USUAL_TREE))
