@@ -30,6 +30,7 @@ from pipeline.schedules.checks import check_schedule
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.simulation.checks import check_simulated
 from pipeline.sync.catalogue import (
+    BUCKETING,
     COMPRESSING,
     ELASTIC,
     GOSSIPING,
@@ -291,7 +292,7 @@ class Settings:
         0,
         "neighbouring parameters are compressed as one until they have so many numbers (0: each by itself)",
         least=0,
-        of=("ef_sgd",),
+        of=BUCKETING,
     )
     compress_warmup: int = flag(
         0, "updates before dgc sends as little as --compressor says; the paper's: 4 epochs", least=0, of=("dgc",)

@@ -57,5 +57,9 @@ def _named(name: str, settings: SyncSettings) -> Synchroniser:
         from pipeline.sync.local_sgd import exchanges
 
         made_here.go_local(exchanges(settings, of=name))
+    if entry.buckets and settings.compress_together:
+        from pipeline.sync.in_buckets import InBuckets
+
+        made_here = InBuckets(made_here, settings.compress_together)
     known: Synchroniser = made_here
     return known

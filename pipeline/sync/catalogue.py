@@ -24,6 +24,7 @@ class Sync(CatalogueEntry):
     elastic: a job survives the loss of a pipeline. mixes: it averages weights, not gradients.
     short: `--sync NAME` may be written `--name`. servers: it keeps weights or gradients on servers.
     gossips: neighbours in a `--topology` exchange. compresses: by a `--compressor`.
+    buckets: it compresses parameter by parameter, or several as one by `--compress-together`.
     local: replicas may exchange after several `--local-steps` only.
     schedule: `--pipeline` of this name asks for it. beside: options that it cannot do without, or does badly.
     """
@@ -34,6 +35,7 @@ class Sync(CatalogueEntry):
     servers: bool = False
     gossips: bool = False
     compresses: bool = False
+    buckets: bool = False
     local: bool = False
     schedule: str = ""
     beside: tuple[str, ...] = ()
@@ -76,6 +78,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "that leaves out is added to the next ones",
         mixes=False,
         compresses=True,
+        buckets=True,
     ),
     "ef21": Sync(
         home="pipeline.sync.ef21:ef21",
@@ -84,6 +87,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         beside=("--momentum", "0"),
         mixes=False,
         compresses=True,
+        buckets=True,
     ),
     "signum": Sync(
         home="pipeline.sync.signum:signum",
@@ -112,6 +116,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "`--compress-warmup`, `--clip-local-norm`",
         mixes=False,
         compresses=True,
+        buckets=True,
     ),
     "hetpipe": Sync(
         home="pipeline.sync.from_settings:hetpipe",
@@ -155,10 +160,10 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
     ),
     "parallel_choco": Sync(
-        home="pipeline.sync.choco:parallel_choco", help=CHOCO, gossips=True, compresses=True, local=True
+        home="pipeline.sync.choco:parallel_choco", help=CHOCO, gossips=True, compresses=True, local=True, buckets=True
     ),
     "parallel_choco_v": Sync(
-        home="pipeline.sync.choco:parallel_choco", help=CHOCO, gossips=True, compresses=True, local=True
+        home="pipeline.sync.choco:parallel_choco", help=CHOCO, gossips=True, compresses=True, local=True, buckets=True
     ),
     "dcd_psgd": Sync(
         home="pipeline.sync.dcd_psgd:dcd_psgd",
@@ -167,6 +172,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         compresses=True,
         local=True,
+        buckets=True,
     ),
     "ecd_psgd": Sync(
         home="pipeline.sync.ecd_psgd:ecd_psgd",
@@ -175,6 +181,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         compresses=True,
         local=True,
+        buckets=True,
     ),
     "deep_squeeze": Sync(
         home="pipeline.sync.deep_squeeze:deep_squeeze",
@@ -183,6 +190,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         compresses=True,
         local=True,
+        buckets=True,
     ),
     "d2": Sync(
         home="pipeline.sync.d2:d2",
@@ -197,6 +205,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         beside=("--momentum", "0"),
         gossips=True,
         compresses=True,
+        buckets=True,
     ),
     "beer": Sync(
         home="pipeline.sync.motef:beer",
@@ -204,6 +213,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         beside=("--momentum", "0"),
         gossips=True,
         compresses=True,
+        buckets=True,
     ),
     "relaysum": Sync(
         home="pipeline.sync.relaysum:relaysum",
@@ -216,11 +226,13 @@ SYNCHRONISERS: dict[str, Sync] = {
         home="pipeline.sync.local_sign:local_sign_sgd",
         help="local SGD that sends a bit for every weight: which way it has gone in `--local-steps` updates",
         local=True,
+        buckets=True,
     ),
     "local_ef_sign_sgd": Sync(
         home="pipeline.sync.local_sign:local_ef_sign_sgd",
         help="the same, and what a bit leaves out is added to the next ones",
         local=True,
+        buckets=True,
     ),
 }
 ALSO = {"sgd": "d_psgd", "ef_sign_sgd": "ef_sgd"}  # names that ChocoSGD has for them
@@ -231,6 +243,7 @@ MIXING = Chosen(SYNCHRONISERS, lambda sync: sync.mixes)
 SERVED = Chosen(SYNCHRONISERS, lambda sync: sync.servers)
 GOSSIPING = Chosen(SYNCHRONISERS, lambda sync: sync.gossips)
 COMPRESSING = Chosen(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers)
+BUCKETING = Chosen(SYNCHRONISERS, lambda sync: sync.buckets)
 LOCAL = Chosen(SYNCHRONISERS, lambda sync: sync.local)
 LOCAL_STEPS = 4  # of those that do not gossip
 STORE_OPTIONS = ("--kvstore", "--kv-store")

@@ -117,6 +117,11 @@ def _check_compression(settings: Any) -> None:
                 f"--compressor {settings.compressor} with {_as_given(settings.synchroniser)}: servers keep slices of a "
                 "vector, which have no rows and columns; choose another, or --sync ef_sgd"
             )
+        if COMPRESSORS[name].of_matrices and settings.compress_together:
+            raise UserError(
+                f"--compressor {settings.compressor} with --compress-together: several parameters as one have no rows "
+                "and columns; leave one of them out"
+            )
     if settings.gc_type == "none":
         if settings.gc_threshold != 0.5:
             raise UserError("--gc-threshold needs --gc-type 2bit")

@@ -36,15 +36,14 @@ class EfSgd(Plain):
     """Every replica gives its compressed gradient to all, and adds up the same bits in the same order.
 
     unit: what is compressed, and remembered, is g / unit. seed: of compressors that draw.
-    together: numbers that parameters have, at least, when they are compressed as one; 0: each by itself.
     """
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
     partners: Partners = "all"
     even: bool = True
 
-    def __init__(self, compressor: Compressor, *, unit: float = 1.0, seed: int = 0, together: int = 0) -> None:
-        self._compressor, self._unit, self._seed, self._together = compressor, unit, seed, together
+    def __init__(self, compressor: Compressor, *, unit: float = 1.0, seed: int = 0) -> None:
+        self._compressor, self._unit, self._seed = compressor, unit, seed
         self._parts: Sequence[Part] = ()
         self._coder: WithFeedback | None = None
         self._error: Tensor | None = None  # (weights,), before there is a coder; None: nothing was left out yet
@@ -79,8 +78,7 @@ class EfSgd(Plain):
 
     def _begun(self, g: Tensor, seed: int) -> WithFeedback:
         parts = self._parts or (Part("x", g.shape, 0),)
-        own = buckets(parts, least=self._together)
-        return WithFeedback(self._compressor, g, own, error=self._error, seed=seed, named=parts)
+        return WithFeedback(self._compressor, g, buckets(parts), error=self._error, seed=seed, named=parts)
 
     def state(self) -> dict[str, Tensor]:
         error = self._error if self._coder is None else self._coder.error()

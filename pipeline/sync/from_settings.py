@@ -146,8 +146,7 @@ def local_sgd(settings: SyncSettings) -> Synchroniser:
 
 def ef_sgd(settings: SyncSettings) -> Synchroniser:
     compressor = make_compressor(_compressor(settings) or "sign", settings)
-    unit, together = 1 / _of_sums(settings), settings.compress_together
-    return EfSgd(compressor, unit=unit, seed=settings.seed, together=together)
+    return EfSgd(compressor, unit=1 / _of_sums(settings), seed=settings.seed)
 
 
 def hetpipe(settings: SyncSettings) -> Synchroniser:

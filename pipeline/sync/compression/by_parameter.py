@@ -79,6 +79,7 @@ class ByParameter:
         for part, own in zip(self.parts, self.cut(payload), strict=True):
             place = of_part(x, part)
             place += self._compressor.decode(own, place)
+            put_back(x, part, place)
         return x
 
     def cut(self, payload: Payload) -> list[Payload]:
@@ -99,20 +100,36 @@ def buckets(parts: Sequence[Part], least: int = 0, most: int = MOST) -> tuple[Pa
     >>> [(part.name, part.start, *part.shape) for part in buckets(net, most=8)]
     [('a', 0, 4, 2), ('a', 8, 2, 2), ('b', 12, 3), ('c', 16, 2)]
     >>> [(part.name, part.start, *part.shape) for part in buckets(net, least=5)]
-    [('a', 0, 6, 2), ('b to c', 12, 6)]
+    [('a', 0, 6, 2), ('b to c', 12, 5)]
     """
     found: list[Part] = []
     together: list[Part] = []
     for part in parts:
         together.append(part)
-        first, stop = together[0], part.start + part.shape.numel()
-        if stop - first.start < least and part is not parts[-1]:
+        if sum(each.shape.numel() for each in together) < least and part is not parts[-1]:
             continue
-        if len(together) > 1:
-            part = Part(f"{first.name} to {part.name}", Size((stop - first.start,)), first.start)
-        found += _in_rows(part, most)
+        found += _in_rows(part, most) if len(together) == 1 else _as_one(together, most)
         together = []
     return tuple(found)
+
+
+def _as_one(parts: Sequence[Part], most: int) -> list[Part]:
+    """Their bucket; several, where they have more than `most` numbers."""
+    filled: list[list[Part]] = [[]]
+    room = most
+    for member in (rows for part in parts for rows in _in_rows(part, most)):
+        if member.shape.numel() > room and filled[-1]:
+            filled, room = [*filled, []], most
+        filled[-1].append(member)
+        room -= member.shape.numel()
+    return [_bucket(members) for members in filled]
+
+
+def _bucket(members: Sequence[Part]) -> Part:
+    first, count = members[0], sum(member.shape.numel() for member in members)
+    if len(members) == 1:
+        return first
+    return Part(f"{first.name} to {members[-1].name}", Size((count,)), first.start, tuple(members))
 
 
 def _in_rows(part: Part, most: int) -> list[Part]:
@@ -127,8 +144,19 @@ def _in_rows(part: Part, most: int) -> list[Part]:
 
 
 def of_part(x: Tensor, part: Part) -> Tensor:
-    """That parameter's numbers, in x's memory."""
+    """That parameter's numbers, in x's memory; of a bucket a copy, for `put_back`."""
+    if part.members:
+        return torch.cat([of_part(x, member) for member in part.members])
     return x[part.start : part.start + part.shape.numel()]
+
+
+def put_back(x: Tensor, part: Part, own: Tensor) -> None:
+    """Lets x have what was written to `own`, which `of_part` gave."""
+    at = 0
+    for member in part.members:
+        count = member.shape.numel()
+        of_part(x, member).copy_(own[at : at + count])
+        at += count
 
 
 def _end_to_end(payloads: Sequence[Payload]) -> Payload:
@@ -138,7 +166,7 @@ def _end_to_end(payloads: Sequence[Payload]) -> Payload:
 
 def check_finite(x: Tensor, parts: Sequence[Part]) -> None:
     """Raises `UserError` for a vector with numbers that are not, naming their parameter."""
-    for part in parts:
+    for part in (member for each in parts for member in each.members or (each,)):
         wrong = int((~of_part(x, part).isfinite()).sum())
         if wrong:
             raise UserError(

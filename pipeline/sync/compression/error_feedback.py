@@ -16,7 +16,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.by_parameter import ByParameter, of_part
+from pipeline.sync.compression.by_parameter import ByParameter, of_part, put_back
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.dialogue import Payload
 from pipeline.sync.protocol import Part
@@ -102,7 +102,7 @@ class WithFeedback(ByParameter):
             return None
         error = self._nothing()
         for part, (own, *_) in zip(self.parts, self.memories, strict=True):
-            of_part(error, part).copy_(own)
+            put_back(error, part, of_part(error, part).copy_(own))
         return error
 
 
