@@ -200,7 +200,7 @@ class Settings:
     lr_schedule: str = flag(
         "reference",
         "what the rate does after the warm-up",
-        choices=("reference", "constant", "step", "poly", "cosine", "pieces"),
+        choices=("reference", "constant", "step", "poly", "cosine", "pieces", "plateau"),
     )
     warmup_epochs: float | None = flag(None, "epochs of warm-up (default: ResNet 1, lbsgd 5)", metavar="N", least=0)
     warmup_steps: int | None = flag(None, "updates of warm-up (default: BERT 2000)", least=0)
@@ -208,7 +208,8 @@ class Settings:
     lr_milestones: tuple[int, ...] | None = flag(
         None, "epochs at which step acts (default: 1/2, 3/4)", convert=parse_milestones, metavar="A,B"
     )
-    lr_factor: float | None = flag(None, "what step multiplies with (default: 0.1)", above=0)
+    lr_factor: float | None = flag(None, "what step and plateau multiply with (default: 0.1)", above=0)
+    lr_patience: int | None = flag(None, "validations without a better loss that plateau bears (default: 10)", least=0)
     lr_pieces: str | None = flag(
         None, "of pieces: until which epoch, from which rate to which, as in 23:0.15:3/46:3:0.15", metavar="E:A:B/..."
     )

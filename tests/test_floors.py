@@ -55,7 +55,7 @@ ROOMS: dict[str, str] = {
 # Decisions: a function of values, whatever the time, the machine or the run. Packages stand for all that is in them.
 PURE = names(
     """
-    train.plan report.lines report.pulse
+    train.plan train.plateau report.lines report.pulse
     core.group coordination.codec coordination.handlers coordination.job coordination.messages coordination.questions
     coordination.session coordination.speech
     timelines.waits timelines.causes timelines.what_if

@@ -10,7 +10,13 @@ from pipeline.core.flags import Flag, option
 from pipeline.core.rate_pieces import read_pieces
 from pipeline.errors import UserError
 
-OF_SCHEDULES = {"lr_milestones": "step", "lr_factor": "step", "lr_power": "poly", "lr_pieces": "pieces"}
+OF_SCHEDULES = {
+    "lr_milestones": ("step",),
+    "lr_factor": ("step", "plateau"),
+    "lr_patience": ("plateau",),
+    "lr_power": ("poly",),
+    "lr_pieces": ("pieces",),
+}
 
 
 def check_learning_rate(settings: Any, flags: Iterable[Flag]) -> None:
@@ -26,9 +32,12 @@ def check_learning_rate(settings: Any, flags: Iterable[Flag]) -> None:
             raise UserError(f"{option(each.field)} needs --optimizer {' or '.join(each.rules)}")
     if settings.warmup_epochs is not None and settings.warmup_steps is not None:
         raise UserError("--warmup-epochs and --warmup-steps were both given; give one")
-    for name, schedule in OF_SCHEDULES.items():
-        if getattr(settings, name) is not None and settings.lr_schedule != schedule:
-            raise UserError(f"{option(name)} with --lr-schedule {settings.lr_schedule}: only {schedule} uses it")
+    for name, schedules in OF_SCHEDULES.items():
+        if getattr(settings, name) is not None and settings.lr_schedule not in schedules:
+            users = " or ".join(schedules)
+            raise UserError(f"{option(name)} with --lr-schedule {settings.lr_schedule}: only {users} uses it")
+    if settings.lr_schedule == "plateau":
+        _check_plateau(settings)
     if settings.lr_schedule == "pieces":
         if settings.lr_pieces is None:
             raise UserError("--lr-schedule pieces needs --lr-pieces; give e.g. 23:0.15:3/46:3:0.15")
@@ -39,6 +48,13 @@ def check_learning_rate(settings: Any, flags: Iterable[Flag]) -> None:
     if not milestones or milestones[0] < 1 or any(b <= a for a, b in pairwise(milestones)):
         text = ",".join(map(str, milestones))
         raise UserError(f"--lr-milestones {text}: expected increasing epochs from 1 on, as in 30,60,90")
+
+
+def _check_plateau(settings: Any) -> None:
+    if not settings.validate_every:
+        raise UserError("--lr-schedule plateau with --validate-every 0: it follows the validation loss; give 1")
+    if (settings.lr_factor or 0) >= 1:
+        raise UserError(f"--lr-factor {settings.lr_factor:g}: the rate would not fall on a plateau; give e.g. 0.1")
 
 
 def _check_large_batch(settings: Any) -> None:

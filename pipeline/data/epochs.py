@@ -101,11 +101,13 @@ class Calendar:
 
     def validates(self, batches: int) -> bool:
         """Whether a validation follows when `batches` batches are through: by epochs, and at the very end."""
+        return self.validation_due(batches) or (self.validate_every > 0 and batches == self.total_batches)
+
+    def validation_due(self, batches: int) -> bool:
+        """Whether one follows by epochs, wherever the run ends."""
         if not self.validate_every:
             return False
-        at_end = batches == self.total_batches
-        due = self.ends_epoch(batches) and (batches // self.batches_per_epoch) % self.validate_every == 0
-        return at_end or due
+        return self.ends_epoch(batches) and (batches // self.batches_per_epoch) % self.validate_every == 0
 
     def checkpoints(self, batches: int) -> bool:
         """Whether a checkpoint is written when `batches` batches are through."""

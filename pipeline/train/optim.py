@@ -85,6 +85,7 @@ def make_learning_rate(
     schedules: dict[str, Callable[[], LearningRate]] = {
         "reference": lambda: _reference(settings, updates_per_epoch, photos=photos),
         "constant": lambda: constant(lr),
+        "plateau": lambda: constant(lr),  # which validations lower: `pipeline.train.rate`
         "step": lambda: step(lr, milestones=[m * updates_per_epoch for m in milestones], factor=factor),
         "poly": lambda: poly(lr, start=warmup, end=total, power=settings.lr_power or POLY_POWER),
         "cosine": lambda: cosine(lr, start=warmup, end=total),

@@ -180,6 +180,8 @@ def check_parts(settings: Settings, task: Task, *, elastic: bool) -> None:
 
 def _calendar(settings: Settings, data: Plan, task: Task, *, begun: Begun | None, agrees: bool) -> Calendar:
     """When the run stops, and for what."""
+    if settings.lr_schedule == "plateau" and task.val is None:
+        raise UserError("--lr-schedule plateau follows the validation loss, and these data have none; choose step")
     return Calendar(
         batches_per_epoch=data.batches_per_epoch,
         epochs=settings.epochs,

@@ -5,6 +5,7 @@
     optimizer      optim.<parameter>.<key>                         of this replica
     updates                                        made, skipped   of this replica
     loss scale                                     scale ...       shared, and of float16 only
+    plateau                                        best loss ...   shared, and of --lr-schedule plateau only
     synchroniser   sync.<parameter>.<key>          steps ...       shared; an error memory: of this replica
 
 Tensors are named by parameter, so that any other number of stages finds its part. What is shared is equal on all
@@ -25,6 +26,7 @@ from pipeline.stage.loss_scaling import LossScaler
 from pipeline.stage.optimizer_state import room_for, state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync.protocol import Synchroniser
+from pipeline.train.plateau import Plateau
 
 Shapes = Mapping[str, torch.Size]
 FAMILIES = {"model": "weights", "optim": "the optimizer's", "sync": "the synchroniser's"}
@@ -265,6 +267,21 @@ class LossScaleState(_Numbers):
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         if values:
             self._scaler.scale, self._scaler.good_steps = values["scale"], values["good_steps"]
+
+
+class PlateauState(_Numbers):
+    """How far the learning rate has fallen, and for how long the validation loss has not."""
+
+    name, shared, kinds = "plateau", True, frozenset({"plateau"})
+
+    def __init__(self) -> None:
+        self.plateau = Plateau()
+
+    def values(self) -> dict[str, Any]:
+        return self.plateau._asdict()
+
+    def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
+        self.plateau = Plateau(**values)
 
 
 class SynchroniserState:

@@ -46,9 +46,10 @@ from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.archive import Archive
 from pipeline.train.build_replicas import make_companions, tickets_of
 from pipeline.train.holder import StageHolder
-from pipeline.train.optim import LearningRate, make_learning_rate, optimizer_of, scaled
+from pipeline.train.optim import optimizer_of
 from pipeline.train.own_state import recall, save_own
 from pipeline.train.plan import AMP, EVEN, RunPlan, Task
+from pipeline.train.rate import RunRate
 from pipeline.train.resuming import Begun, modern, what_must_stay
 from pipeline.train.state import LossScaleState, OptimizerState, Stateful, States, UpdatesState, WeightsState
 from pipeline.train.validation import run_validation, validation_hooks
@@ -108,7 +109,7 @@ class Trainer:
             returned=self._returned,
         )
         self.replicas = companions.replicas
-        self.rate = self._make_rate()
+        self.rate = RunRate(plan, task, pipelines=self.world.num_pipelines, add_up=collectives.sum_over_all)
         self.clock = self._make_clock()
         self.hooks = Hooks(
             rate_at=lambda microbatch: self.rate(self.work.update(microbatch)),
@@ -117,7 +118,7 @@ class Trainer:
         )
         self._end_step = self.recorder.end_step if self.clock is None else self.clock.end_step
         self.executor = self._make_executor()
-        self.states = States([*self._stateful(), *companions.stateful])
+        self.states = States([*self._stateful(), *self.rate.stateful, *companions.stateful])
         self.progress = LiveProgress(self.world.control)
         self.log = self._make_log() if self.is_last else None
         self.work: Work  # of the segment under way
@@ -133,15 +134,6 @@ class Trainer:
         if self.world.control is not None:
             self.world.control.when_looked_at(self.seen)
         self._recall: Callable[[], bool] = lambda: False  # what a checkpoint has of this replica alone
-
-    def _make_rate(self) -> LearningRate:
-        by_epoch = make_learning_rate(
-            scaled(self.settings, pipelines=self.world.num_pipelines),
-            updates_per_epoch=self.calendar.updates_per_epoch,
-            batches_per_epoch=self.calendar.batches_per_epoch,
-            photos=self.task.photos,
-        )
-        return lambda update: by_epoch(update - self.calendar.shift)
 
     @property
     def is_last(self) -> bool:
@@ -344,7 +336,9 @@ class Trainer:
             self.by_saver(lambda: keep(epochs, self.stage.model_state()))
         pipelines, place = self.replicas.shares()
         if self.calendar.validates(self.batches):
-            self._validate(pipelines=pipelines, pipeline=place)
+            fallen = self.rate.validated(self.batches, self._validate(pipelines=pipelines, pipeline=place))
+            if fallen and self.log is not None:
+                self.log.log.say(fallen)
         if self.calendar.checkpoints(self.batches):
             save_own(self)
             self.save()
@@ -367,8 +361,8 @@ class Trainer:
         if self.log is not None:
             self.log.close()
 
-    def _validate(self, *, pipelines: int, pipeline: int) -> None:
-        """Pipeline `pipeline` of the `pipelines` that take part does its share."""
+    def _validate(self, *, pipelines: int, pipeline: int) -> dict[str, float]:
+        """Pipeline `pipeline` of the `pipelines` that take part does its share; its sums, on the last stage."""
         val = self.task.val
         assert val is not None
         plan = ValidationPlan(
@@ -383,6 +377,7 @@ class Trainer:
         sums = run_validation(self.executor, self.transport, program, hooks)
         if self.log is not None:
             self.log.validated(self.batches, sums or dict.fromkeys(self.task.criterion.names, 0.0))
+        return sums
 
     def save(self) -> None:
         """Writes a checkpoint: the stages of one pipeline, whose weights are those of every pipeline."""

@@ -1,0 +1,35 @@
+"""A learning rate that falls when the validation loss does not any more: torch's ReduceLROnPlateau, as a value.
+
+loss     2.0  1.5  1.6  1.5  1.7  1.4        with a patience of 2
+waited   0    0    1    2    0    0
+scale    1    1    1    1    0.1  0.1
+"""
+
+from __future__ import annotations
+
+from math import isfinite
+from typing import NamedTuple
+
+PATIENCE = 10  # validations
+THRESHOLD = 1e-4  # the part of the best loss by which a better one is lower
+
+
+class Plateau(NamedTuple):
+    """What has come of all validations so far.
+
+    seen: how many there were. scale: of the rate. waited: validations since the `best` loss, or since the rate fell.
+    """
+
+    seen: int = 0
+    scale: float = 1.0
+    waited: int = 0
+    best: float | None = None
+
+    def after(self, loss: float, *, patience: int, factor: float) -> Plateau:
+        """With one validation more."""
+        more = self._replace(seen=self.seen + 1, waited=0)
+        if isfinite(loss) and (self.best is None or loss < self.best - THRESHOLD * abs(self.best)):
+            return more._replace(best=loss)
+        if self.waited < patience:
+            return more._replace(waited=self.waited + 1)
+        return more._replace(scale=self.scale * factor)
