@@ -17,6 +17,7 @@ from pipeline.core.option_values import (
     parse_bandwidth,
     parse_betas,
     parse_milestones,
+    parse_parts,
     parse_staleness,
     parse_stepsize,
     parse_wave,
@@ -183,16 +184,16 @@ class Settings:
     nesterov: bool = flag(False, "Nesterov's momentum")
     adam_betas: tuple[float, float] = flag(
         (0.9, 0.999),
-        "of adamw and lamb: how slowly their two moments forget",
+        "of adam, adamw and lamb: how slowly their two moments forget",
         convert=parse_betas,
         metavar="B1,B2",
-        rules=("adamw", "lamb"),
+        rules=("adamw", "lamb", "adam"),
     )
     adam_eps: float | None = flag(
         None,
-        "added to the root of the second moment (default: adamw 1e-7, lamb 1e-6)",
+        "added to the root of the second moment (default: adamw 1e-7, lamb 1e-6, adam 1e-8)",
         above=0,
-        rules=("adamw", "lamb"),
+        rules=("adamw", "lamb", "adam"),
     )
     weight_decay: float = flag(5e-4, "L2; for adamw and lamb decoupled", least=0, instead={"bert": 0.01})
     no_decay_norm_bias: bool = flag(False, "no weight decay on norms and biases")
@@ -204,7 +205,9 @@ class Settings:
     )
     warmup_epochs: float | None = flag(None, "epochs of warm-up (default: ResNet 1, lbsgd 5)", metavar="N", least=0)
     warmup_steps: int | None = flag(None, "updates of warm-up (default: BERT 2000)", least=0)
-    warmup_from: float = flag(0.0, "rate from which the warm-up rises", least=0, rules=("sgd", "adamw", "lars", "lamb"))
+    warmup_from: float = flag(
+        0.0, "rate from which the warm-up rises", least=0, rules=("sgd", "adamw", "lars", "lamb", "adam")
+    )
     lr_milestones: tuple[int, ...] | None = flag(
         None, "epochs at which step acts (default: 1/2, 3/4)", convert=parse_milestones, metavar="A,B"
     )
@@ -297,6 +300,13 @@ class Settings:
     )
     compress_warmup: int = flag(
         0, "updates before dgc sends as little as --compressor says; the paper's: 4 epochs", least=0, of=("dgc",)
+    )
+    compress_warmup_parts: tuple[float, ...] | None = flag(
+        None,
+        "what it sends until then, each for as long (default: 1/4, 1/16, 1/64, 1/256)",
+        convert=parse_parts,
+        metavar="A,B",
+        of=("dgc",),
     )
     clip_local_norm: float | None = flag(
         None, "largest gradient norm of a stage; each of N replicas clips to N^-1/2 of it", above=0, of=("dgc",)

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 from conftest import thorough
 from heturun_jobs import ROOT, clean_environment
 from test_datasets import with_cifar10
@@ -19,11 +20,13 @@ from pipeline.compat.chocosgd import lines, places
 from pipeline.compat.chocosgd.flags import FLAGS, parse
 from pipeline.compat.chocosgd.sizes import message_bytes, parameter_sizes
 from pipeline.compat.chocosgd.translate import ChocoJob, translate
+from pipeline.core.group import Group
 from pipeline.errors import UserError
 from pipeline.placement import load_placement
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.catalogue import LOCAL
+from pipeline.sync.dialogue import Exchange, Standing
 from pipeline.train.optim import make_learning_rate
 
 README = """
@@ -40,6 +43,7 @@ README = """
 """
 READS = "--arch rnn_lm --data wikitext2"
 CHOCO = "--optimizer parallel_choco --graph_topology ring --n_mpi_process 4 --comm_op"
+WARMING = "--optimizer dgc --comm_op top-k --keep_ratio 0.01 --compress_warmup_epochs 2 --compress_warmup_values"
 STRICT = "--lr_schedule_scheme strict --lr_fields 0.1,0.2 --lr_scale_indicators 0"
 CONVEX = "--lr_schedule_scheme custom_convex_decay --lr_gamma 1 --lr_mu 1 --lr_alpha 1"
 WHERE = {
@@ -326,6 +330,36 @@ def test_the_processes_of_a_worker_share_its_batch_and_are_one_to_others() -> No
         job(f"{line} --n_sub_process 3")
 
 
+def test_both_families_have_a_rate_that_falls_on_a_plateau() -> None:
+    line = "--lr_schedule_scheme reduce_on_plateau --lr_decay 4 --lr_patience 2"
+    made = settings(line)
+    assert (made.lr_schedule, made.lr_factor, made.lr_patience) == ("plateau", 0.25, 2) and not job(line).remarks
+    assert made == settings("--lr_scheduler ReduceLROnPlateau --lr_decay 0.25 --lr_patience 2")
+
+
+@pytest.mark.parametrize(
+    ("how", "sync", "moments"),
+    [("", "allreduce", "keep"), ("--graph_topology ring", "d_psgd", "reset"), ("--local_step 4", "local_sgd", "reset")],
+)
+def test_adam_stays_together_as_sgd_does(how: str, sync: str, moments: str) -> None:
+    line = f"--optimizer adam --adam_beta_1 0.8 --adam_beta_2 0.9 --adam_eps 1e-5 --n_mpi_process 4 {how}"
+    line += " --local_adam_memory_treatment reset --lr_warmup yes --use_nesterov yes"
+    for made in (settings(line), parse_bert(job(f"{line} {READS}").options)):
+        assert (made.optimizer, made.adam_betas, made.adam_eps) == ("adam", (0.8, 0.9), 1e-5)
+        assert (made.sync, made.sync_momentum) == (sync, moments)
+    assert "--use_nesterov: no effect with --optimizer adam, which has --adam_beta_1" in job(line).remarks
+
+
+def test_the_warm_up_of_dgc_drops_what_it_is_told_to() -> None:
+    """Of 1,000 numbers, in epochs of 100 updates."""
+    sync = make_synchroniser(settings(f"--n_mpi_process 4 --batch_size 125 {WARMING} 0.5,0.875"))
+    for step, sent in ((100, 500), (101, 125), (201, 10)):
+        talk = sync.combine(torch.arange(1000.0), step, Group(0, (0, 1)))
+        next(talk)
+        request = talk.send(Standing(0, 0, (0, 1)))
+        assert isinstance(request, Exchange) and request.payloads[1][0].numel() == sent
+
+
 def test_the_two_families_of_flags_decay_alike() -> None:
     divided = settings("--lr_schedule_scheme custom_multistep --lr_change_epochs 2,3 --lr_decay 10")
     assert divided == settings("--lr_scheduler MultiStepLR --lr_milestones 2,3 --lr_decay 0.1")
@@ -347,10 +381,15 @@ def test_the_two_families_of_flags_decay_alike() -> None:
         ("--arch rnn_lm", "--arch rnn_lm: not here for --data cifar10; give resnet20, any of 6n + 2"),
         (f"{READS} --n_sub_process 2", "--n_sub_process 2: a worker reads its text alone; give 1"),
         ("--partition_data other", "--partition_data other: expected random, sorted or dirichlet:ALPHA; give random"),
-        ("--optimizer adam", "--optimizer adam: expected sgd, ef_sign_sgd, allreduce, "),
+        ("--optimizer lion", "--optimizer lion: expected sgd, ef_sign_sgd, allreduce, "),
         ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 exchanges after every step; give 1"),
         (f"{STRICT},1", "--lr_schedule_scheme strict: expected two rates and 0, 1 or 2 for each of the 1 parts"),
-        ("--lr_scheduler ReduceLROnPlateau", "--lr_scheduler ReduceLROnPlateau: expected MultiStepLR, ExponentialLR"),
+        ("--lr_scheduler CyclicLR", "--lr_scheduler CyclicLR: expected MultiStepLR, ExponentialLR"),
+        ("--lr_scheduler ReduceLROnPlateau --lr_milestones 3", "--lr_milestones: on a plateau the validation loss"),
+        ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the rate would not fall"),
+        ("--lr_scheduler ReduceLROnPlateau --eval_freq 0", "--eval_freq 0: a plateau is counted in validations"),
+        ("--optimizer adam --local_adam_memory_treatment x", "expected keep, average, reset"),
+        (f"{WARMING} 0.5,1", "--compress_warmup_values 0.5,1: expected parts of 1"),
         ("--optimizer dgc --graph_topology ring", "--optimizer dgc: all hear all; give --graph_topology complete"),
         ("--optimizer parallel_choco", "--comm_op None: --optimizer parallel_choco expects one of sign"),
         (f"{CHOCO} top-k", "--comm_op top-k: neither was given; give one"),

@@ -192,7 +192,7 @@ def group_of(settings: Settings) -> dict[str, Any]:
     return group
 
 
-@pytest.mark.parametrize("name", ["adamw", "lamb"])
+@pytest.mark.parametrize("name", ["adamw", "lamb", "adam"])
 def test_adams_numbers_reach_the_rule(name: str) -> None:
     group = group_of(Settings(optimizer=name, adam_betas=(0.8, 0.98), adam_eps=1e-5))
     assert (group["betas"], group["eps"]) == ((0.8, 0.98), 1e-5)

@@ -55,6 +55,14 @@ def parse_betas(text: str) -> tuple[float, float]:
     return first, second
 
 
+def parse_parts(text: str) -> tuple[float, ...]:
+    """Numbers from '0.25,0.0625'; raises `UserError`."""
+    try:
+        return tuple(float(word) for word in text.split(","))
+    except ValueError:
+        raise UserError(f"--compress-warmup-parts {text}: expected numbers, as in 0.25,0.0625") from None
+
+
 def is_path(given: str) -> bool:
     """Whether this is a file's name and none of a table: ./edges, edges.txt."""
     return "." in given or "/" in given

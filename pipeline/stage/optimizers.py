@@ -33,8 +33,8 @@ def make_optimizer(
     """A function from parameters (or groups of them) to a torch optimiser; the name is one of the rules below.
 
     SGD: g += decay w; v = momentum v + g; w -= rate v. AdamW decouples the decay. `eps` is the reference's 1e-7 for
-    AdamW and the paper's 1e-6 for LAMB, unless given. lbsgd is SGD at rates that the caller raises, but where its
-    `warmup_strategy` is "lars" every layer has a rate of its own.
+    AdamW and the papers' 1e-6 for LAMB and 1e-8 for Adam, unless given. lbsgd is SGD at rates that the caller raises,
+    but where its `warmup_strategy` is "lars" every layer has a rate of its own.
 
     torch's fused rules take one pass over memory, on CPU 3 to 6 times faster. Where a flat tensor is cut does not
     change their bits if the parts are multiples of 16 elements; in a tail the last bit may differ. LARS, LAMB and lbsgd
@@ -46,6 +46,7 @@ def make_optimizer(
     sgd = partial(
         torch.optim.SGD, lr=learning_rate, momentum=momentum, nesterov=nesterov, weight_decay=weight_decay, fused=fused
     )
+    adam = partial(torch.optim.Adam, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused)
     adamw = partial(torch.optim.AdamW, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused)
     lars = partial(Lars, lr=learning_rate, momentum=momentum, weight_decay=weight_decay)
     lamb = partial(Lamb, lr=learning_rate, betas=betas, weight_decay=weight_decay)
@@ -55,7 +56,7 @@ def make_optimizer(
         "lars": lars,
         "lamb": partial(lamb, eps=1e-6 if eps is None else eps),
         "lbsgd": partial(lars, rates=lbsgd_rates) if warmup_strategy == "lars" else sgd,
-        "adam": partial(torch.optim.Adam, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused),
+        "adam": partial(adam, eps=1e-8 if eps is None else eps),
         "rmsprop": partial(torch.optim.RMSprop, lr=learning_rate, alpha=0.9, weight_decay=weight_decay),
         "adagrad": partial(Adagrad, lr=learning_rate, weight_decay=weight_decay),
         "signum": partial(SignMomentum, lr=learning_rate, momentum=momentum, weight_decay=weight_decay),

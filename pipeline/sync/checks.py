@@ -34,6 +34,8 @@ def check_replicas(settings: Any, flags: Iterable[Flag], *, splits_batches: bool
             raise UserError(f"{option(each.field)} needs {_any_of(each.of)}")
     _check_local_sgd(settings)
     _check_compression(settings)
+    if settings.compress_warmup_parts is not None:
+        _check_warmup_parts(settings)
     if settings.topology is not None and not is_own(settings.topology) and not is_path(settings.topology):
         read_name(settings.topology)
     if settings.sync_momentum != "keep" and sync == "adpsgd" and settings.adpsgd_matching == "async":
@@ -130,6 +132,14 @@ def _check_compression(settings: Any) -> None:
         raise UserError(f"--gc-type {settings.gc_type} and --compressor {settings.compressor}: give one")
     if settings.synchroniser not in (*SERVED, "ef_sgd"):
         raise UserError(f"--gc-type {settings.gc_type} needs --kvstore or --pipeline hetpipe")
+
+
+def _check_warmup_parts(settings: Any) -> None:
+    if not all(0 < part <= 1 for part in settings.compress_warmup_parts):
+        text = ",".join(f"{part:g}" for part in settings.compress_warmup_parts)
+        raise UserError(f"--compress-warmup-parts {text}: expected numbers above 0 and up to 1, as in 0.25,0.0625")
+    if not settings.compress_warmup:
+        raise UserError("--compress-warmup-parts needs --compress-warmup: for how many updates?")
 
 
 def _check_hetpipe(settings: Any, *, splits_batches: bool) -> None:

@@ -49,7 +49,8 @@ class Dgc(Plain):
     """Gives the optimiser, which is SGD with this `momentum`, what makes it go along d.
 
     chosen: sends a few numbers as they are, which are those that it takes. seed: of what it draws.
-    warm_up: updates before it is so few. clip: c, of the gradient of this stage; None: any.
+    warm_up: updates before it is so few. at_first: the parts that are sent until then.
+    clip: c, of the gradient of this stage; None: any.
     """
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
@@ -64,10 +65,11 @@ class Dgc(Plain):
         nesterov: bool = False,
         seed: int = 0,
         warm_up: int = 0,
+        at_first: Sequence[float] = WARM_UP,
         clip: float | None = None,
     ) -> None:
         self._chosen, self._momentum, self._nesterov, self._seed = chosen, momentum, nesterov, seed
-        self._warm_up, self._clip = warm_up, clip
+        self._warm_up, self._at_first, self._clip = warm_up, at_first, clip
         self._part = chosen.part  # that the coder sends
         self._parts: Sequence[Part] = ()
         self._coder: ByParameter | None = None
@@ -108,7 +110,7 @@ class Dgc(Plain):
     def _mean(self, v: Tensor, step: int, group: Group) -> Dialogue[tuple[Tensor, Tensor]]:
         """The mean of the members' C(v), added up in the same order by all, and where this one's took something."""
         mine = (yield from locate()).pipeline
-        part = sent_after(step - 1, self._chosen.part, warm_up=self._warm_up)
+        part = sent_after(step - 1, self._chosen.part, warm_up=self._warm_up, at_first=self._at_first)
         if self._coder is None or part != self._part:
             self._coder, self._part = self._begun(v, part, draw(self._seed, group.members.index(mine), step)), part
         coder = self._coder
@@ -129,13 +131,13 @@ class Dgc(Plain):
         self._vectors = {name: tensors[name].clone() for name in self.remembers if name in tensors}
 
 
-def sent_after(updates: int, wanted: float, *, warm_up: int) -> float:
+def sent_after(updates: int, wanted: float, *, warm_up: int, at_first: Sequence[float] = WARM_UP) -> float:
     """The part of all numbers that is sent after so many updates.
 
     >>> [sent_after(updates, 0.01, warm_up=6) for updates in (0, 1, 2, 4, 5, 6)]
     [0.25, 0.25, 0.0625, 0.015625, 0.015625, 0.01]
     """
-    larger = [part for part in WARM_UP if part > wanted]
+    larger = [part for part in at_first if part > wanted]
     return larger[updates * len(larger) // warm_up] if larger and updates < warm_up else wanted
 
 
@@ -166,5 +168,6 @@ def dgc(settings: SyncSettings) -> Dgc:
         nesterov=settings.nesterov,
         seed=settings.seed,
         warm_up=settings.compress_warmup,
+        at_first=settings.compress_warmup_parts or WARM_UP,
         clip=settings.clip_local_norm,
     )

@@ -53,8 +53,6 @@ def _switch(default: bool = False, **known: Any) -> TheirFlag:
     return replace(_text(**known), default=default, kind=truth)
 
 
-_ADAM = "no --optimizer of ChocoSGD is Adam; leave it out"
-
 _ROWS: Table = {
     "arch": _text("resnet20", short="a"),
     "norm": _text("batch"),
@@ -99,7 +97,7 @@ _ROWS: Table = {
     "lr_scheduler": _text(),
     "lr_milestones": _text(kind=epochs),
     "lr_decay": _number(),  # 10, by which --lr_schedule_scheme divides; 0.1, with which --lr_scheduler multiplies
-    "lr_patience": _count(10, refused="ReduceLROnPlateau is not here; --lr_scheduler MultiStepLR is"),
+    "lr_patience": _count(10),
     "lr_fields": _text(),
     "lr_scale_indicators": _text(),
     "lr_onecycle_low": _number(0.15),
@@ -115,10 +113,10 @@ _ROWS: Table = {
     "weight_decay": _number(5e-4, field="weight_decay"),
     "clip_grad": _switch(),
     "clip_grad_val": _number(),
-    "adam_beta_1": _number(0.9, refused=_ADAM),
-    "adam_beta_2": _number(0.999, refused=_ADAM),
-    "adam_eps": _number(1e-8, refused=_ADAM),
-    "local_adam_memory_treatment": _text(refused=_ADAM),
+    "adam_beta_1": _number(0.9),
+    "adam_beta_2": _number(0.999),
+    "adam_eps": _number(1e-8),
+    "local_adam_memory_treatment": _text(),
     # how workers stay together
     "optimizer": _text("sgd"),
     "graph_topology": _text("complete"),
@@ -129,9 +127,7 @@ _ROWS: Table = {
     "quantize_level": _count(),
     "is_biased": _switch(),
     "compress_warmup_epochs": _count(0),
-    "compress_warmup_values": _text(
-        "0.75,0.9375,0.984375,0.996,0.999", refused="the warm-up drops what the paper does; leave it out"
-    ),
+    "compress_warmup_values": _text("0.75,0.9375,0.984375,0.996,0.999"),
     "consensus_stepsize": _number(0.9),
     "evaluate_consensus": _switch(),
     "majority_vote": _switch(),

@@ -24,8 +24,8 @@ IN_PIECES: Mapping[str, tuple[str, ...]] = {  # schemes that say every rate them
     "custom_one_cycle": ONE_CYCLE,
     "custom_convex_decay": CONVEX,
 }
-SCHEMES = ("custom_multistep", *IN_PIECES)
-SCHEDULERS = ("MultiStepLR", "ExponentialLR")
+SCHEMES = ("custom_multistep", *IN_PIECES, "reduce_on_plateau")
+SCHEDULERS = ("MultiStepLR", "ExponentialLR", "ReduceLROnPlateau")
 INDICATORS = {"0": "linear", "1": "poly", "2": "convex"}
 
 
@@ -115,11 +115,32 @@ def _decay(asked: Asked) -> Iterator[str]:
     if scheduler == "ExponentialLR":
         rate, epochs = learning_rate(asked), asked["num_epochs"]
         yield from _in_pieces([Piece(epochs, rate, rate * factor**epochs, "exponential")])
+    elif on_plateau(asked):
+        yield from _plateau(asked, factor)
     elif changes or milestones:
         yield from ("--lr-schedule", "step", "--lr-milestones", ",".join(map(str, changes or milestones)))
         yield from ("--lr-factor", written(factor))
     else:
         yield from ("--lr-schedule", "constant")
+
+
+def on_plateau(asked: Asked) -> bool:
+    """Whether the rate falls when the validation loss does not, as either family says it."""
+    return bool(asked["lr_schedule_scheme"] == "reduce_on_plateau" or asked["lr_scheduler"] == "ReduceLROnPlateau")
+
+
+def _plateau(asked: Asked, factor: float) -> tuple[str, ...]:
+    for name in ("lr_change_epochs", "lr_milestones"):
+        if asked[name]:
+            raise UserError(f"--{name}: on a plateau the validation loss says when the rate falls; leave it out")
+    if factor >= 1:
+        raise UserError(
+            f"--lr_decay {asked['lr_decay']:g}: the rate would not fall; give 10, or 0.1 with --lr_scheduler"
+        )
+    for name, least in (("lr_patience", 0), ("eval_freq", 1)):
+        if asked[name] < least:
+            raise UserError(f"--{name} {asked[name]}: a plateau is counted in validations; give {least} or more")
+    return ("--lr-schedule", "plateau", "--lr-factor", written(factor), "--lr-patience", str(asked["lr_patience"]))
 
 
 def curve(asked: Asked) -> list[Piece]:

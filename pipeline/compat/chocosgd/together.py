@@ -1,12 +1,14 @@
 """What keeps ChocoSGD's workers together, in our options: --optimizer, --graph_topology, --comm_op and --local_step.
 
 sgd            all-reduce, or D-PSGD where the graph is not complete; with several local steps local SGD
+adam           the same, with Adam's updates
 any other      the synchroniser that is called so (`pipeline.sync.catalogue`)
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 
 from pipeline.compat.chocosgd.flags import written
 from pipeline.compat.chocosgd.rates import neighbourhoods
@@ -33,6 +35,8 @@ USED: Mapping[str, tuple[str, ...]] = {  # by which compressor
     "random-k": ("compress_ratio", "keep_ratio", "is_biased"),
 }
 OWN_COMPRESSOR: Mapping[str, str] = {"ef_sign_sgd": "sign", "powersgd": "low-rank:4"}
+ADAM = "adam"
+TREATMENTS = ("keep", "average", "reset")  # of its moments, where weights are averaged
 VOTING = ("signum", "sign_sgd")  # whose votes have a momentum of their own
 
 
@@ -46,10 +50,11 @@ def synchroniser_of(asked: Asked) -> str:
     complete = spelt_as_here(asked["graph_topology"]) == "complete"
     if steps < 1:
         raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
-    if optimizer == "sgd":
+    if optimizer in ("sgd", ADAM):
         return "d_psgd" if not complete else ALLREDUCE if steps == 1 else "local_sgd"
     name = "signum" if optimizer == "sign_sgd" and asked["majority_vote"] else spelt(optimizer)
     known = (*ALSO, *(each for each, sync in SYNCHRONISERS.items() if not sync.servers and each not in ALSO.values()))
+    known = (*known, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
         raise UserError(
             f"--optimizer {optimizer}: expected {', '.join(known)}; give one of them{meant(optimizer, known)}"
@@ -84,6 +89,23 @@ def together_words(asked: Asked) -> Iterator[str]:
         yield from ("--consensus-every", str(asked["summary_freq"]))
 
 
+def adam_words(asked: Asked) -> Iterator[str]:
+    """Those of --optimizer adam; none of any other."""
+    if asked["optimizer"] != ADAM:
+        return
+    betas, treatment = (asked["adam_beta_1"], asked["adam_beta_2"]), asked["local_adam_memory_treatment"]
+    if treatment not in (None, *TREATMENTS):
+        raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; give one")
+    yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(written, betas)))
+    yield from ("--adam-eps", written(asked["adam_eps"]))
+    if treatment and _mixes(asked):
+        yield from ("--sync-momentum", treatment)
+
+
+def _mixes(asked: Asked) -> bool:
+    return asked["n_mpi_process"] > 1 and SYNCHRONISERS[synchroniser_of(asked)].mixes
+
+
 def votes(asked: Asked) -> bool:
     return asked["n_mpi_process"] > 1 and synchroniser_of(asked) in VOTING
 
@@ -99,6 +121,18 @@ def words_of_epochs(asked: Asked, *, iterations: int) -> Iterator[str]:
             yield from ("--initial-step-method", "multiple_processes")
     if asked["compress_warmup_epochs"] and name == "dgc":
         yield from ("--compress-warmup", str(asked["compress_warmup_epochs"] * iterations))
+        if "compress_warmup_values" in asked.given:
+            yield from ("--compress-warmup-parts", ",".join(map(written, _kept_at_first(asked))))
+
+
+def _kept_at_first(asked: Asked) -> list[float]:
+    """What each of --compress_warmup_values does not drop."""
+    given = asked["compress_warmup_values"]
+    with suppress(ValueError):
+        parts = [1 - float(dropped) for dropped in given.split(",")]
+        if all(0 < part <= 1 for part in parts):
+            return parts
+    raise UserError(f"--compress_warmup_values {given}: expected parts of 1 that are dropped; give e.g. 0.75,0.9375")
 
 
 def compressor_of(asked: Asked) -> str | None:
@@ -153,9 +187,16 @@ def idle_together(asked: Asked) -> Iterator[tuple[str, bool, str]]:
     yield ("consensus_stepsize", name in _of("consensus_stepsize"), optimizer)
     yield ("majority_vote", asked["optimizer"] == "sign_sgd", f"{optimizer}: it is of sign_sgd")
     yield ("compress_warmup_epochs", name == "dgc", f"{optimizer}: it is of dgc")
+    warms_up = name == "dgc" and asked["compress_warmup_epochs"] > 0
+    yield ("compress_warmup_values", warms_up, "no --compress_warmup_epochs of dgc")
+    adam = asked["optimizer"] == ADAM
+    for flag in ("adam_beta_1", "adam_beta_2", "adam_eps", "local_adam_memory_treatment"):
+        yield (flag, adam, f"{optimizer}: it is of adam")
+    yield ("local_adam_memory_treatment", not adam or _mixes(asked), "workers that always agree")
     yield ("turn_on_local_step_from", asked["local_step"] > 1, "--local_step 1")
     for flag in ("momentum_factor", "use_nesterov"):
         yield (flag, not votes(asked), f"{optimizer}, whose votes have a momentum of 0.9")
+        yield (flag, not adam, f"{optimizer}, which has --adam_beta_1")
     agree = name in (ALLREDUCE, "d_psgd") and asked["graph_topology"] == "complete"
     yield ("evaluate_consensus", not agree, "workers that always agree")
 

@@ -13,8 +13,16 @@ from typing import NamedTuple
 
 from pipeline.compat.chocosgd.flags import FLAGS, written
 from pipeline.compat.chocosgd.networks import NETWORKS, is_text, model_words, network_of
-from pipeline.compat.chocosgd.rates import CONVEX, IN_PIECES, ONE_CYCLE, rate_words, uneven
-from pipeline.compat.chocosgd.together import idle_together, synchroniser_of, together_words, votes, words_of_epochs
+from pipeline.compat.chocosgd.rates import CONVEX, IN_PIECES, ONE_CYCLE, on_plateau, rate_words, uneven
+from pipeline.compat.chocosgd.together import (
+    ADAM,
+    adam_words,
+    idle_together,
+    synchroniser_of,
+    together_words,
+    votes,
+    words_of_epochs,
+)
 from pipeline.compat.their_flags import Asked, remarks_of
 from pipeline.core.flags import option
 from pipeline.data.plan import Plan
@@ -81,9 +89,8 @@ def translate(asked: Asked, *, samples: int, started: str, cores: int, gpus: int
 def options_of(asked: Asked) -> list[str]:
     """Those that depend on neither the data nor the machine; raises as `translate`."""
     remarks_of(FLAGS, asked.values)
-    return [
-        word for part in (_alone, _model, _length, rate_words, _clip, together_words, _kept) for word in part(asked)
-    ]
+    parts = (_alone, _model, _length, rate_words, adam_words, _clip, together_words, _kept)
+    return [word for part in parts for word in part(asked)]
 
 
 def processes(asked: Asked) -> int:
@@ -109,7 +116,7 @@ def folder_of(asked: Asked, *, started: str) -> PurePath:
 def _alone(asked: Asked) -> Iterator[str]:
     for name, flag in FLAGS.items():
         value = asked[name]
-        if flag.field in ("momentum", "nesterov") and votes(asked):
+        if flag.field in ("momentum", "nesterov") and (votes(asked) or asked["optimizer"] == ADAM):
             continue
         if flag.field and value is not False:
             yield option(flag.field)
@@ -133,7 +140,9 @@ def _reading(asked: Asked) -> Iterator[str]:
     """Of the language model; each worker has its part of the text anyway."""
     if asked["n_sub_process"] != 1:
         raise UserError(f"--n_sub_process {asked['n_sub_process']}: a worker reads its text alone; give 1")
-    yield from ("--optimizer", "sgd", "--sequence-length", str(asked["rnn_bptt_len"]))
+    if asked["optimizer"] != ADAM:
+        yield from ("--optimizer", "sgd")
+    yield from ("--sequence-length", str(asked["rnn_bptt_len"]))
     if not asked["rnn_tie_weights"]:
         yield "--untied"
 
@@ -222,7 +231,8 @@ def _without_effect(asked: Asked) -> Iterator[str]:
         ("lr_warmup_epochs", asked["lr_warmup"], "--lr_warmup False"),
         ("lr_scaleup_init_lr", asked["lr_warmup"], "--lr_warmup False"),
         ("lr_warmup_epochs_upper_bound", asked["lr_warmup"], "--lr_warmup False"),
-        ("lr_decay", whole and _falls(asked), "no epochs at which the rate falls"),
+        ("lr_decay", whole and (_falls(asked) or on_plateau(asked)), "no epochs at which the rate falls"),
+        ("lr_patience", whole and on_plateau(asked), "a rate that waits for no plateau"),
         *((flag, flag in IN_PIECES.get(scheme, ()), "this --lr_schedule_scheme") for flag in OF_PIECES),
         ("display_tracked_time", asked["track_time"], "--track_time False"),
     )
