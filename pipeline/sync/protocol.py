@@ -26,15 +26,11 @@ Partners = Literal["partial", "all", "matching", "none"]
 
 
 class Part(NamedTuple):
-    """Where a parameter lies in a flat vector: x[start : start + shape.numel()].
-
-    members: of a bucket, which is their numbers end to end, without what lies between them.
-    """
+    """Where a parameter lies in a flat vector: x[start : start + shape.numel()]."""
 
     name: str
     shape: Size
     start: int
-    members: tuple[Part, ...] = ()
 
 
 ERROR = "error_memory"  # what compression has left out so far

@@ -91,6 +91,12 @@ class ByParameter:
         return list(zip(*columns, strict=True))
 
 
+class SeveralParts(Part):
+    """A bucket: the numbers of its members end to end, without what lies between them."""
+
+    members: tuple[Part, ...]
+
+
 def buckets(parts: Sequence[Part], least: int = 0, most: int = MOST) -> tuple[Part, ...]:
     """What is compressed by itself: every parameter; neighbours together, until they have `least` numbers.
 
@@ -129,7 +135,9 @@ def _bucket(members: Sequence[Part]) -> Part:
     first, count = members[0], sum(member.shape.numel() for member in members)
     if len(members) == 1:
         return first
-    return Part(f"{first.name} to {members[-1].name}", Size((count,)), first.start, tuple(members))
+    bucket = SeveralParts(f"{first.name} to {members[-1].name}", Size((count,)), first.start)
+    bucket.members = tuple(members)
+    return bucket
 
 
 def _in_rows(part: Part, most: int) -> list[Part]:
@@ -145,18 +153,17 @@ def _in_rows(part: Part, most: int) -> list[Part]:
 
 def of_part(x: Tensor, part: Part) -> Tensor:
     """That parameter's numbers, in x's memory; of a bucket a copy, for `put_back`."""
-    if part.members:
+    if isinstance(part, SeveralParts):
         return torch.cat([of_part(x, member) for member in part.members])
     return x[part.start : part.start + part.shape.numel()]
 
 
 def put_back(x: Tensor, part: Part, own: Tensor) -> None:
     """Lets x have what was written to `own`, which `of_part` gave."""
-    at = 0
-    for member in part.members:
-        count = member.shape.numel()
-        of_part(x, member).copy_(own[at : at + count])
-        at += count
+    if isinstance(part, SeveralParts):
+        pieces = torch.split(own, [member.shape.numel() for member in part.members])
+        for member, piece in zip(part.members, pieces, strict=True):
+            of_part(x, member).copy_(piece)
 
 
 def _end_to_end(payloads: Sequence[Payload]) -> Payload:
@@ -166,7 +173,9 @@ def _end_to_end(payloads: Sequence[Payload]) -> Payload:
 
 def check_finite(x: Tensor, parts: Sequence[Part]) -> None:
     """Raises `UserError` for a vector with numbers that are not, naming their parameter."""
-    for part in (member for each in parts for member in each.members or (each,)):
+    for part in parts:
+        if isinstance(part, SeveralParts):
+            check_finite(x, part.members)
         wrong = int((~of_part(x, part).isfinite()).sum())
         if wrong:
             raise UserError(
