@@ -41,14 +41,14 @@ def test_a_joiner_takes_the_plateau_of_its_giver(plateau: Plateau) -> None:
 
 def ended(folder: Path, **options: Any) -> list[torch.Tensor]:
     """After six epochs of two updates, at a rate that moves weights, but makes no loss better."""
-    usual: dict[str, Any] = {"epochs": 6, "learning_rate": 1e-6, "lr_factor": 0.5, "warmup_steps": 0}
-    usual |= {"task": {"train_size": 32}, "pipelines": 2, "stages": 2, "checkpoint": str(folder / "ck")}
+    usual: dict[str, Any] = {"epochs": 6, "learning_rate": 1e-6, "lr_factor": 0.5, "warmup_epochs": 0}
+    usual |= {"task": {"train_size": 32}, "pipelines": 2, "checkpoint": str(folder / "ck")}
     train_here(folder, **usual | options)
     return [tensor for _, tensor in sorted(final(folder / "ck").items())]
 
 
 @pytest.mark.parametrize("sync", ["allreduce", "parallel_choco"])
-def test_all_stages_and_replicas_go_as_if_they_had_known_the_epochs(tmp_path: Path, sync: str) -> None:
+def test_all_replicas_go_as_if_they_had_known_the_epochs(tmp_path: Path, sync: str) -> None:
     known = ended(tmp_path / "step", sync=sync, lr_schedule="step", lr_milestones=(3, 5))
     assert all(map(torch.equal, known, ended(tmp_path / "whole", sync=sync, **PLATEAU)))
     middle = str(tmp_path / "whole" / "ck" / "step-00000008")  # it has fallen once, and waited once since
@@ -56,8 +56,22 @@ def test_all_stages_and_replicas_go_as_if_they_had_known_the_epochs(tmp_path: Pa
     assert not all(map(torch.equal, known, ended(tmp_path / "patient", sync=sync, lr_schedule="plateau")))
 
 
+@pytest.mark.parametrize("sync", ["allreduce", "d_psgd"])
+def test_stages_that_know_no_loss_lower_their_rate_at_the_same_update(tmp_path: Path, sync: str) -> None:
+    def epochs(run: str, **more: Any) -> list[tuple[float, float]]:
+        metrics = tmp_path / f"{run}.jsonl"
+        more |= {"pipeline": "gpipe", "sync": sync, "epochs": 8, "learning_rate": 1.0, "lr_factor": 0.5}
+        train_here(tmp_path / run, pipelines=2, stages=2, task={"train_size": 32}, metrics=str(metrics), **more)
+        rows = map(json.loads, metrics.read_text().splitlines())
+        return [(row["lr"], row["loss"]) for row in rows if row["event"] == "train"]
+
+    found = epochs("plateau", lr_schedule="plateau", lr_patience=0, warmup_epochs=0)
+    falls = tuple(epoch for epoch in range(1, 8) if found[epoch][0] < found[epoch - 1][0])
+    assert falls and found == epochs("step", lr_schedule="step", lr_milestones=falls, warmup_epochs=0)
+
+
 def test_validations_of_the_warm_up_and_of_a_run_cut_short_do_not_count(tmp_path: Path) -> None:
-    options: dict[str, Any] = {"warmup_steps": 4, "pipeline": "gpipe"}
+    options: dict[str, Any] = {"warmup_epochs": 2}
     known = ended(tmp_path / "step", lr_schedule="step", lr_milestones=(4,), **options)
     ended(tmp_path, max_steps=5, **PLATEAU, **options)
     assert all(map(torch.equal, known, ended(tmp_path, resume="", **PLATEAU, **options)))

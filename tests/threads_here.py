@@ -37,15 +37,16 @@ class Launcher:
         return lambda *values, **more: None
 
 
-def train_here(folder: Path, *, pipelines: int, task: dict[str, Any], **values: Any) -> None:
-    """Trains replicas of one stage to the end."""
+def train_here(folder: Path, *, pipelines: int, task: dict[str, Any], stages: int = 1, **values: Any) -> None:
+    """Trains replicas of so many stages to the end."""
     torch.set_num_threads(1)
     settings = tiny_settings(folder, **{"pipeline": "dp", "microbatches": None, **values})
-    layout = grid(1, pipelines, cpu)
+    layout = grid(stages, pipelines, cpu)
+    size = stages * pipelines
     keeper = Mesh(server(0), KEY, timeout_s=WAIT_S)
     serve(keeper, Store())
     me = Identity(
-        launcher="heturun", rank=0, size=pipelines, local_rank=0, local_size=pipelines, host="localhost",
+        launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",
         placement=layout, threads=True, servers=((SERVER, "localhost"),),
     )  # fmt: skip
     no_picture = {name: lambda path, *_: path.touch() for name in ("draw_timeline", "draw_losses", "draw_reached")}

@@ -16,7 +16,6 @@ from pipeline.train.plateau import PATIENCE, Plateau
 from pipeline.train.state import PlateauState, Stateful
 
 KNOWN = "plateau "  # begins the name of a sum that counts who knows the plateau behind it
-Sums = dict[str, float]
 
 
 class RunRate:
@@ -29,7 +28,9 @@ class RunRate:
         stateful: what it remembers; nothing, where the rate follows from the number of the update.
     """
 
-    def __init__(self, plan: RunPlan, task: Task, *, pipelines: int, add_up: Callable[[Sums], Sums]) -> None:
+    def __init__(
+        self, plan: RunPlan, task: Task, *, pipelines: int, add_up: Callable[[dict[str, float]], dict[str, float]]
+    ) -> None:
         self._settings, self._calendar = plan.settings, plan.calendar
         self._means, self._add_up = task.criterion.means, add_up
         self._schedule = make_learning_rate(
@@ -44,7 +45,7 @@ class RunRate:
     def __call__(self, update: int) -> float:
         return self._schedule(update - self._calendar.shift) * self._state.plateau.scale
 
-    def validated(self, batches: int, sums: Sums) -> str:
+    def validated(self, batches: int, sums: dict[str, float]) -> str:
         """Hears this rank's sums of the validation after so many batches; all ranks do. Why the rate falls, or ""."""
         if not self.stateful or not self._counts(batches):
             return ""
@@ -66,7 +67,7 @@ class RunRate:
         return calendar.validation_due(batches) and calendar.updates_after(batches) - calendar.shift >= warmup
 
 
-def agreed(added: Sums) -> tuple[Plateau, Sums]:
+def agreed(added: dict[str, float]) -> tuple[Plateau, dict[str, float]]:
     """Of what all ranks have added up: the plateau that has seen most, and the sums of the validation.
 
     >>> agreed({"plateau [9, 1.0, 2, 0.5]": 1, "plateau [10, 0.1, 0, 0.5]": 3, "loss": 7.0})
