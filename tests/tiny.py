@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -137,7 +138,11 @@ def groups_of_gloo() -> int:
 
     The first one is held by default arguments of what torch imports when it is needed.
     """
-    return [path.read_text() for path in Path("/proc/self/task").glob("*/comm")].count("gloo_tcp_loop\n")
+    names = []
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has ended since
+            names.append((thread / "comm").read_text())
+    return names.count("gloo_tcp_loop\n")
 
 
 if __name__ == "__main__":
