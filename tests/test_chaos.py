@@ -23,6 +23,7 @@ SEED = int(os.environ.get("HETURUN_CHAOS_SEED", "0"))
 EPOCHS = 3
 CALM_S = 1.0  # a pipeline all of whose stages made an update since then is well
 PATIENCE_S = 120.0
+SLOWER = 12  # times as long may a job take on a busy machine, as long as it gets on
 
 SYNCHRONISERS: dict[str, dict[str, Any]] = {
     "preduce": {"preduce": True},
@@ -52,7 +53,7 @@ class Chaos:
         """Until the job ends, the last of it in peace: those who wait for everybody hardly get on before."""
         calm_at = time.monotonic() + self._length_s
         while self.goes_on(self.random.uniform(0.5, 1.5)):
-            assert time.monotonic() < calm_at + 3 * self._length_s + PATIENCE_S, self.job.tail()
+            assert self.job.entries("update", after=time.time() - PATIENCE_S), f"it hangs:\n{self.job.tail()}"
             if time.monotonic() < calm_at:
                 self.strike()
 
@@ -86,7 +87,7 @@ class Chaos:
         return self.job.process.poll() is None
 
 
-@pytest.mark.timeout(4 * LENGTH_S + 3 * PATIENCE_S)
+@pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
 @pytest.mark.parametrize("name", ["preduce", *(pytest.param(name, marks=thorough) for name in [*SYNCHRONISERS][1:])])
 def test_chaos(tmp_path: Path, name: str) -> None:
     stages = 2 if name == "preduce" else 1

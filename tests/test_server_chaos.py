@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from conftest import thorough
 from faulty_jobs import HEARTBEAT_S, FaultyJob, agreed, same_bits, tiny_job
-from test_chaos import CALM_S, PATIENCE_S, SEED, Chaos
+from test_chaos import CALM_S, PATIENCE_S, SEED, SLOWER, Chaos
 
 LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "40"))
 EPOCH_S = 3.0  # a lost server comes back at the end of one
@@ -91,7 +91,7 @@ def ledgers(job: FaultyJob) -> dict[int, dict[int, dict[tuple[int, int], int]]]:
 
 
 @thorough
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
 @pytest.mark.parametrize("name", ["hetpipe", "dist_async", "dist_sync"])
 def test_chaos_among_servers_loses_no_push_and_repeats_none(tmp_path: Path, name: str) -> None:
     epochs = max(2, round(LENGTH_S / EPOCH_S))
