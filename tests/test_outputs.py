@@ -15,6 +15,7 @@ from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.report.training_log import WhoeverSpeaks
 from pipeline.train import checkpoint
+from pipeline.train.given_profile import GivenProfile
 from pipeline.train.outputs import Output, outputs_of, rescue_weights, try_outputs
 from pipeline.train.run import _balanced as measured_cut
 
@@ -78,7 +79,7 @@ def test_blocks_are_not_measured_when_their_costs_cannot_be_kept(tmp_path: Path)
     settings = tiny_settings(tmp_path, profile=str(tmp_path / "file" / "x"))
     world = join_world(None, timeout_s=60, directory=ROOT)
     with pytest.raises(UserError, match=r"^--profile .*file/x: cannot be written"):
-        measured_cut(settings, tiny_task(), world, print)
+        measured_cut(settings, tiny_task(), world, print, profile=GivenProfile(settings, tiny_task(), world.device))
 
 
 @pytest.mark.parametrize(
