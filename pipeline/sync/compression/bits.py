@@ -144,6 +144,8 @@ def spread(packed: Tensor, table: Tensor, found: Tensor) -> Tensor:
 def looked_up(packed: Tensor, table: Tensor, like: Tensor) -> Tensor:
     """What these bytes stand for, as a new vector, one of its `pieces` after another."""
     found = torch.empty_like(like)
+    if found.numel() <= PIECE:
+        return spread(packed, table, found)
     for piece, place in zip(pieces(found), torch.split(packed, piece_size(found) // table.shape[1]), strict=True):
         spread(place, table, piece)
     return found

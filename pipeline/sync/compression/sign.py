@@ -7,6 +7,7 @@ Karimireddy, Rebjock, Stich, Jaggi, "Error Feedback Fixes SignSGD and other Grad
 
 from __future__ import annotations
 
+from functools import cache
 from operator import ge
 
 import torch
@@ -27,8 +28,12 @@ class ScaledSign(Memoryless):
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         bits, size = (tensor.to(like.device) for tensor in payload)
-        each = table(torch.stack([-size, size]).to(like.dtype), torch.arange(8, device=like.device))
-        return looked_up(bits, each, like)
+        return looked_up(bits, _signs_of_bytes(like.dtype, like.device) * size.to(like.dtype), like)
+
+
+@cache
+def _signs_of_bytes(dtype: torch.dtype, device: torch.device) -> Tensor:
+    return table(torch.tensor([-1, 1], dtype=dtype, device=device), torch.arange(8, device=device))
 
 
 def signs(x: Tensor) -> Tensor:
