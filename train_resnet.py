@@ -14,12 +14,11 @@ import datasets
 from pipeline.cli import parse_resnet
 from pipeline.cluster.world import join_world, report_failures
 from pipeline.models import make_model
+from pipeline.models.catalogue import stem_for
 from pipeline.models.criterion import Classification
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads
-
-SMALL = 64  # pixels; a stem for images up to this side does not shrink them
 
 
 def main() -> None:
@@ -52,7 +51,7 @@ def main() -> None:
 
         example = splits.train.inputs[0]
         side = example[0].shape[-1]
-        stem = "imagenet" if settings.dataset == "imagenet" or side > SMALL else "cifar"
+        stem = stem_for(settings.dataset, side)
         model = make_model(
             settings.model,
             num_classes=splits.train.num_classes,

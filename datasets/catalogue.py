@@ -28,6 +28,11 @@ DATASETS: Mapping[str, dict[str, DataSet]] = {  # by what a sample is
             "`IMAGENET_VAL_ROOT`",
             photos=True,
         ),
+        "imagenet-lmdb": DataSet(
+            home="datasets.imagenet_lmdb:load",
+            help="`--data DIR` with `train.lmdb` and `val.lmdb`, as tensorpack packs them for ChocoSGD",
+            photos=True,
+        ),
         "imagefolder": DataSet(
             home="datasets.imagefolder:load",
             help="`--data DIR` with `train/` and `val/` (or `test/`), any classes, any size",

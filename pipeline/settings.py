@@ -311,6 +311,7 @@ class Settings:
     clip_local_norm: float | None = flag(
         None, "largest gradient norm of a stage; each of N replicas clips to N^-1/2 of it", above=0, of=("dgc",)
     )
+    unmasked_momentum: bool = flag(False, "numbers that were sent keep their momentum", of=("dgc",))
     sync_momentum: str = flag(
         "keep",
         "the optimiser's state at an average; quasi-global: it leads where all have gone, for unequal data",

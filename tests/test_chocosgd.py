@@ -247,6 +247,16 @@ def test_local_steps_begin_at_the_epoch_that_is_asked_for(optimizer: str) -> Non
     assert exchanging == [*range(14_990, 15_001), 15_008, 15_024, 15_040]
 
 
+def test_momentum_is_masked_only_where_that_is_asked_for() -> None:
+    line = "--optimizer dgc --comm_op top-k --keep_ratio 0.01 --n_mpi_process 4"
+    assert settings(line).unmasked_momentum and not settings(f"{line} --mask_momentum True").unmasked_momentum
+
+
+def test_only_imagenet_is_read_from_lmdb() -> None:
+    assert settings("--arch resnet50 --data imagenet --use_lmdb_data True").dataset == "imagenet-lmdb"
+    assert "--use_lmdb_data: no effect with --data cifar10" in job("--use_lmdb_data True").remarks
+
+
 def test_deep_gradient_compression_clips_and_warms_up() -> None:
     line = "--optimizer dgc --comm_op top-k --keep_ratio 0.01 --n_mpi_process 4 --batch_size 125 --clip_grad yes"
     made = settings(f"{line} --clip_grad_val 2 --use_nesterov yes --compress_warmup_epochs 4")

@@ -42,7 +42,9 @@ def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
     return g
 
 
-def papers(steps: int, rate: float, *, warm: bool = False, norm: float = np.inf, nesterov: bool = False) -> Any:
+def papers(
+    steps: int, rate: float, *, warm: bool = False, norm: float = np.inf, nesterov: bool = False, masks: bool = True
+) -> Any:
     """Momentum correction, local accumulation, and momentum factor masking, as in the paper's algorithm 4.
 
     warm: 75 % are left out in the first ten steps, 93.75 % would be more than in the end. norm: of all, for clipping.
@@ -59,15 +61,21 @@ def papers(steps: int, rate: float, *, warm: bool = False, norm: float = np.inf,
                 count = shape.numel()
                 for place in start + np.argsort(-np.abs(v[worker, start : start + count]))[: round(kept * count)]:
                     sent[worker, place] = v[worker, place]
-                    u[worker, place] = v[worker, place] = 0
+                    u[worker, place], v[worker, place] = 0 if masks else u[worker, place], 0
         x = x - rate * sent.mean(0)
     return x
 
 
 @pytest.mark.parametrize(
     ("options", "of_paper"),
-    [({}, {}), ({"warm_up": 10}, {"warm": True}), ({"clip": 4.0}, {"norm": 4.0}), ({"nesterov": True},) * 2],
-    ids=["plain", "warm-up", "clipped", "nesterov"],
+    [
+        ({}, {}),
+        ({"warm_up": 10}, {"warm": True}),
+        ({"clip": 4.0}, {"norm": 4.0}),
+        ({"nesterov": True},) * 2,
+        ({"masks": False},) * 2,
+    ],
+    ids=["plain", "warm-up", "clipped", "nesterov", "unmasked"],
 )
 def test_it_is_the_papers_recurrence_though_the_optimiser_has_a_momentum(
     options: dict[str, Any], of_paper: dict[str, Any]

@@ -25,7 +25,7 @@ from heturun.launch.hosts import LOCAL, is_here, num_gpus
 from pipeline.cluster.cores import own_cores
 from pipeline.compat.chocosgd import lines, places
 from pipeline.compat.chocosgd.flags import parse
-from pipeline.compat.chocosgd.networks import is_text
+from pipeline.compat.chocosgd.networks import dataset_of, is_text
 from pipeline.compat.chocosgd.rates import curve, graph, learning_rate, scale
 from pipeline.compat.chocosgd.together import like_its_messages
 from pipeline.compat.chocosgd.translate import ChocoJob, options_of, processes, translate
@@ -86,7 +86,7 @@ def load(asked: Asked, folder: Path) -> Splits:
     if is_text(asked):
         options = {"kind": "tokens", "sequence_length": asked["rnn_bptt_len"]}
         options |= {"batch_size": asked["batch_size"], "pipelines": asked["n_mpi_process"]}
-    return datasets.load(asked["data"], data_dir=folder, seed=0, **options)
+    return datasets.load(dataset_of(asked), data_dir=folder, seed=0, **options)
 
 
 def hosts_of(asked: Asked) -> list[str]:

@@ -179,6 +179,16 @@ MODELS: dict[str, Model] = {
     "bert": Model(home=_BERT, help="of the shape in `config`: a name, a JSON file, or JSON"),
     "mlp": Model(home="pipeline.models.mlp:mlp", help="equal linear layers, for benches and tests"),
 }
+SMALL = 64  # pixels; a stem for images up to this side does not shrink them
+
+
+def stem_for(dataset: str, side: int) -> str:
+    """How a ResNet begins for images of so many pixels.
+
+    >>> stem_for("cifar10", 32), stem_for("imagefolder", 224), stem_for("imagenet-lmdb", 32)
+    ('cifar', 'imagenet', 'imagenet')
+    """
+    return "imagenet" if dataset in ("imagenet", "imagenet-lmdb") or side > SMALL else "cifar"
 
 
 def find_model(name: str) -> Model | None:

@@ -113,7 +113,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         home="pipeline.sync.dgc:dgc",
         help="Deep Gradient Compression: the largest numbers of everybody's momentum, all with all, before every "
         "update; `--compressor top-k:0.001` of them, and the rest when it has become large. With `--optimizer sgd`; "
-        "`--compress-warmup`, `--clip-local-norm`",
+        "`--compress-warmup`, `--clip-local-norm`, `--unmasked-momentum`",
         mixes=False,
         compresses=True,
         buckets=True,

@@ -50,7 +50,7 @@ class Dgc(Plain):
 
     chosen: sends a few numbers as they are, which are those that it takes. seed: of what it draws.
     warm_up: updates before it is so few. at_first: the parts that are sent until then.
-    clip: c, of the gradient of this stage; None: any.
+    clip: c, of the gradient of this stage; None: any. masks: whether u_i becomes 0 where v_i does.
     """
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
@@ -67,9 +67,10 @@ class Dgc(Plain):
         warm_up: int = 0,
         at_first: Sequence[float] = WARM_UP,
         clip: float | None = None,
+        masks: bool = True,
     ) -> None:
         self._chosen, self._momentum, self._nesterov, self._seed = chosen, momentum, nesterov, seed
-        self._warm_up, self._at_first, self._clip = warm_up, at_first, clip
+        self._warm_up, self._at_first, self._clip, self._masks = warm_up, at_first, clip, masks
         self._part = chosen.part  # that the coder sends
         self._parts: Sequence[Part] = ()
         self._coder: ByParameter | None = None
@@ -100,7 +101,7 @@ class Dgc(Plain):
         else:
             try:
                 d, taken = yield from self._mean(v, step, group)
-                u, v = u.masked_fill(taken, 0.0), v.masked_fill(taken, 0.0)
+                u, v = u.masked_fill(taken, 0.0) if self._masks else u, v.masked_fill(taken, 0.0)
             except GroupBroken:
                 d = torch.zeros_like(v)
         given = (d - m * m * b) / (1 + m) if self._nesterov else d - m * b
@@ -170,4 +171,5 @@ def dgc(settings: SyncSettings) -> Dgc:
         warm_up=settings.compress_warmup,
         at_first=settings.compress_warmup_parts or WARM_UP,
         clip=settings.clip_local_norm,
+        masks=not settings.unmasked_momentum,
     )

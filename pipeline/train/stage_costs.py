@@ -11,6 +11,7 @@ import torch
 from pipeline.core.actions import Op
 from pipeline.errors import UserError
 from pipeline.models import make_model
+from pipeline.models.catalogue import stem_for
 from pipeline.models.layered import LayeredModel, build_blocks, locate
 from pipeline.models.partition import cut_points, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile
@@ -21,7 +22,6 @@ from pipeline.stage.build import stage_of_parameter, tie_of
 from pipeline.stage.tied import Tie
 from pipeline.train.plan import samples_at_once
 
-SMALL = 64  # pixels; a stem for images up to this side does not shrink them
 EMULATED_BYTES = 8  # of a sample between two emulated stages
 FURTHER = "+"  # w0+1 is a machine like w0
 Seconds = Mapping[Op, float]  # of a micro-batch
@@ -126,7 +126,7 @@ def _model_of(settings: Settings, inputs: str) -> LayeredModel:
             example=tuple(torch.zeros(settings.sequence_length, dtype=torch.int64) for _ in inputs.split()),
         )
     shape = [int(length) for length in inputs.split("x")]
-    stem = "imagenet" if settings.dataset == "imagenet" or shape[-1] > SMALL else "cifar"
+    stem = stem_for(settings.dataset, shape[-1])
     example = (torch.zeros(shape),)
     return make_model(
         settings.model, num_classes=10, stem=stem, image_size=shape[-1], example=example, **settings.model_options

@@ -1,6 +1,6 @@
 """The flags of ChocoSGD's run.py in one table, with their defaults and what each means to us.
 
-Those without a field of our settings that are neither refused nor remarked on are read together, in `translate.py`.
+Those without a field of our settings that are not remarked on are read together, in `translate.py`.
 Some come from its sibling LocalSGD-Code, whose flags ChocoSGD's own README uses.
 """
 
@@ -71,7 +71,7 @@ _ROWS: Table = {
     # data
     "data": _text("cifar10"),
     "data_dir": _text("./data/"),
-    "use_lmdb_data": _switch(refused="images are read from the files that their authors give; leave it out"),
+    "use_lmdb_data": _switch(),
     "partition_data": _text(),
     "reshuffle_per_epoch": _switch(),
     "pin_memory": _switch(True, said="memory is pinned wherever a GPU computes"),
@@ -120,7 +120,7 @@ _ROWS: Table = {
     # how workers stay together
     "optimizer": _text("sgd"),
     "graph_topology": _text("complete"),
-    "comm_algo": _text(refused="--optimizer says it; leave it out"),
+    "comm_algo": _text(said="ChocoSGD has no values for it; --optimizer says how workers talk"),
     "comm_op": _text(),
     "compress_ratio": _number(),
     "keep_ratio": _number(),
@@ -131,7 +131,7 @@ _ROWS: Table = {
     "consensus_stepsize": _number(0.9),
     "evaluate_consensus": _switch(),
     "majority_vote": _switch(),
-    "mask_momentum": _switch(said="dgc masks momentum, and no other has any to mask"),
+    "mask_momentum": _switch(),
     "local_step": _count(1),
     "turn_on_local_step_from": _count(0),
     # what is measured and kept
@@ -166,7 +166,7 @@ _ROWS: Table = {
     "mpi_path": _text(said="the mpirun on PATH is taken"),
     "use_ipc": _switch(said="the backend decides how GPUs of a host talk"),
     "comm_device": _text("cuda", said="the backend decides where messages lie"),
-    "local_rank": _text(refused="the launcher numbers the workers; leave it out"),
+    "local_rank": _text(said="cannot be: this command starts all workers, and numbers them"),
     "remote_exec": _switch(said="cannot be: hosts of --hostfile are reached by ssh at once, without tmux"),
     "python_path": _text(said="cannot be: workers run the Python that runs this"),
     "clean_python": _switch(said="cannot be: no process of others is ended"),

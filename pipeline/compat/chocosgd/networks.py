@@ -29,11 +29,12 @@ class Architecture(NamedTuple):
 
 
 class Data(NamedTuple):
-    """A data set: our --dataset, "" = it is not here; `of` as of a network."""
+    """A data set: our --dataset, "" = it is not here; `of` as of a network; `in_lmdb`: with --use_lmdb_data."""
 
     dataset: str
     says: str
     of: str = "small pictures"
+    in_lmdb: str = ""
 
 
 NOT_HERE = "not here"
@@ -76,7 +77,7 @@ DATA: dict[str, Data] = {
     "cifar10": Data("cifar10", "the same"),
     "cifar100": Data("cifar100", "the same"),
     "fashion-mnist": Data("fashion-mnist", "new"),
-    "imagenet": Data("imagenet", "the same, as folders of pictures", of=LARGE),
+    "imagenet": Data("imagenet", "the same, as folders of pictures or with `--use_lmdb_data`", LARGE, "imagenet-lmdb"),
     "wikitext2": Data("wikitext2", "the same, in torchtext's folder or alone; nothing is downloaded", of=TEXT),
     "ptb": Data("ptb", "the same, in torchtext's folder or alone; nothing is downloaded", of=TEXT),
     **dict.fromkeys(("mnist", "svhn", "stl10", "epsilon", "rcv1"), Data("", NOT_HERE)),
@@ -108,6 +109,12 @@ def data_of(asked: Asked) -> Data:
     return DATA[data]
 
 
+def dataset_of(asked: Asked) -> str:
+    """Our --dataset; raises as `network_of`."""
+    data = data_of(asked)
+    return data.in_lmdb if asked["use_lmdb_data"] and data.in_lmdb else data.dataset
+
+
 def is_text(asked: Asked) -> bool:
     """Whether a text is read; raises as `network_of`."""
     return data_of(asked).of == TEXT
@@ -115,7 +122,7 @@ def is_text(asked: Asked) -> bool:
 
 def model_words(asked: Asked) -> Iterator[str]:
     """Our options that say what is trained on what; raises as `network_of`."""
-    network, data = network_of(asked), data_of(asked)
+    network = network_of(asked)
     if "densenet_bc_mode" in network.flags:
         for name, expected in (("densenet_bc_mode", True), ("densenet_compression", 0.5)):
             if asked[name] != expected:
@@ -126,7 +133,7 @@ def model_words(asked: Asked) -> Iterator[str]:
     if find_model(model) is None:
         (near,) = (name for name, other in NETWORKS.items() if other is network)
         raise UserError(f"--arch {asked['arch']}: there is none of so many layers; give {near}")
-    yield from ("--model", model, "--dataset", data.dataset)
+    yield from ("--model", model, "--dataset", dataset_of(asked))
     if "norm" in network.flags:
         if asked["norm"] not in ("batch", "group"):
             raise UserError(f"--norm {asked['norm']}: expected batch or group; give one of them")

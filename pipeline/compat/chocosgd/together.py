@@ -85,6 +85,8 @@ def together_words(asked: Asked) -> Iterator[str]:
         yield from ("--compressor", compressor_of(asked) or "none")
     if name in _of("consensus_stepsize") and ("consensus_stepsize" in asked.given or name not in ("beer", "motef")):
         yield from ("--consensus-stepsize", written(asked["consensus_stepsize"]))
+    if name == "dgc" and not asked["mask_momentum"]:
+        yield "--unmasked-momentum"
     if asked["evaluate_consensus"] and sync.elastic:
         yield from ("--consensus-every", str(asked["summary_freq"]))
 
@@ -186,7 +188,8 @@ def idle_together(asked: Asked) -> Iterator[tuple[str, bool, str]]:
         yield (flag, bool(kind) and flag in USED[kind], why)
     yield ("consensus_stepsize", name in _of("consensus_stepsize"), optimizer)
     yield ("majority_vote", asked["optimizer"] == "sign_sgd", f"{optimizer}: it is of sign_sgd")
-    yield ("compress_warmup_epochs", name == "dgc", f"{optimizer}: it is of dgc")
+    for flag in ("compress_warmup_epochs", "mask_momentum"):
+        yield (flag, name == "dgc", f"{optimizer}: it is of dgc")
     warms_up = name == "dgc" and asked["compress_warmup_epochs"] > 0
     yield ("compress_warmup_values", warms_up, "no --compress_warmup_epochs of dgc")
     adam = asked["optimizer"] == ADAM

@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import NamedTuple
 
 from pipeline.compat.chocosgd.flags import FLAGS, written
-from pipeline.compat.chocosgd.networks import NETWORKS, is_text, model_words, network_of
+from pipeline.compat.chocosgd.networks import NETWORKS, data_of, is_text, model_words, network_of
 from pipeline.compat.chocosgd.rates import CONVEX, IN_PIECES, ONE_CYCLE, on_plateau, rate_words, uneven
 from pipeline.compat.chocosgd.together import (
     ADAM,
@@ -217,6 +217,7 @@ def _without_effect(asked: Asked) -> Iterator[str]:
     whole = scheme not in IN_PIECES  # else it says every rate
     idle: tuple[tuple[str, bool, str], ...] = (
         *idle_together(asked),
+        ("use_lmdb_data", bool(data_of(asked).in_lmdb), f"--data {asked['data']}"),
         ("num_epochs", asked["stop_criteria"] == "epoch", "--stop_criteria iteration"),
         ("num_iterations", asked["stop_criteria"] == "iteration", "--stop_criteria epoch"),
         ("clip_grad_val", asked["clip_grad"], "--clip_grad False"),
