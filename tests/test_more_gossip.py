@@ -169,7 +169,7 @@ def test_once_in_a_thousand_steps_copies_are_told_in_full_and_stay_what_they_wer
         moved = each.own - known[place]
         assert torch.allclose(moved.abs(), moved.abs().mean()), "by a sign, as in every other step"
         others = {peer: other.own for peer, other in enumerate(copies) if peer != place}
-        assert torch.equal(each.heard, near[place].weighted(each.own, others)), "and sums of roundings are gone"
+        assert torch.equal(each.heard, near[place].weighted(each.own, others.get)), "and sums of roundings are gone"
 
 
 @pytest.mark.parametrize("name", [name for name in GOSSIPING if name not in ("motef", "beer")])  # see test_motef

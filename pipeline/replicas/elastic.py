@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
+from math import hypot
 from time import perf_counter, sleep
 from typing import Any
 
@@ -32,6 +33,7 @@ from pipeline.replicas.conversation import converse, mean_of
 from pipeline.replicas.loop import Company, Held
 from pipeline.replicas.mixers import Mixer, NothingToMix
 from pipeline.stage.executor import Reducer
+from pipeline.sync.compression.pieces import pieces
 from pipeline.sync.protocol import Synchroniser
 
 
@@ -241,9 +243,8 @@ class ElasticReplicas:
         self._held.replaced(self.k * self._plan.microbatches)
         self.mixer.step = self._steps_before(self.segment + 1)  # though some have made an update more than others
         if self.sync.at_stops == "keep":
-            self._own = mine.clone()
-        difference = mine - mean
-        self.distance = float(torch.dot(difference, difference)) ** 0.5
+            self._own = mine
+        self.distance = _distance(mine, mean)
         self._assembly.diary.note_state(
             "averaged", {"x": mean}, segment=self.segment, members=members, **self.sync.notes()
         )
@@ -372,6 +373,11 @@ class ElasticReplicas:
 
     def company(self) -> Company:
         return Company(tuple(self._assembly.client.live), self._assembly.stats.company)
+
+
+def _distance(x: Tensor, y: Tensor) -> float:
+    """|x - y|, without memory for a third vector on a CPU."""
+    return hypot(*(float(torch.dist(a, b)) for a, b in zip(pieces(x), pieces(y), strict=True)))
 
 
 def _of_stage(tensors: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -67,7 +67,7 @@ class Choco(CopyingGossip):
         self._copies.hear(theirs, near)
         if near.first and self._tries:
             self._stepsize = yield from self._found(x, near)
-        return x + self._stepsize * (self._copies.heard - self._copies.own)
+        return (self._copies.heard - self._copies.own).mul_(self._stepsize).add_(x)
 
     def _found(self, x: Tensor, near: Neighbours) -> Dialogue[float]:
         """The best gamma for this graph. The first replica tries, for all must have the same, to the last bit."""

@@ -54,8 +54,8 @@ class D2(Gossip):
             self._correction = torch.zeros_like(x)
         told = x + self._correction
         theirs = yield from near.tell((told,))
-        apart = {peer: payload[0].to(told) - told for peer, payload in theirs.items()}
-        self._correction = self._correction + near.weighted(torch.zeros_like(x), apart) / 2
+        apart = near.weighted(torch.zeros_like(x), lambda peer: theirs[peer][0].to(told) - told)
+        self._correction = apart.div_(2).add_(self._correction)
         return x + self._correction
 
 

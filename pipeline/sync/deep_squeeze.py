@@ -70,7 +70,7 @@ class DeepSqueeze(Gossip):
         payload = coder.encode(x)
         theirs = yield from near.tell(payload)
         own = coder.decode(payload, x)
-        mixed = near.weighted(own, {peer: coder.decode(told, x) for peer, told in theirs.items()})
+        mixed = near.weighted(own, lambda peer: coder.decode(theirs[peer], x))
         return x + self._stepsize * (mixed - own)
 
 

@@ -66,8 +66,8 @@ class EcdPsgd(Gossip):
         payload = coder.encode(torch.lerp(self._before, x, a))
         self._before = x
         theirs = yield from near.tell(payload)
-        came = {peer: coder.decode(told, x) for peer, told in theirs.items()}
-        self._heard = torch.lerp(self._heard, near.weighted(coder.decode(payload, x), came), 1 / a)
+        came = near.weighted(coder.decode(payload, x), lambda peer: coder.decode(theirs[peer], x))
+        self._heard = torch.lerp(self._heard, came, 1 / a)
         return x.clone()
 
 

@@ -16,7 +16,7 @@ What replicas know of each other is in each one's own checkpoint: where all have
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -106,13 +106,13 @@ class Neighbours:
     def mixed(self, x: Tensor, stream: str = "gossip") -> Dialogue[Tensor]:
         """sum_j w_ij x_j, in new memory; raises as `tell`."""
         theirs = yield from self.tell((x,), stream)
-        return self.weighted(x, {peer: payload[0] for peer, payload in theirs.items()})
+        return self.weighted(x, lambda peer: theirs[peer][0])
 
-    def weighted(self, own: Tensor, theirs: Mapping[Peer, Tensor]) -> Tensor:
-        """w_ii own + sum_j w_ij theirs_j, added up in float32 at least."""
+    def weighted(self, own: Tensor, theirs: Callable[[Peer], Tensor]) -> Tensor:
+        """w_ii own + sum_j w_ij theirs(j) in new memory, added up in float32 at least; one of theirs at a time."""
         total = own.to(torch.promote_types(own.dtype, torch.float32)) * self.own
         for peer, weight in self.takes.items():
-            total.add_(theirs[peer].to(total), alpha=weight)
+            total.add_(theirs(peer).to(total), alpha=weight)
         return total.to(own.dtype)
 
 

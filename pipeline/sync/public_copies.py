@@ -76,12 +76,13 @@ class PublicCopies:
 
     def hear(self, theirs: Mapping[Peer, Payload], near: Neighbours) -> None:
         """Takes in what the neighbours have told in this step."""
+        sent, coder = self._sent, self._coder
+        del self._sent  # a whole vector, which nobody needs again
         if near.age % FULL_EVERY == 0:
-            self.heard = near.weighted(self._sent, {peer: payload[0] for peer, payload in theirs.items()})
+            self.heard = near.weighted(sent, lambda peer: theirs[peer][0])
             return
-        assert self._coder is not None, "it has told something itself"
-        came = {peer: self._coder.decode(payload, self._sent) for peer, payload in theirs.items()}
-        self.heard = self.heard + near.weighted(self._sent, came)
+        assert coder is not None, "it has told something itself"
+        self.heard = near.weighted(sent, lambda peer: coder.decode(theirs[peer], sent)).add_(self.heard)
 
 
 class CopyingGossip(Gossip):

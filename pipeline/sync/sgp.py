@@ -77,7 +77,7 @@ class Sgp(Gossip):
         pushed = self._pushed(x)
         theirs = yield from near.tell((pushed, torch.tensor(self._w, dtype=torch.float64)))
         w = near.own * self._w + sum(a * float(theirs[peer][1]) for peer, a in near.takes.items())
-        z = near.weighted(pushed, {peer: payload[0] for peer, payload in theirs.items()}).div_(w)
+        z = near.weighted(pushed, lambda peer: theirs[peer][0]).div_(w)
         if self._whole:
             self._w, self._z = w, None if w == 1 else z[: self._weights].clone()
         return z
