@@ -12,7 +12,7 @@ shares the processors with the others, notices late. What the device waits for, 
 `--steps` steps per replica, handed out on demand where the way allows it.
 
     ideal       everybody computes all the time: all the work over the sum of the speeds
-    bound       the least time of a way: all-reduce and dist_sync let everybody do as much, at the slowest's pace; with
+    bound       the least time of a way: all-reduce, dist_sync and choco let all do as much, at the slowest's pace; with
                 HetPipe's staleness D the slowest of P pipelines does (W - (P - 1)(D + 1)) / P of W waves, or more
     seconds     from the moment the first replica leaves the common start to the moment the last one has drained and
                 has the final average; what comes before (processes, connections) and after (reports) does not count
@@ -67,6 +67,7 @@ ONE_STAGE: Mapping[str, tuple[str, ...]] = {
     "preduce": ("--preduce",),
     "adpsgd": ("--adpsgd",),
     "local-sgd, H=4": ("--local-sgd", "--local-steps", "4"),
+    "choco": ("--sync", "parallel_choco", "--compressor", "sign"),
 }
 TWO_STAGES: Mapping[str, tuple[str, ...]] = {
     NOBODY: ("--pipeline", "pipedream", "--sync", "bench/hetero.py:nobody"),
@@ -114,7 +115,7 @@ def bound_s(factors: Sequence[float], steps: int, step_s: float, staleness: floa
 
 def staleness_of(way: str) -> float:
     """How many waves a replica may be behind the others, -1: none, not even one under way; inf: any number."""
-    if way in ("all-reduce", "dist_sync"):
+    if way in ("all-reduce", "dist_sync", "choco"):
         return -1
     return float(way.partition("D=")[2] or "inf")
 
@@ -255,12 +256,12 @@ def train(way: str, factor: float | None, options: argparse.Namespace) -> Outcom
     return outcome_of(summary["ranks"], batch)
 
 
-def run(command: Sequence[str], folder: str, output: IO[str]) -> int:
+def run(command: Sequence[str], folder: str, output: IO[str], limit_s: float = LIMIT_S) -> int:
     """The status of a command; one that hangs is asked to end, as by Ctrl-C, so that it cleans up."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
     process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output)
     try:
-        return process.wait(timeout=LIMIT_S)
+        return process.wait(timeout=limit_s)
     except subprocess.TimeoutExpired:
         process.send_signal(signal.SIGINT)
         return process.wait(timeout=LIMIT_S)
@@ -370,7 +371,7 @@ def main() -> None:
     )
     parser.add_argument("--ways", nargs="+", metavar="WAY", help=f"of {', '.join((*ONE_STAGE, ALONE, *TWO_STAGES))}")
     parser.add_argument("--steps", type=int, default=100, help="per replica, on average")
-    parser.add_argument("--step-ms", type=float, help="with two stages: of a micro-batch in each (default: 50)")
+    parser.add_argument("--step-ms", type=float, help="of a micro-batch in each stage (default: 5; with two, 50)")
     parser.add_argument("--batch-size", type=int, default=8)
     parser.add_argument("--model-mb", type=float, default=1.0, help="weights of each stage")
     parser.add_argument("--output", help="also write the table to this file")
@@ -381,10 +382,11 @@ def main() -> None:
     if options.client is not None:
         client(options)
         return
-    if (options.pauses or options.step_ms) and options.stages == 1:
-        parser.error(f"{'--pauses' if options.pauses else '--step-ms'}: give --stages 2 too")
+    if options.pauses and options.stages == 1:
+        parser.error("--pauses: give --stages 2 too")
+    alone = options.stages == 1 and not options.step_ms  # its steps are the reference's
     options.step_ms = options.step_ms or SLOWER ** (options.stages - 1) * (FORWARD_MS + BACKWARD_MS)
-    ways = [*WAYS[options.stages], *([ALONE] if options.stages == 1 else [])]
+    ways = [*WAYS[options.stages], *([ALONE] if alone else [])]
     unknown = set(options.ways or ()) - set(ways)
     if unknown:
         parser.error(f"{unknown.pop()}: with --stages {options.stages} choose from {', '.join(ways)}")
