@@ -34,7 +34,7 @@ BATCH, UPDATES, FORWARD_S = 8, 24, 0.012  # of a block on a device of speed 1; b
 APART, WORST = 0.03, 0.08
 WAYS = (
     Manner("pipedream", 1, "allreduce", True),
-    Manner("pipedream", 1, "preduce", False),
+    Manner("pipedream", 1, "preduce", False, copies=2),
     Manner("1f1b", 4, "allreduce", True),
 )
 

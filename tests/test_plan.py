@@ -25,7 +25,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.shape import Shape
 from pipeline.stage.memory import memory_of
 
-FAIR, FREE = Manner("pipedream", 1, "allreduce", True), Manner("pipedream", 1, "preduce", False)
+FAIR, FREE = Manner("pipedream", 1, "allreduce", True), Manner("pipedream", 1, "preduce", False, copies=2)
 FLUSHED = Manner("1f1b", 4, "allreduce", True)
 
 
@@ -165,7 +165,7 @@ def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner) -> No
     needs = WayTables(asked, way).needs(3, replicas=2)
     shape = Shape(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
     for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
-        exact = memory_of(blocks, counts, SCHEDULES[way.schedule], shape, worker).total
+        exact = memory_of(blocks, counts, SCHEDULES[way.schedule], shape, worker, copies=way.copies).total
         assert exact <= needs[worker, start, end] <= 1.3 * exact
 
 

@@ -9,6 +9,7 @@ import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -39,8 +40,10 @@ from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.shape import Shape
 from pipeline.stage.memory import WorkerMemory, memory_of
+from pipeline.train import memory_ahead
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.measuring import link_cost, measure, rounds
+from pipeline.train.plan import plan_run
 
 CPU = Conditions("mlp", 2, "4", "cpu", "float32")
 COSTS = (BlockCost("stem", 0.1, 0.2, 32, 80, 64), BlockCost("head", 0.1, 0.1, 8, 20, 8))
@@ -184,6 +187,32 @@ def test_a_run_whose_kernels_may_keep_less_than_shapes_tell_is_only_warned(
     with pytest.raises(SystemExit, match="it begins"):
         run_with_memory(tmp_path, monkeypatch, 2_000_000, compile=True)
     assert "this may not fit" in capsys.readouterr().out
+
+
+def test_what_a_synchroniser_remembers_counts_where_there_are_replicas(tmp_path: Path) -> None:
+    """MoTEF remembers six vectors as large as the weights, and was told to need three in all."""
+    task = tiny_task()
+    costs = [BLOCK] * len(task.model.blocks)
+
+    def copies(pipelines: int) -> float:
+        settings, counts = tiny_settings(tmp_path, sync="motef"), (len(costs),)
+        plan = plan_run(settings, task, counts, pipelines=pipelines, say=print, elastic=pipelines > 1)
+        (memory,) = memory_ahead.memories(plan, task, costs)
+        return memory.communication / memory.weights
+
+    assert copies(1) == 0 and copies(2) >= 6 + 3
+
+
+def test_a_gpu_that_is_too_small_only_for_what_is_exchanged_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_ahead, "device_memory", lambda device: 1000)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "V100")
+    world: Any = SimpleNamespace(stage=0, device=torch.device("cuda"), host="w0")
+    needed = WorkerMemory(weights=200, versions=0, optimiser=200, gradients=200, activations=300, communication=1000)
+    said: list[str] = []
+    memory_ahead.check_fits([needed], world, said.append)
+    assert len(said) == 1 and said[0].startswith("this may not fit")
+    with pytest.raises(UserError, match="V100 of w0 has 1000 B"):
+        memory_ahead.check_fits([replace(needed, activations=500)], world, said.append)
 
 
 def test_a_small_run_does_not_wait_for_shapes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

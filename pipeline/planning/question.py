@@ -41,13 +41,15 @@ class Manner:
     """How pipelines work, and what keeps them together.
 
     shared: gradients are added up over all before an update, so that everybody goes at the pace of the slowest; else
-    each goes at its own, and what counts is the sum of their speeds.
+    each goes at its own, and what counts is the sum of their speeds. copies: of a stage's weights, which the
+    synchroniser needs memory for.
     """
 
     schedule: str
     microbatches: int
     synchroniser: str
     shared: bool
+    copies: int = 1
 
     @property
     def parts(self) -> int | None:

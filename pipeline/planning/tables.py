@@ -53,7 +53,7 @@ class WayTables:
         key = stages, replicas > 1
         if key not in self._needs:
             versions, flying = np.array(self.held(stages), np.float64).T[:, :, None, None]
-            copies = versions + self.question.moments + 1 + (replicas > 1) * (1 if self.way.shared else 2)
+            copies = versions + self.question.moments + 1 + (replicas > 1) * self.way.copies
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
             kept = flying * (entering + self.kept) + self._workspace + messages

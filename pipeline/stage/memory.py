@@ -5,7 +5,7 @@ versions        older ones, for micro-batches that are in flight across updates
 optimiser       momenta, each as large as the weights
 gradients       \\ at the moment in the program at which the two together are largest:
 activations     / of micro-batches in flight, and what one block's backward needs besides
-communication   messages on their way, gradients or weights in the form in which replicas exchange them
+communication   messages on their way, and all that the synchroniser remembers, works on and exchanges
 """
 
 from __future__ import annotations
@@ -77,6 +77,7 @@ def memory_of(
     worker: int,
     *,
     moments: int = 1,
+    copies: int = 0,
     input_bytes: int = 0,
     recompute: bool = False,
 ) -> WorkerMemory:
@@ -84,7 +85,7 @@ def memory_of(
 
     counts: blocks per stage. moments: of the optimiser, per parameter: SGD with momentum has 1, AdamW 2. input_bytes:
     of a micro-batch as the first stage gets it. recompute: forwards are run again, and keep their inputs only. Costs
-    without `activation_bytes` are counted without activations.
+    without `activation_bytes` are counted without activations. copies: of the weights, for the synchroniser.
     """
     held = _held(costs, counts, shape, worker, input_bytes)
     weights = sum(stage.weights for stage in held.values())
@@ -99,7 +100,7 @@ def memory_of(
         optimiser=moments * weights,
         gradients=gradients,
         activations=activations,
-        communication=_messages(held, shape) + _exchanged(weights, shape),
+        communication=_messages(held, shape) + copies * weights,
     )
 
 
@@ -147,8 +148,3 @@ def _messages(held: dict[int, _HeldStage], shape: Shape) -> int:
         return 0
     before = sum(each.entering for stage, each in held.items() if stage > 0)
     return before + sum(each.leaving for each in held.values())
-
-
-def _exchanged(weights: int, shape: Shape) -> int:
-    """Replicas add up gradients in one flat copy; weights that are mixed are sent from one, and come into another."""
-    return weights * ((shape.replicas > 1) + 2 * (shape.mixing > 0))

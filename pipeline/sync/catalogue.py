@@ -14,6 +14,7 @@ from pipeline.core.own_file import constant, is_own, places
 
 ALLREDUCE = "allreduce"
 USUAL_TREE = "chain"  # the topology of those that need a tree
+USUAL_COPIES = 5  # of those that average weights, and remember nothing
 Given = Callable[[str], "str | bool | None"]  # field of the settings -> what was given for it, if anything
 
 
@@ -27,6 +28,8 @@ class Sync(CatalogueEntry):
     buckets: it compresses parameter by parameter, or several as one by `--compress-together`.
     local: replicas may exchange after several `--local-steps` only.
     schedule: `--pipeline` of this name asks for it. beside: options that it cannot do without, or does badly.
+    copies: of a stage's weights that it needs memory for at its worst moment: what it remembers, works on, sends and
+    receives. As `bench/memory.py` measures them, with three replicas and its usual compressor and topology.
     """
 
     elastic: bool = True
@@ -39,17 +42,25 @@ class Sync(CatalogueEntry):
     local: bool = False
     schedule: str = ""
     beside: tuple[str, ...] = ()
+    copies: int = USUAL_COPIES
 
 
-CHOCO = (
-    "CHOCO-SGD: neighbours tell each other, made small by `--compressor`, how their weights differ from what is known "
-    "of them, beside the next forward and backward; `--consensus-stepsize`"
+CHOCO = Sync(
+    home="pipeline.sync.choco:parallel_choco",
+    help="CHOCO-SGD: neighbours tell each other, made small by `--compressor`, how their weights differ from what is "
+    "known of them, beside the next forward and backward; `--consensus-stepsize`",
+    gossips=True,
+    compresses=True,
+    local=True,
+    buckets=True,
+    copies=11,
 )
 SYNCHRONISERS: dict[str, Sync] = {
     ALLREDUCE: Sync(
         home="pipeline.sync.from_settings:allreduce",
         help="gradients, all with all, before every update, at the pace of the slowest: without a flag",
         elastic=False,
+        copies=1,
         mixes=False,
     ),
     "preduce": Sync(
@@ -64,6 +75,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         help="AD-PSGD: pairs swap weights in the background while gradients are computed; `--adpsgd-matching sync` is "
         "the SDPipe reference's perfect matching per step",
         short=True,
+        copies=9,
     ),
     "local_sgd": Sync(
         home="pipeline.sync.from_settings:local_sgd",
@@ -79,6 +91,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         compresses=True,
         buckets=True,
+        copies=8,
     ),
     "ef21": Sync(
         home="pipeline.sync.ef21:ef21",
@@ -88,6 +101,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         compresses=True,
         buckets=True,
+        copies=15,
     ),
     "signum": Sync(
         home="pipeline.sync.signum:signum",
@@ -108,6 +122,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "averaged one after the other: `--compressor low-rank:4`; what they leave out is added to the next ones",
         mixes=False,
         compresses=True,
+        copies=7,
     ),
     "dgc": Sync(
         home="pipeline.sync.dgc:dgc",
@@ -117,6 +132,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         compresses=True,
         buckets=True,
+        copies=11,
     ),
     "hetpipe": Sync(
         home="pipeline.sync.from_settings:hetpipe",
@@ -125,6 +141,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         servers=True,
         schedule="hetpipe",
+        copies=8,
     ),
     "dist_sync": Sync(
         home="pipeline.sync.from_settings:dist_sync",
@@ -132,6 +149,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "every update",
         mixes=False,
         servers=True,
+        copies=7,
     ),
     "dist_async": Sync(
         home="pipeline.sync.from_settings:dist_async",
@@ -139,6 +157,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "nobody waits; `--async-rule` for old gradients",
         mixes=False,
         servers=True,
+        copies=13,
     ),
     "d_psgd": Sync(
         home="pipeline.sync.d_psgd:d_psgd",
@@ -146,6 +165,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "`--topology`; on the complete graph it is all-reduce",
         gossips=True,
         local=True,
+        copies=7,
     ),
     "sgp": Sync(
         home="pipeline.sync.sgp:sgp",
@@ -153,18 +173,16 @@ SYNCHRONISERS: dict[str, Sync] = {
         "take as much as they give; `one-peer-exponential` is the paper's",
         gossips=True,
         local=True,
+        copies=9,
     ),
     "osgp": Sync(
         home="pipeline.sync.sgp:osgp",
         help="overlapped SGP: the same beside the next `--overlap-steps` updates",
         gossips=True,
+        copies=9,
     ),
-    "parallel_choco": Sync(
-        home="pipeline.sync.choco:parallel_choco", help=CHOCO, gossips=True, compresses=True, local=True, buckets=True
-    ),
-    "parallel_choco_v": Sync(
-        home="pipeline.sync.choco:parallel_choco", help=CHOCO, gossips=True, compresses=True, local=True, buckets=True
-    ),
+    "parallel_choco": CHOCO,
+    "parallel_choco_v": CHOCO,
     "dcd_psgd": Sync(
         home="pipeline.sync.dcd_psgd:dcd_psgd",
         help="DCD-PSGD: after every update neighbours tell each other, made small by `--compressor`, how their weights "
@@ -173,6 +191,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         compresses=True,
         local=True,
         buckets=True,
+        copies=12,
     ),
     "ecd_psgd": Sync(
         home="pipeline.sync.ecd_psgd:ecd_psgd",
@@ -182,6 +201,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         compresses=True,
         local=True,
         buckets=True,
+        copies=11,
     ),
     "deep_squeeze": Sync(
         home="pipeline.sync.deep_squeeze:deep_squeeze",
@@ -191,12 +211,14 @@ SYNCHRONISERS: dict[str, Sync] = {
         compresses=True,
         local=True,
         buckets=True,
+        copies=11,
     ),
     "d2": Sync(
         home="pipeline.sync.d2:d2",
         help="D2: D-PSGD for replicas whose data differ: each corrects what its own data add, and all reach the same "
         "optimum",
         gossips=True,
+        copies=10,
     ),
     "motef": Sync(
         home="pipeline.sync.motef:motef",
@@ -206,6 +228,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         compresses=True,
         buckets=True,
+        copies=19,
     ),
     "beer": Sync(
         home="pipeline.sync.motef:beer",
@@ -214,6 +237,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         compresses=True,
         buckets=True,
+        copies=19,
     ),
     "relaysum": Sync(
         home="pipeline.sync.relaysum:relaysum",
@@ -221,18 +245,21 @@ SYNCHRONISERS: dict[str, Sync] = {
         "everybody's count as much; `--topology chain`, `star` or `binary-trees`",
         beside=("--topology", USUAL_TREE),
         gossips=True,
+        copies=9,
     ),
     "local_sign_sgd": Sync(
         home="pipeline.sync.local_sign:local_sign_sgd",
         help="local SGD that sends a bit for every weight: which way it has gone in `--local-steps` updates",
         local=True,
         buckets=True,
+        copies=10,
     ),
     "local_ef_sign_sgd": Sync(
         home="pipeline.sync.local_sign:local_ef_sign_sgd",
         help="the same, and what a bit leaves out is added to the next ones",
         local=True,
         buckets=True,
+        copies=12,
     ),
 }
 ALSO = {"sgd": "d_psgd", "ef_sign_sgd": "ef_sgd"}  # names that ChocoSGD has for them
@@ -269,6 +296,17 @@ def local_steps_of(name: str, given: int | None = None) -> int:
     (4, 1, 1, 8)
     """
     return given or (LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1)
+
+
+def copies_of(name: str, pipelines: int) -> int:
+    """`Sync.copies` in a job of so many pipelines; of the user's own what is usual.
+
+    >>> copies_of("allreduce", 4), copies_of("motef", 1)
+    (1, 0)
+    """
+    if pipelines == 1 and name not in SERVED:
+        return 0
+    return SYNCHRONISERS[name].copies if name in SYNCHRONISERS else USUAL_COPIES
 
 
 def of_store(kvstore: str, *, compressed: bool = False) -> str:

@@ -25,6 +25,7 @@ from pipeline.stage.bare_optimizer import bare_optimizer
 from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.stage.optimizer_state import STEP, state_keys
 from pipeline.stage.seeding import GENERATOR_LOCK
+from pipeline.sync.catalogue import copies_of
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.optim import optimizer_of
 from pipeline.train.plan import AMP, RunPlan, Task, samples_at_once
@@ -55,7 +56,7 @@ def say_memory(
     if elsewhere:
         say(f"whether {world.host} has so much is not known here; heturun plan says what fits, by a profile")
     else:
-        check_fits(found, world)
+        check_fits(found, world, say)
 
 
 def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], None], *, profile: GivenProfile) -> None:
@@ -65,7 +66,7 @@ def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], N
         with GENERATOR_LOCK:  # blocks are built for a look at them
             _check_unmeasured(plan, task, world, say)
     else:
-        check_fits(memories(plan, task, costs), world)
+        check_fits(memories(plan, task, costs), world, say)
 
 
 def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[str], None]) -> None:
@@ -74,7 +75,7 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[st
     guessed = guessed_sizes(task.model, batch=samples_at_once(settings))
     if not _shortage(memories(plan, task, guessed), world):
         return
-    check_fits(memories(plan, task, [replace(cost, activation_bytes=None) for cost in guessed]), world)
+    check_fits(memories(plan, task, [replace(cost, activation_bytes=None) for cost in guessed]), world, say)
     sizes = _by_shapes(settings, task)
     if sizes is None:
         return
@@ -113,12 +114,12 @@ def _costs(settings: Settings, task: Task, profile: GivenProfile) -> tuple[Seque
 def memories(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[WorkerMemory]:
     """Of every worker of a pipeline."""
     settings = plan.settings
-    inputs = task.model.sample(1)
+    inputs, copies = task.model.sample(1), copies_of(settings.synchroniser, plan.pipelines)
     input_bytes = samples_at_once(settings) * sum(tensor.nbytes for tensor in inputs)
     return [
         memory_of(
             costs, plan.counts, plan.schedule, plan.shape, worker,
-            moments=num_moments(settings), input_bytes=input_bytes, recompute=settings.recompute,
+            moments=num_moments(settings), copies=copies, input_bytes=input_bytes, recompute=settings.recompute,
         )
         for worker in range(plan.shape.workers)
     ]  # fmt: skip
@@ -144,10 +145,17 @@ def device_memory(device: torch.device) -> int:
     return torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else host_memory()
 
 
-def check_fits(found: Sequence[WorkerMemory], world: World) -> None:
-    """UserError if the workers on this host need more than it has, or this one more than its GPU has."""
-    if shortage := _shortage(found, world):
+def check_fits(found: Sequence[WorkerMemory], world: World, say: Callable[[str], None]) -> None:
+    """UserError if the workers on this host need more than it has, or this one more than its GPU has.
+
+    Beside a GPU some of what is sent and received lies in the host's memory: if only that is too much, a line says so.
+    """
+    shortage = _shortage(found, world)
+    if not shortage:
+        return
+    if world.device.type != "cuda" or _shortage([replace(each, communication=0) for each in found], world):
         raise UserError(shortage)
+    say(f"this may not fit: with what it exchanges {shortage}")
 
 
 def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0) -> str:

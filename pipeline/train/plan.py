@@ -103,6 +103,7 @@ class RunPlan:
     shape: Shape
     calendar: Calendar
     tie: Tie | None
+    pipelines: int
     least: int = 1  # samples in a micro-batch
     begun: Begun | None = None  # where it goes on from
 
@@ -162,6 +163,7 @@ def plan_run(
         shape=shape,
         calendar=calendar,
         tie=tie,
+        pipelines=pipelines,
         least=least,
         begun=begun,
     )

@@ -25,6 +25,7 @@ from pipeline.schedules.own import schedule_of
 from pipeline.settings import DEFAULT_MICROBATCHES, Settings
 from pipeline.simulation.forecast import forecast
 from pipeline.simulation.host_links import LinkPace
+from pipeline.sync.catalogue import copies_of
 from pipeline.train.memory_ahead import memory_table, num_moments
 from pipeline.train.simulate import job_of, pace_of, settings_of, worker_memories
 from pipeline.train.stage_costs import Seconds, StageCosts, check_model, input_bytes, seconds_of
@@ -119,7 +120,7 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int]) -> tuple
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )
     ways = tuple(
-        Manner(schedule, number, sync, sync not in AT_OWN_PACE)
+        Manner(schedule, number, sync, sync not in AT_OWN_PACE, copies_of(sync, pipelines=2))
         for schedule in schedules
         for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
         for sync in syncs

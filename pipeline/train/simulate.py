@@ -32,7 +32,7 @@ from pipeline.simulation.timed import TimedRun
 from pipeline.simulation.timed_job import FOR_EVER_S, TimedJob
 from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.sync import make_synchroniser
-from pipeline.sync.catalogue import SERVED
+from pipeline.sync.catalogue import SERVED, copies_of
 from pipeline.train.growth import growth
 from pipeline.train.large_batch import with_macrobatch
 from pipeline.train.memory_ahead import num_moments
@@ -239,7 +239,8 @@ def worker_memories(settings: Settings, job: TimedJob, costs: StageCosts) -> tup
     return tuple(
         memory_of(
             costs.blocks, costs.counts, schedule_of(job.schedule), shape, worker,
-            moments=moments, input_bytes=costs.input_bytes, recompute=settings.recompute,
+            moments=moments, copies=copies_of(settings.synchroniser, job.pipelines),
+            input_bytes=costs.input_bytes, recompute=settings.recompute,
         )
         for worker in range(job.stages)
     )  # fmt: skip
