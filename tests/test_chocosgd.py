@@ -481,8 +481,9 @@ def test_the_timer_says_how_often_and_how_long() -> None:
 def test_means_are_those_of_the_epoch_so_far() -> None:
     log = lines.ChocoLog(message_bytes=2**20, batch_size=4, iterations=1)
     assert log.lines({"event": "start", "epochs": 1, "iterations": 4}, time="now")[-1] == "=>>>> enter the training.\n"
-    window = {"event": "window", "epoch": 0, "samples_per_s": 8.0, "step_s": 1.0}
+    window = {"event": "window", "epoch": 0, "samples": 8.0}
     log.lines({**window, "batch": 1, "update": 1, "loss": 3.0, "acc": 0.0, "acc5": 0.5}, time="now")
+    window["samples"] = 24.0
     (line,) = log.lines({**window, "batch": 4, "update": 4, "loss": 1.0, "acc": 1.0, "acc5": 1.0}, time="now")
     assert line == (
         "runtime: {'time': 'now', 'rank': 0, 'epoch': 1.0, 'local_index': 4, 'n_bits_to_transmit': 1.0, "
@@ -500,7 +501,7 @@ def test_the_distance_between_workers_is_told() -> None:
 def test_a_resumed_run_counts_on() -> None:
     log = lines.ChocoLog(message_bytes=0, batch_size=4, iterations=4)
     assert log.lines({"event": "settings", "epochs": 2, "batches": 4}, time="now") == []
-    window = {"event": "window", "epoch": 1, "batch": 2, "update": 6, "samples_per_s": 8.0, "step_s": 1.0}
+    window = {"event": "window", "epoch": 1, "batch": 2, "update": 6, "samples": 8.0}
     (line,) = log.lines({**window, "loss": 3.0, "acc": 0.0}, time="now")
     assert "'epoch': 1.5, 'local_index': 6" in line
 

@@ -174,7 +174,7 @@ def test_a_run_says_each_event_once_and_keeps_the_curve() -> None:
     assert log.curve == [(11, 4), (12, 3)] and log.validations == [(14, 0.5)]
     assert [event for event, _ in kept.events] == ["start", "window", "train", "validation"] and kept.closed
     window = kept.events[1][1]
-    assert (window["samples_per_s"], window["step_s"], window["bubble"]) == (4.0, 0.5, 0.25)
+    assert (window["samples_per_s"], window["step_s"], window["bubble"], window["samples"]) == (4.0, 0.5, 0.25, 8)
 
 
 def test_a_bert_run_has_its_own_lines() -> None:

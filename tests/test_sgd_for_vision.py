@@ -154,10 +154,11 @@ def heard(wording: lines.ScriptWording, *, rank: int = 0) -> list[str]:
     said: list[str] = []
     script = lines.ScriptLines(rank, wording, batches=196, say=said.append)
     window = {"epoch": 0, "bubble": 0.25, "acc5": 0.5}
+    early, late = {**window, "samples": 40}, {**window, "samples": 120}  # some were heard of only then
     for event, values in (
         ("settings", {"batches": 0}),
-        ("window", {**window, "batch": 10, "update": 10, "step_s": 0.018, "loss": 2.0, "acc": 0.125}),
-        ("window", {**window, "batch": 20, "update": 20, "step_s": 0.012, "loss": 1.0, "acc": 0.0}),
+        ("window", {**early, "batch": 10, "update": 10, "step_s": 0.018, "loss": 2.0, "acc": 0.125}),
+        ("window", {**late, "batch": 20, "update": 20, "step_s": 0.012, "loss": 1.0, "acc": 0.0}),
         ("train", {"epoch": 0, "update": 196, "seconds": 1.96}),
         ("validation", {"epoch": 0, "acc": 0.1, "acc5": 0.5}),
     ):
@@ -169,7 +170,7 @@ def heard(wording: lines.ScriptWording, *, rank: int = 0) -> list[str]:
 def test_cifar_py_says_its_lines() -> None:
     assert heard(lines.CIFAR_WORDING)[1:] == [
         "Epoch: [0][ 20/196]\tTraining Time  0.012 ( 0.015)\tData Time  0.003 ( 0.004)"
-        "\tLoss 1.0000e+00 (1.5000e+00)\tAcc@1   0.00 (  6.25)\tAcc@5  50.00 ( 50.00)",
+        "\tLoss 1.0000e+00 (1.2500e+00)\tAcc@1   0.00 (  3.12)\tAcc@5  50.00 ( 50.00)",
         "GPU 0, epoch 0, Average training time 10.000ms",
         "*Acc@1 10.000 Acc@5 50.000\n ",
         "Final Statistics. GPU 0, avg training time: 10.000ms per iteration",

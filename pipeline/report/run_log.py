@@ -182,6 +182,7 @@ class RunLog:
         if shown:
             self._tell(speed_line(epoch, batch, samples_per_s=speed, shown=shown))
         values = {"samples_per_s": speed, "step_s": seconds / max(1, update - self._update), **means, "lr": lr}
+        values["samples"] = sums.get("samples", 0.0)  # that the means are of
         self._write("window", {"epoch": epoch, "batch": batch, "update": update, **values, **extra})
         self._update = update
 

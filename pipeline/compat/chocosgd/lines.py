@@ -43,7 +43,6 @@ class ChocoLog:
     tests: int = 0
     records: list[dict[str, Any]] = field(default_factory=list)
     _epochs: int = 0
-    _update: int = 0
     _done: dict[int, list[tuple[float, dict[str, float]]]] = field(default_factory=dict)  # epoch -> samples, measured
     _best: tuple[float, int, float] | None = None  # top1 or perplexity, update, epoch
 
@@ -60,8 +59,8 @@ class ChocoLog:
         return [] if tell is None else list(tell(event, time))
 
     def _settings(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
-        """Comes first; a resumed run has done some steps by then, and does not `start`."""
-        self._epochs, self._update = event["epochs"], event["batches"]
+        """Comes first; a resumed run does not `start`."""
+        self._epochs = event["epochs"]
         yield from ()
 
     def _start(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
@@ -76,11 +75,9 @@ class ChocoLog:
     def _window(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
         """Means are those of the epoch so far."""
         epoch, update = event["epoch"], event["update"]
-        samples = event["samples_per_s"] * event["step_s"] * max(1, update - self._update)
-        self._update = update
         self._done = {epoch: self._done.get(epoch, [])}  # others are over
         rows = self._done[epoch]
-        rows.append((samples, _measured(event)))
+        rows.append((event["samples"], _measured(event)))
         total = sum(samples for samples, _ in rows) or 1.0
         values = {
             "time": time,

@@ -9,6 +9,7 @@ The first number is that of the batches since the last line, that in brackets of
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -41,19 +42,19 @@ class MeansSoFar:
     """Means of the last steps, and of all steps so far.
 
     >>> epoch = MeansSoFar()
-    >>> epoch.add({"loss": 3.0}, steps=1), epoch.add({"loss": 1.0}, steps=3)
+    >>> epoch.add({"loss": 3.0}, of=1), epoch.add({"loss": 1.0}, of=3)
     ({'loss': (3.0, 3.0)}, {'loss': (1.0, 1.5)})
     """
 
     def __init__(self) -> None:
-        self._steps, self._sums = 0, dict[str, float]()
+        self._sums, self._counts = defaultdict[str, float](float), defaultdict[str, float](float)
 
-    def add(self, means: Mapping[str, float], *, steps: int) -> dict[str, tuple[float, float]]:
-        """name -> (what was given, the mean so far)."""
-        self._steps += steps
+    def add(self, means: Mapping[str, float], *, of: float) -> dict[str, tuple[float, float]]:
+        """name -> (what was given, the mean so far); of: how many steps or samples these are the means of."""
         for name, mean in means.items():
-            self._sums[name] = self._sums.get(name, 0.0) + steps * mean
-        return {name: (mean, self._sums[name] / self._steps) for name, mean in means.items()}
+            self._sums[name] += of * mean if of else 0.0
+            self._counts[name] += of
+        return {name: (mean, self._sums[name] / (self._counts[name] or 1)) for name, mean in means.items()}
 
 
 def progress_line(
@@ -112,12 +113,10 @@ class ScriptLines:
             self._say(f"=> loaded checkpoint '{values['resume']}' (epoch {values['batches'] // self._batches})")
 
     def _went(self, values: Mapping[str, Any]) -> None:
-        means = {
-            **{name: values[name] for name in ("step_s", "loss")},
-            "waited_s": values["bubble"] * values["step_s"],  # for data, and for the others
-            **{name: 100 * values[name] for name in ("acc", "acc5")},
-        }
-        known = self._epoch.add(means, steps=max(1, values["update"] - self._shown))
+        times = {"step_s": values["step_s"], "waited_s": values["bubble"] * values["step_s"]}  # for data, and others
+        measured = {"loss": values["loss"], **{name: 100 * values[name] for name in ("acc", "acc5")}}
+        known = self._epoch.add(times, of=max(1, values["update"] - self._shown))
+        known |= self._epoch.add(measured, of=values["samples"])
         self._shown = values["update"]
         if self._rank == 0:
             self._say(progress_line(self._wording, values["epoch"], values["batch"], self._batches, known))
