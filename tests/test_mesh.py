@@ -635,11 +635,17 @@ def averaging_process(made: Sequence[Mesh], size: int) -> Iterator[subprocess.Po
 
 
 def average_until_broken(mesh: Mesh, members: Sequence[int], size: int) -> tuple[int, float]:
-    """Which pipeline broke the group, and when."""
+    """Which pipeline broke the group, and when.
+
+    Another survivor may have got through that round, and wait in the next for this one alone. So it comes to that one
+    too, as a replica does to every group that it is named in.
+    """
     try:
         for round in count():
             mesh.average(torch.ones(size), members, round)
     except GroupBroken as broken:
+        with contextlib.suppress(GroupBroken):
+            mesh.average(torch.ones(size), members, round + 1)
         return broken.pipeline, monotonic()
     raise AssertionError
 
