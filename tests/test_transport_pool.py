@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.transport.pool import MOST_SLOTS, CountingSlot, LendingSlot, ReceiveSlot, Ring, best_slot
+from pipeline.transport.pool import MOST_SLOTS, CountingSlot, LendingSlot, Memory, ReceiveSlot, Ring, best_slot
 from pipeline.transport.protocol import Layout, layout_of
 
 LAYOUT = Layout(torch.float32, torch.Size([4, 8]), (8, 1))
@@ -125,3 +126,16 @@ def test_a_ring_gives_up_its_oldest_slot_when_everything_is_kept(kind: Make) -> 
 def test_a_tensor_without_elements_has_a_slot_too(kind: Make) -> None:
     slot = Ring(Layout(torch.int64, torch.Size([0, 3]), (3, 1)), make=kind).take()
     assert slot.fresh().shape == (0, 3) and slot.flat.shape == (0,)
+
+
+def test_groups_of_every_size_do_not_each_keep_a_vector() -> None:
+    """Under partial reduce a replica kept the thirds, the quarters, the fifths ... that it had ever received."""
+    memory, whole = Memory(), 840 << 16
+    handed = {}
+    for members in range(2, 9):
+        came = [memory.take(whole if members == 2 else whole // members) for _ in range(members - 1)]
+        handed |= {weakref.ref(each.untyped_storage()): each.nbytes for each in (*came, memory.take(whole))}
+        del came
+    assert sum(nbytes for storage, nbytes in handed.items() if storage() is not None) <= 3.3 * whole
+    memory.clear()
+    assert all(storage() is None for storage in handed)

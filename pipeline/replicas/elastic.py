@@ -237,8 +237,10 @@ class ElasticReplicas:
             self._probe.updated(self._segments.update(stop - 1) + 1)
         if self._book.abandoned:
             raise self._assembly.client.failure or CoordinatorLost("the coordinator is gone")
+        self._assembly.mesh.memory.clear()  # buffers of updates do not fit a vector with statistics, nor the other way
         mine = self._held.read()
         mean, members = self._average(mine)
+        self._assembly.mesh.memory.clear()
         self._held.write(mean)
         self._held.replaced(self.k * self._plan.microbatches)
         self.mixer.step = self._steps_before(self.segment + 1)  # though some have made an update more than others

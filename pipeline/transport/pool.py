@@ -24,6 +24,7 @@ from torch import Tensor
 from pipeline.transport.protocol import Layout, bytes_of
 
 MOST_SIZES = 8  # sizes whose memory is kept for the next tensor
+LITTLE = 16 << 20  # bytes of other sizes that are kept in any case
 MOST_SLOTS = 64  # a ring forgets its oldest slot beyond that; more are in use only where somebody keeps everything
 
 
@@ -158,7 +159,25 @@ class Memory:
             self._rings.move_to_end(nbytes)
             if len(self._rings) > MOST_SIZES:
                 self._rings.popitem(last=False)
-            return self._rings[nbytes].take().fresh()
+            ring = self._rings[nbytes]
+            slots, taken = len(ring), ring.take().fresh()
+            if len(ring) > slots:
+                self._make_room()
+            return taken
+
+    def _make_room(self) -> None:
+        """Forgets old sizes until they hold no more than two of the largest: a vector that came, and a mean.
+
+        Groups of three, four, five ... send thirds, quarters, fifths, and each kind would keep a whole vector for good.
+        """
+        allowed = 2 * max(self._rings) + LITTLE
+        while sum(size * len(ring) for size, ring in list(self._rings.items())[:-1]) > allowed:
+            self._rings.popitem(last=False)
+
+    def clear(self) -> None:
+        """Keeps nothing of what it has; tensors handed out stay good."""
+        with self._lock:
+            self._rings.clear()
 
     def like(self, x: Tensor) -> Tensor:
         """(n,) of x's dtype, n its number of elements, in host memory, of undefined content."""
