@@ -21,6 +21,7 @@ import struct
 import time
 from collections import deque
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 import torch
@@ -48,6 +49,7 @@ from pipeline.transport.protocol import (
 SMALL_BYTES = 16 << 10
 BRIEF_BYTES = 256 << 10  # the receive after such a message is posted after the next send, which somebody waits for
 ACKNOWLEDGE_EVERY = 4  # messages from a peer
+HEAVY_BYTES = 2 << 20  # such a message is acknowledged with the next one back: its sender keeps it until then
 MOST_PENDING = 1024  # messages on one channel that nobody acknowledges; the next send waits for the oldest
 # micro-batch + 1, numbers described or -1, place on the channel, messages received on each of the peer's channels
 _HEADER = struct.Struct(f"<{3 + len(CHANNELS)}q")
@@ -98,6 +100,7 @@ class _DistEnd:
         self.tag = 3 * (1 + _NUMBER_OF[self.kind] + len(CHANNELS) * int(lap or 0))
         self.layouts: tuple[Layout, ...] | None = None
         self.small = self.brief = True
+        self.heavy = False
         self.count = 0  # messages so far
         self.next_number = -1  # the micro-batch that follows
 
@@ -105,6 +108,7 @@ class _DistEnd:
         self.layouts = layouts
         nbytes = sum(layout.nbytes for layout in layouts)
         self.small, self.brief = self.carrier is None and nbytes <= SMALL_BYTES, nbytes <= BRIEF_BYTES
+        self.heavy = nbytes >= HEAVY_BYTES
 
 
 class _DistOutbox(_DistEnd):
@@ -179,7 +183,7 @@ class TorchTransport(Unbuffered):
         outbox = self._outboxes.get((to, channel))
         if outbox is None:
             outbox = self._outboxes[to, channel] = _DistOutbox(to, channel, self._carrier)
-        self._reap(outbox)
+        self._reap(outbox, MOST_PENDING)
         outbox.count += 1
         if not outbox.fits(tensors):
             self._send_described(outbox, microbatch, tensors)
@@ -249,10 +253,10 @@ class TorchTransport(Unbuffered):
         work = self._group.send([memory], outbox.peer, outbox.tag + tag)
         outbox.pending.append((outbox.count, work, envelope or memory))
 
-    def _reap(self, outbox: _DistOutbox) -> None:
-        """Lets go of what has been taken."""
+    def _reap(self, outbox: _DistOutbox, most: float = inf) -> None:
+        """Lets go of what has been taken, and waits until no more than `most` are left."""
         pending = outbox.pending
-        while pending and (pending[0][0] <= outbox.taken or len(pending) > MOST_PENDING):
+        while pending and (pending[0][0] <= outbox.taken or len(pending) > most):
             number, work, kept = pending.popleft()
             self._taken(work, outbox, number)
             if isinstance(kept, _Envelope) and len(kept.views) == len(outbox.layouts or ()):
@@ -325,7 +329,10 @@ class TorchTransport(Unbuffered):
         inbox.envelope.erase()
         for channel, count in zip(inbox.acknowledged, taken, strict=True):
             if count:
-                self._outboxes[inbox.peer, channel].taken = count
+                outbox = self._outboxes[inbox.peer, channel]
+                outbox.taken = count
+                if outbox.heavy:
+                    self._reap(outbox)
         return number - 1, description
 
     def _has_header(self, inbox: _DistInbox, microbatch: int) -> bool:
@@ -366,7 +373,8 @@ class TorchTransport(Unbuffered):
         inbox.count += 1
         received = self._received.setdefault(inbox.lane, _NONE_RECEIVED.copy())
         received[_NUMBER_OF[inbox.kind]] += 1
-        self._to_acknowledge[inbox.lane] = self._to_acknowledge.get(inbox.lane, 0) + 1
+        counts_as = ACKNOWLEDGE_EVERY if inbox.heavy else 1
+        self._to_acknowledge[inbox.lane] = self._to_acknowledge.get(inbox.lane, 0) + counts_as
 
     def _await(self, work: Any, inbox: _DistInbox, microbatch: int) -> None:
         start = time.monotonic()
