@@ -39,7 +39,7 @@ from pipeline.simulation.numbers import FewNumbers
 from pipeline.simulation.pipe import Pipe, PipeEnd
 from pipeline.simulation.straggler import Straggler, slowed
 from pipeline.stage.executor import LOOK_AHEAD, Executor, Hooks, NoReducer
-from pipeline.sync.protocol import Synchroniser, begin_anew
+from pipeline.sync.protocol import Synchroniser, begin_anew, pushes_early
 
 if TYPE_CHECKING:
     from pipeline.simulation.job import JobRun
@@ -235,7 +235,7 @@ class VirtualWorker:
             self.assembly.contacts,
             guard=nullcontext(),
             background=AtOnce() if blocking else InBackground(engine, self.machine),
-            early=self._make_early() if self.sync.updates_elsewhere and not self.job.norm else None,
+            early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
             now=engine.time,
         )
 

@@ -173,6 +173,11 @@ def begin_anew(sync: Synchroniser, x: Tensor, parts: Sequence[Part], standing: S
         sync.load_state(known)
 
 
+def pushes_early(sync: Synchroniser, *, norm: bool) -> bool:
+    """Whether gradients leave during the backward, for an update elsewhere: not if their `norm` scales them later."""
+    return sync.updates_elsewhere and sync.sends_early and not norm
+
+
 class Plain:
     """What a `Synchroniser` is unless it says otherwise: mixes parameters after every update, and remembers nothing."""
 

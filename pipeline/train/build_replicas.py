@@ -28,7 +28,7 @@ from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optimizer_state import state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync import Synchroniser, make_synchroniser
-from pipeline.sync.protocol import begin_anew
+from pipeline.sync.protocol import begin_anew, pushes_early
 from pipeline.train.plan import RunPlan, Task, data_plan, own_shares, samples_read
 from pipeline.train.state import Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
@@ -199,7 +199,7 @@ def _make_mixer(
     guard: AbstractContextManager[Any],
 ) -> Mixer:
     longest_s, receives = MANY * collectives.world.timeout_s, _takes_early(stage, sync)
-    pushes = sync.updates_elsewhere and sync.sends_early and not plan.shape.norm  # which scales gradients afterwards
+    pushes = pushes_early(sync, norm=plan.shape.norm)
     waits = sync.timing == "blocking" and not receives and not pushes
     background = AtOnce() if waits else OwnThread("mixing in the background", longest_s=longest_s)
     return (ReceivingMixer if receives else Mixer)(
