@@ -293,8 +293,15 @@ STUDIES: dict[str, Study] = {
         measure=train,
         says=in_pairs,
     ),
+    "choco": Study(
+        title="The same with the batches of CHOCO-SGD's paper, 128 a replica: two epochs of all pictures, 118 updates",
+        options=f"{RESNET} --dataset fashion-mnist --batch-size 128 --epochs 2 --nesterov --learning-rate 0.1",
+        runs=(Run("all-reduce"), Run("CHOCO, sign, ring", f"{ON_RING} sign --consensus-stepsize 0.8")),
+        measure=train,
+        says=in_pairs,
+    ),
     "epoch": Study(
-        title="The same for all 60,000 pictures, 469 updates",
+        title="Batches of 16 for all 60,000 pictures, 469 updates",
         options=f"{RESNET} --dataset fashion-mnist",
         runs=(way("all-reduce"), way("CHOCO, sign, ring")),
         measure=train,
