@@ -1,110 +1,98 @@
-"""The memory that whole jobs need under every synchroniser, beside what --dry-run says.
+"""The memory that every stage of whole jobs needs, beside what --dry-run says of it.
 
-python bench/memory.py                                a perceptron of 100 MB, whose activations are next to nothing
-python bench/memory.py --sync preduce motef --model resnet50 --image-size 32 --batch-size 8 --replicas 2
+    python bench/memory.py                     as where memory is scarce: what is freed goes back to the system
+    python bench/memory.py --roomy             as where there is plenty, and workers keep it for the sake of speed
+    python bench/memory.py --only bert --profile
 
-needed     the peak of the hungriest replica, less that of one with next to no weights
-copies     what of this is not the model's and the optimiser's, in vectors as large as the weights: the figure for
-           `copies` in pipeline/sync/catalogue.py, where nothing but --sync is given
+needed     the peak of the stage's hungriest replica, less that of the same job with next to no model
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import re
+import shlex
 import sys
 import tempfile
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT))
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-import torch  # noqa: E402
-from torch import nn  # noqa: E402
+from bench.simulate import BERT_OF_4, HETURUN, carry_out, placement_of, training
+from pipeline.cluster.heap import SMALLEST
 
-from bench.hetero import run  # noqa: E402
-from pipeline.cli import parse_resnet  # noqa: E402
-from pipeline.models import make_model  # noqa: E402
-from pipeline.models.catalogue import stem_for  # noqa: E402
-from pipeline.models.costs import block_sizes  # noqa: E402
-from pipeline.schedules.own import schedule_of  # noqa: E402
-from pipeline.schedules.shape import Shape  # noqa: E402
-from pipeline.stage.memory import WorkerMemory, memory_of  # noqa: E402
-from pipeline.sync.catalogue import ALLREDUCE, SYNCHRONISERS, copies_of  # noqa: E402
-from pipeline.train.memory_ahead import num_moments  # noqa: E402
-
-HERE = Path(__file__).resolve()
 LIMIT_S = 600  # for one run
+UNITS = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
+SHORT = "--dataset synthetic --learning-rate 0.0001 --epochs 1 --max-steps 5 --validate-every 0"
+TINY = '{"num_hidden_layers": 2, "hidden_size": 8, "num_attention_heads": 2, "intermediate_size": 8, "vocab_size": 200}'
+MODELS = {  # name: its command, and that of next to no model
+    "resnet50": (
+        "train_resnet.py --model resnet50 --image-size 96 --batch-size 16",
+        "train_resnet.py --model resnet20 --image-size 8 --batch-size 8",
+    ),
+    "bert": (
+        f"train_bert.py --bert-config '{BERT_OF_4}' --batch-size 8",
+        f"train_bert.py --bert-config '{TINY}' --batch-size 4",
+    ),
+}
+JOBS = (  # model, way, and what only the model itself is told
+    ("resnet50", "--placement 1x2 --pipeline dp", ""),
+    ("resnet50", "--placement 1x2 --pipeline dp --preduce", ""),
+    ("resnet50", "--placement 1x4 --pipeline dp --sync parallel_choco", ""),
+    ("resnet50", "--placement 2x1 --pipeline gpipe", "--partition 12,6"),
+    ("resnet50", "--placement 2x2 --pipeline pipedream --preduce", ""),
+    ("bert", "--placement 2x1 --pipeline 1f1b", "--partition 4,2"),
+    ("bert", "--placement 2x1 --pipeline pipedream", "--partition 5,1"),
+    ("bert", "--placement 1x2 --pipeline dp --local-sgd", ""),
+)
 
 
-def wide(num_classes: int, width: int = 1024) -> list[Callable[[], nn.Module]]:
-    """25 million weights."""
-    first = [partial(nn.AdaptiveAvgPool2d, 1), nn.Flatten, partial(nn.Linear, 3, width)]
-    return [*first, *[partial(nn.Linear, width, width)] * 24, partial(nn.Linear, width, num_classes)]
+def launched(words: Sequence[str], *command: str) -> list[str]:
+    """Of heturun, or of one of its commands, with a process for every worker."""
+    workers = str(len(placement_of(words).workers()))
+    return [*HETURUN, *command, "-w", workers, "--launcher", "local", "--", *training(words)]
 
 
-def narrow(num_classes: int) -> list[Callable[[], nn.Module]]:
-    """The same with 2,000."""
-    return wide(num_classes, 8)
+def peaks_of(words: Sequence[str], folder: Path, *, roomy: bool = False) -> list[int]:
+    """The most bytes that each rank of this training had."""
+    scarce = [] if roomy else ["env", f"MALLOC_MMAP_THRESHOLD_={SMALLEST}"]
+    carry_out([*scarce, *launched(words)], folder, limit_s=LIMIT_S)
+    return [rank["peak_bytes"] for rank in json.loads((folder / "out" / "summary.json").read_text())["ranks"]]
 
 
-def words_of(sync: str, model: str, options: argparse.Namespace) -> list[str]:
-    """Of train_resnet.py."""
-    entry = SYNCHRONISERS[sync]
-    return [
-        "--placement", f"1x{options.replicas}", "--pipeline", entry.schedule or "dp", "--sync", sync, *entry.beside,
-        "--model", model, "--dataset", "synthetic", "--image-size", str(options.image_size),
-        "--batch-size", str(options.batch_size), "--learning-rate", "0.0001",
-        "--epochs", "1", "--max-steps", str(options.steps), "--validate-every", "0",
-        *(("--heartbeat-timeout", "120") if entry.elastic else ()),
-    ]  # fmt: skip
-
-
-def peak_bytes(words: list[str], replicas: int) -> int:
-    """The most that any worker of this job had."""
-    launch = [sys.executable, "-m", "heturun", "-w", str(replicas), "--launcher", "local"]
-    with tempfile.TemporaryDirectory() as folder:
-        log = Path(folder, "log")
-        with log.open("w") as output:
-            status = run([*launch, sys.executable, str(ROOT / "train_resnet.py"), *words], folder, output, LIMIT_S)
-        if status:
-            raise SystemExit(f"{' '.join(words)} ended with status {status}:\n{log.read_text()[-4000:]}")
-        return max(rank["peak_bytes"] for rank in json.loads(Path(folder, "out", "summary.json").read_text())["ranks"])
-
-
-def foretold(words: list[str], replicas: int) -> WorkerMemory:
-    """By the shapes of tensors."""
-    settings = parse_resnet(words)
-    side, stem = settings.image_size, stem_for(settings.dataset, settings.image_size)
-    model = make_model(
-        settings.model, num_classes=10, stem=stem, image_size=side, example=(torch.zeros(3, side, side),)
-    )
-    costs = block_sizes(model, batch=settings.batch_size)
-    return memory_of(
-        costs, [len(costs)], schedule_of(settings.pipeline), Shape(stages=1, microbatches=1), 0,
-        moments=num_moments(settings), copies=copies_of(settings.synchroniser, replicas),
-    )  # fmt: skip
+def foretold(words: Sequence[str], folder: Path, *, profile: bool) -> list[float]:
+    """Bytes of each stage, in the last column of the table of --dry-run."""
+    if profile:
+        carry_out(launched(words, "profile", "--out", "profile.json"), folder, limit_s=LIMIT_S)
+        words = [*words, "--profile", "profile.json"]
+    carry_out(launched([*words, "--dry-run"]), folder, limit_s=LIMIT_S)
+    table = (folder / "log").read_text().partition("memory per stage")[2]
+    return [float(number) * UNITS[unit] for number, unit in re.findall(r"([\d.]+) (\w+B)$", table, re.MULTILINE)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sync", nargs="+", choices=SYNCHRONISERS, default=list(SYNCHRONISERS), metavar="NAME")
-    parser.add_argument("--model", default=f"{HERE}:wide")
-    parser.add_argument("--image-size", type=int, default=8)
-    parser.add_argument("--batch-size", type=int, default=2)
-    parser.add_argument("--replicas", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=5)
+    parser.add_argument("--only", default="", metavar="TEXT", help="jobs with this text")
+    parser.add_argument("--roomy", action="store_true", help="workers keep what they free")
+    parser.add_argument("--profile", action="store_true", help="foretold by a profile, not by shapes")
     options = parser.parse_args()
-    idle = peak_bytes(words_of(ALLREDUCE, f"{HERE}:narrow", options), options.replicas)
-    print("| `--sync` | foretold, MB | needed, MB | error | copies |\n|---|---:|---:|---:|---:|")
-    for sync in options.sync:
-        words = words_of(sync, options.model, options)
-        told, needed = foretold(words, options.replicas), peak_bytes(words, options.replicas) - idle
-        copies = (needed - told.total + told.communication) / told.weights
-        cells = f"{told.total / 1e6:.0f}", f"{needed / 1e6:.0f}", f"{100 * (told.total / needed - 1):+.0f} %"
-        print(f"| `{sync}` | {' | '.join(cells)} | {copies:.1f} |", flush=True)
+    print("| job | stage | foretold, MB | needed, MB | error |\n|---|---:|---:|---:|---:|")
+    for model, way, more in JOBS:
+        name = f"{model} {way} {more}".strip()
+        if options.only not in name:
+            continue
+        words, idle = (shlex.split(f"{command} {SHORT} {way}") for command in MODELS[model])
+        words += more.split()
+        with tempfile.TemporaryDirectory() as folder:
+            told = foretold(words, Path(folder), profile=options.profile)
+            peaks = [peaks_of(each, Path(folder), roomy=options.roomy) for each in (words, idle)]
+        above = [peak - without for peak, without in zip(*peaks, strict=True)]
+        for stage, nbytes in enumerate(told):
+            needed = max(above[stage :: len(told)])
+            cells = f"{nbytes / 1e6:.0f} | {needed / 1e6:.0f} | {100 * (nbytes / needed - 1):+.1f} %"
+            print(f"| `{name}` | {stage} | {cells} |", flush=True)
 
 
 if __name__ == "__main__":

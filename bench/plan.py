@@ -27,15 +27,15 @@ from pipeline.planning.question import DeviceKind, Manner, Proposal, Question  #
 from pipeline.planning.search import search  # noqa: E402
 from pipeline.planning.wording import Judged, table  # noqa: E402
 from pipeline.simulation.host_links import LinkPace  # noqa: E402
+from pipeline.sync.catalogue import SYNCHRONISERS  # noqa: E402
 from pipeline.train.propose import judged, simulated  # noqa: E402
 from pipeline.train.simulate import settings_of  # noqa: E402
 
 BATCH, UPDATES, FORWARD_S = 8, 24, 0.012  # of a block on a device of speed 1; backwards take twice as long
 APART, WORST = 0.03, 0.08
-WAYS = (
-    Manner("pipedream", 1, "allreduce", True),
-    Manner("pipedream", 1, "preduce", False, copies=2),
-    Manner("1f1b", 4, "allreduce", True),
+WAYS = tuple(
+    Manner(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
+    for schedule, parts, sync in (("pipedream", 1, "allreduce"), ("pipedream", 1, "preduce"), ("1f1b", 4, "allreduce"))
 )
 
 

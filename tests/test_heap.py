@@ -13,9 +13,11 @@ ROOT = Path(__file__).resolve().parent.parent
 STEPS = """
     import resource, sys
     import numpy as np
-    from pipeline.cluster.heap import keep_freed_memory
-    if sys.argv[1] == "keep":
+    from pipeline.cluster.heap import give_back_freed_memory, keep_freed_memory
+    if "keep" in sys.argv[1]:
         assert keep_freed_memory()
+    if "give back" in sys.argv[1]:
+        assert give_back_freed_memory()
     for step in range(12):
         if step == 2:
             before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -35,7 +37,7 @@ def faults(what: str, **environment: str) -> int:
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc alone has these settings")
 def test_memory_of_a_step_is_that_of_the_next() -> None:
-    assert faults("keep") < faults("as usual") / 10
+    assert faults("keep") < min(faults("as usual"), faults("keep, then give back")) / 10
 
 
 def test_the_environment_has_the_last_word() -> None:

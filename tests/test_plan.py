@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from heturun.__main__ import main
+from pipeline.core.footprint import Footprint
 from pipeline.models import make_model
 from pipeline.models.profile_file import BlockCost, Conditions, DeviceCosts, Profile, save_profile
 from pipeline.placement import Offer, load_placement, rcpu, rgpu
@@ -25,8 +26,9 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.shape import Shape
 from pipeline.stage.memory import memory_of
 
-FAIR, FREE = Manner("pipedream", 1, "allreduce", True), Manner("pipedream", 1, "preduce", False, copies=2)
-FLUSHED = Manner("1f1b", 4, "allreduce", True)
+FAIR = Manner("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
+FREE = Manner("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
+FLUSHED = Manner("1f1b", 4, "allreduce", True, Footprint(1, 1, 1))
 
 
 def blocks_of(seconds: Sequence[float], *, speed: float = 1.0, parts: int = 1) -> tuple[BlockCost, ...]:
@@ -158,14 +160,17 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
     assert all(cut is not None and 0 < cut.batches_per_s <= best * (1 + 1e-9) for cut in drawn.values()), (best, drawn)
 
 
-@pytest.mark.parametrize("way", [FAIR, FREE, FLUSHED])
+@pytest.mark.parametrize(
+    "way",
+    [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
+)
 def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner) -> None:
     asked = question([3, 1, 2, 4, 2, 2], [1.0], [way])
     counts, blocks = (2, 1, 3), asked.kinds[0].costs[way.microbatches]
     needs = WayTables(asked, way).needs(3, replicas=2)
     shape = Shape(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
     for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
-        exact = memory_of(blocks, counts, SCHEDULES[way.schedule], shape, worker, copies=way.copies).total
+        exact = memory_of(blocks, counts, SCHEDULES[way.schedule], shape, worker, footprint=way.footprint).total
         assert exact <= needs[worker, start, end] <= 1.3 * exact
 
 

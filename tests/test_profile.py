@@ -22,9 +22,10 @@ from tiny import run_here, tiny_settings, tiny_task
 
 from pipeline.cluster.cores import host_memory
 from pipeline.cluster.world import join_world
+from pipeline.core.footprint import Footprint
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.models.costs import block_sizes, guessed_sizes, profile_blocks
+from pipeline.models.costs import block_sizes, guessed_sizes, profile_blocks, tied_size
 from pipeline.models.criterion import BertPretraining, Classification
 from pipeline.models.profile_file import (
     BlockCost,
@@ -41,6 +42,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.shape import Shape
 from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.train import memory_ahead
+from pipeline.train.footprint import footprint_of
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.measuring import link_cost, measure, rounds
 from pipeline.train.plan import plan_run
@@ -160,6 +162,7 @@ def test_a_run_that_is_known_not_to_fit_here_is_refused_and_of_another_host_noth
 def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, **values: Any) -> None:
     """One update with 8 kB of weights, which by its shapes needs 2.6 MB, on a host that has so many bytes."""
     monkeypatch.setattr("pipeline.train.memory_ahead.host_memory", lambda: nbytes)
+    monkeypatch.setattr(memory_ahead, "give_back_freed_memory", lambda: True)  # which would slow all later tests
     run_here(folder, task={"train_size": 4096}, **{"batch_size": 4096, "microbatches": 1, "epochs": 1} | values)
 
 
@@ -178,6 +181,27 @@ def test_a_run_that_may_fit_begins(
     """Within the error of shapes, or in parts."""
     run_with_memory(tmp_path, monkeypatch, nbytes, **values)
     assert (tmp_path / "out" / "summary.json").exists()
+
+
+@pytest.mark.parametrize(("nbytes", "scarce"), [(3_000_000, True), (6_000_000, False)])
+def test_a_run_that_fits_only_without_holes_in_its_heap_says_that_it_does_without(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, nbytes: int, scarce: bool
+) -> None:
+    """A ResNet-50 that was told to need 779 MB took 1,186."""
+    run_with_memory(tmp_path, monkeypatch, nbytes)
+    assert ("give back what they free" in capsys.readouterr().out) == scarce
+
+
+@pytest.mark.parametrize(
+    ("sync", "topology", "more"),
+    [("parallel_choco", "torus", 2), ("motef", "complete", 2 * 13), ("d_psgd", "complete", 0), ("sgp", "social", 0)],
+)
+def test_every_neighbour_needs_memory(tmp_path: Path, sync: str, topology: str, more: int) -> None:
+    """But not where all take one mean, nor where there is no such graph of 16."""
+    ring, other = (
+        footprint_of(tiny_settings(tmp_path, sync=sync, topology=name), 16, moments=1) for name in ("ring", topology)
+    )
+    assert other.kept - ring.kept == pytest.approx(more)
 
 
 def test_a_run_whose_kernels_may_keep_less_than_shapes_tell_is_only_warned(
@@ -277,6 +301,28 @@ def test_gpipe_keeps_all_micro_batches_and_1f1b_as_many_as_there_are_stages_behi
     for name, in_flight in (("gpipe", [8] * 4), ("1f1b", [4, 3, 2, 1])):
         found = memories(name, 4, replace(BLOCK, parameter_bytes=0, workspace_bytes=0), microbatches=8)
         assert [each.activations // one for each in found] == in_flight
+
+
+@pytest.mark.parametrize(("activations", "copies"), [(100_000, 3), (30, 9)])
+def test_what_a_stop_needs_does_not_lie_beside_activations(activations: int, copies: int) -> None:
+    block = replace(BLOCK, activation_bytes=activations)
+    found = memory_of([block], [1], SCHEDULES["gpipe"], Shape(stages=1), 0, footprint=Footprint(3, 4, 9))
+    assert found.communication == copies * found.weights and bool(found.activations) == (copies == 3)
+
+
+def test_a_tied_parameter_is_trained_once_and_sent_between_two_workers() -> None:
+    """BERT on one stage was told to need a quarter more than it does."""
+    config = '{"hidden_size": 8, "num_attention_heads": 2, "num_hidden_layers": 1, "vocab_size": 200}'
+    model = make_model("bert", config=config)
+    costs, embeddings = guessed_sizes(model, batch=1), 200 * 8 * 4
+    weights = sum(cost.parameter_bytes for cost in costs) - embeddings
+    told = partial(memory_of, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
+    alone = told([3], shape=Shape(stages=1), worker=0)
+    assert (alone.weights, alone.optimiser, alone.communication) == (weights, 2 * weights, 0)
+    owner, borrower = (told([2, 1], shape=Shape(stages=2), worker=worker) for worker in (0, 1))
+    assert owner.weights + borrower.weights == weights + embeddings
+    assert owner.optimiser + borrower.optimiser == alone.optimiser
+    assert owner.communication == borrower.communication == embeddings
 
 
 def test_an_uneven_cut_needs_memory_where_the_blocks_are() -> None:

@@ -19,9 +19,9 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.autograd.graph import get_gradient_edge
 
 from pipeline.errors import UserError
-from pipeline.models.layered import LayeredModel, Tensors, as_tuple, build_blocks
+from pipeline.models.layered import LayeredModel, Tensors, as_tuple, build_blocks, locate
 from pipeline.models.live_bytes import LiveBytes
-from pipeline.models.profile_file import BlockCost, Conditions, Profile, profile_of, read_costs
+from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_costs
 
 # bytes that a block keeps for each of its units and each number of the model's inputs, and what was seen of that
 KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4
@@ -69,8 +69,8 @@ def profile_blocks(
             module = build_blocks(model, index, index + 1, 0)[0].to(device).train()
             finish = loss if index == len(model.blocks) - 1 else None
             once = partial(_once, module, tensors, _idle_clock(clock, device), autocast, finish)
-            outputs, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
             kept, more = _memory(module, tensors, autocast, finish)
+            outputs, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
             sizes = _bytes(outputs), _bytes(module.parameters()), kept, more
             costs.append(BlockCost(block.name, forward_s, backward_s, *sizes))
             tensors = outputs
@@ -126,10 +126,9 @@ Timed = tuple[Tensors, float, float]  # outputs, seconds forward, seconds backwa
 
 def _median_of(once: Callable[[], Timed], *, repeats: int, warmup: int) -> Timed:
     """The last outputs, and the median times of the runs after the warm-up."""
-    times = []
-    for _ in range(warmup + repeats):
-        outputs, *seconds = once()
-        times.append(seconds)
+    times = [once()[1:] for _ in range(warmup + repeats - 1)]  # whose outputs would lie beside the next ones
+    outputs, forward_s, backward_s = once()
+    times.append((forward_s, backward_s))
     forward_s, backward_s = (median(part) for part in zip(*times[warmup:], strict=True))
     return outputs, forward_s, backward_s
 
@@ -249,3 +248,21 @@ def blocks_and_sizes(model: LayeredModel) -> tuple[tuple[str, int], ...]:
     """The name of each block, and the bytes of its parameters."""
     with torch.device("meta"):  # shapes only
         return tuple((block.name, _bytes(block.build().parameters())) for block in model.blocks)
+
+
+def tied_size(model: LayeredModel) -> TiedSize | None:
+    """Of the parameter that two of its blocks share, if there is one."""
+    for borrower, owner in model.ties.items():
+        (owning, nbytes), (borrowing, _) = block_with(model, owner), block_with(model, borrower)
+        return TiedSize(model.blocks[owning].name, model.blocks[borrowing].name, nbytes)
+    return None
+
+
+def block_with(model: LayeredModel, name: str) -> tuple[int, int]:
+    """The number of the block that has the parameter of this name, and the parameter's bytes."""
+    for index, block in enumerate(model.blocks):
+        with torch.device("meta"):  # shapes only
+            found = locate(model, [block.build()], name, start=index) if name.startswith(block.prefix) else None
+        if found is not None:
+            return index, found[0].get_parameter(found[1]).nbytes
+    raise ValueError(f"{model.name} has no parameter {name!r}")

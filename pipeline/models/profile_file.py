@@ -45,6 +45,15 @@ class BlockCost:
 
 
 @dataclass(frozen=True)
+class TiedSize:
+    """A parameter that is among the `parameter_bytes` of two blocks, which are named."""
+
+    owner: str
+    borrower: str
+    nbytes: int
+
+
+@dataclass(frozen=True)
 class Conditions:
     """What a profile was measured on; it says nothing about any other."""
 

@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from pipeline.models.profile_file import BlockCost
+from pipeline.core.footprint import ALONE, Footprint
+from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.placement import Device
 from pipeline.schedules.orders import SCHEDULES
 
@@ -41,15 +42,15 @@ class Manner:
     """How pipelines work, and what keeps them together.
 
     shared: gradients are added up over all before an update, so that everybody goes at the pace of the slowest; else
-    each goes at its own, and what counts is the sum of their speeds. copies: of a stage's weights, which the
-    synchroniser needs memory for.
+    each goes at its own, and what counts is the sum of their speeds. footprint: the synchroniser's memory, where
+    there are replicas.
     """
 
     schedule: str
     microbatches: int
     synchroniser: str
     shared: bool
-    copies: int = 1
+    footprint: Footprint = ALONE
 
     @property
     def parts(self) -> int | None:
@@ -78,6 +79,7 @@ class Question:
     ways: tuple[Manner, ...]
     moments: int = 1
     input_bytes: int = 0
+    tied: TiedSize | None = None
     message_s: MessageTime = at_once
 
     @property

@@ -15,6 +15,7 @@ from itertools import accumulate, pairwise
 import numpy as np
 from numpy.typing import NDArray
 
+from pipeline.core.footprint import ALONE
 from pipeline.planning.question import Manner, Question, Seats, at_once
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.program import peak_versions, updates_of
@@ -44,6 +45,8 @@ class WayTables:
         self.kept = _spans([b.output_bytes if b.activation_bytes is None else b.activation_bytes for b in blocks])
         self.entering = np.array([question.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
         self._workspace = _largest([block.workspace_bytes or 0 for block in blocks])
+        tied = question.tied
+        self._lent = _spans([tied.nbytes if tied and block.name == tied.owner else 0 for block in blocks])
         self.room = np.array([kind.memory_bytes for kind in question.kinds])
         self._lines: dict[tuple[str, str], tuple[float, float]] = {}
         self._needs: dict[tuple[int, bool], Floats] = {}
@@ -53,11 +56,14 @@ class WayTables:
         key = stages, replicas > 1
         if key not in self._needs:
             versions, flying = np.array(self.held(stages), np.float64).T[:, :, None, None]
-            copies = versions + self.question.moments + 1 + (replicas > 1) * self.way.copies
+            sync, weights = self.way.footprint if replicas > 1 else ALONE, self.weights
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
-            kept = flying * (entering + self.kept) + self._workspace + messages
-            self._needs[key] = copies * self.weights + kept
+            messages = messages + (stages > 1) * (versions + 1) * self._lent
+            backward = (1 + sync.kept) * weights + flying * (entering + self.kept) + self._workspace
+            update = (1 + sync.exchange) * weights + (flying - 1) * (entering + self.kept)
+            worst = np.maximum(np.maximum(backward, update), sync.stop * weights)
+            self._needs[key] = (versions + self.question.moments) * weights + worst + messages
         return self._needs[key]
 
     def held(self, stages: int) -> list[tuple[int, int]]:

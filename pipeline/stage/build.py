@@ -8,6 +8,7 @@ from itertools import accumulate
 import torch
 from torch import nn
 
+from pipeline.models.costs import block_with
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, build_blocks, locate, tie
 from pipeline.schedules.shape import Shape, worker_of
@@ -23,15 +24,9 @@ def bounds(counts: Sequence[int], stage: int) -> tuple[int, int]:
 
 
 def stage_of_parameter(model: LayeredModel, counts: Sequence[int], name: str) -> tuple[int, int]:
-    """(stage, block) that hold the parameter called `name`: the block with the longest matching prefix that has it."""
-    for index in range(len(model.blocks)):
-        if not name.startswith(model.blocks[index].prefix):
-            continue
-        module = build_blocks(model, index, index + 1, 0)
-        if locate(model, module, name, start=index) is not None:
-            ends = list(accumulate(counts))
-            return next(stage for stage, end in enumerate(ends) if index < end), index
-    raise ValueError(f"{model.name} has no parameter {name!r}")
+    """(stage, block) that hold the parameter called `name`."""
+    block, _ = block_with(model, name)
+    return next(stage for stage, end in enumerate(accumulate(counts)) if block < end), block
 
 
 def tie_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> Tie | None:

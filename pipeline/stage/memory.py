@@ -3,9 +3,9 @@
 weights         the newest version of all parameters
 versions        older ones, for micro-batches that are in flight across updates
 optimiser       momenta, each as large as the weights
-gradients       \\ at the moment in the program at which the two together are largest:
-activations     / of micro-batches in flight, and what one block's backward needs besides
-communication   messages on their way, and all that the synchroniser remembers, works on and exchanges
+gradients       ┐ at the moment at which the three together are largest, be it in a backward, an update or a stop:
+activations     │ of micro-batches in flight, and what one block's backward needs besides
+communication   ┘ messages on their way, and all that the synchroniser remembers, works on and exchanges
 """
 
 from __future__ import annotations
@@ -15,10 +15,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import astuple, dataclass, replace
 
 from pipeline.core.actions import Op
-from pipeline.models.profile_file import BlockCost
+from pipeline.core.footprint import ALONE, Footprint
+from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
 from pipeline.schedules.program import most_in_flight, peak_versions, updates_of
 from pipeline.schedules.shape import Shape
+
+UNTIED = TiedSize("", "", 0)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,6 +47,7 @@ class _HeldStage:
     blocks: Sequence[BlockCost]
     entering: int
     leaving: int
+    tied: TiedSize
 
     @property
     def weights(self) -> int:
@@ -62,9 +66,9 @@ class _HeldStage:
         kept, done = self.kept + self.leaving, 0  # the stage has its outputs in hand until all is done
         for block in reversed(self.blocks):
             done += block.parameter_bytes
-            beside = max(
-                0, (block.workspace_bytes or 0) - block.parameter_bytes
-            )  # the block's gradients are among both
+            beside = max(0, (block.workspace_bytes or 0) - block.parameter_bytes)  # its gradients are among both
+            if not fresh and block.name in (self.tied.owner, self.tied.borrower):
+                beside += self.tied.nbytes  # a new gradient lies beside the sum for a moment, and this is a large one
             yield done if fresh else self.weights, kept + beside
             kept -= block.activation_bytes or 0
 
@@ -77,7 +81,8 @@ def memory_of(
     worker: int,
     *,
     moments: int = 1,
-    copies: int = 0,
+    footprint: Footprint = ALONE,
+    tied: TiedSize | None = None,
     input_bytes: int = 0,
     recompute: bool = False,
 ) -> WorkerMemory:
@@ -85,27 +90,36 @@ def memory_of(
 
     counts: blocks per stage. moments: of the optimiser, per parameter: SGD with momentum has 1, AdamW 2. input_bytes:
     of a micro-batch as the first stage gets it. recompute: forwards are run again, and keep their inputs only. Costs
-    without `activation_bytes` are counted without activations. copies: of the weights, for the synchroniser.
+    without `activation_bytes` are counted without activations. footprint: of the synchroniser.
     """
-    held = _held(costs, counts, shape, worker, input_bytes)
-    weights = sum(stage.weights for stage in held.values())
+    tied = tied or UNTIED
+    held = _held(costs, counts, shape, worker, input_bytes, tied)
+    names = {block.name for stage in held.values() for block in stage.blocks}
+    owns, borrows = tied.owner in names, tied.borrower in names
+    weights = sum(stage.weights for stage in held.values()) - borrows * tied.nbytes  # that are trained here
     feed = range(2 * shape.microbatches * shape.accumulate * shape.stages)  # until the pipe has been full for a while
     steady = replace(shape, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
     again = {stage for stage, most in most_in_flight(schedule, steady, worker).items() if recompute and most > 1}
-    gradients, activations = max(_moments(held, schedule, steady, worker, feed, again), key=sum)
+    training = (
+        (gradients, activations, weights * (footprint.exchange if op is Op.UPDATE else footprint.kept))
+        for op, gradients, activations in _moments(held, schedule, steady, worker, feed, again)
+    )
+    gradients, activations, exchanged = max((*training, (0, 0, weights * footprint.stop)), key=sum)
+    # one is received; and without flushes what is sent waits for the other end, which is some updates behind or ahead
+    lent = 0 if owns == borrows else versions if owns else 1 + (not schedule.splits_batches)
     return WorkerMemory(
-        weights=weights,
+        weights=weights + (borrows and not owns) * tied.nbytes,
         versions=(versions - 1) * weights,
         optimiser=moments * weights,
         gradients=gradients,
         activations=activations,
-        communication=_messages(held, shape) + copies * weights,
+        communication=_messages(held, shape) + lent * tied.nbytes + round(exchanged),
     )
 
 
 def _held(
-    costs: Sequence[BlockCost], counts: Sequence[int], shape: Shape, worker: int, input_bytes: int
+    costs: Sequence[BlockCost], counts: Sequence[int], shape: Shape, worker: int, input_bytes: int, tied: TiedSize
 ) -> dict[int, _HeldStage]:
     """The stages of a worker, by number."""
     found = {}
@@ -114,14 +128,14 @@ def _held(
         blocks = costs[start : start + counts[stage]]
         entering = costs[start - 1].output_bytes if start else input_bytes
         leaving = blocks[-1].output_bytes if stage < shape.stages - 1 else 0
-        found[stage] = _HeldStage(blocks, entering, leaving)
+        found[stage] = _HeldStage(blocks, entering, leaving, tied)
     return found
 
 
 def _moments(
     held: dict[int, _HeldStage], schedule: Schedule, shape: Shape, worker: int, feed: range, again: set[int]
-) -> Iterator[tuple[int, int]]:
-    """(gradients, activations) at every moment of the worker's program that may be its worst."""
+) -> Iterator[tuple[Op, int, int]]:
+    """(what it does, gradients, activations) at every moment of the worker's program that may be its worst."""
     in_flight, graded = Counter[int](), set[int]()
     waiting = {stage: each.entering if stage in again else each.kept for stage, each in held.items()}
     for action in updates_of(schedule, shape, worker, feed):
@@ -131,14 +145,14 @@ def _moments(
         others = sum(waiting[each] * count for each, count in in_flight.items())
         others_graded = sum(held[each].weights for each in graded - {stage})
         if action.op.traits.begins_graph:
-            yield sum(held[each].weights for each in graded), others + held[stage].kept
+            yield action.op, sum(held[each].weights for each in graded), others + held[stage].kept
             in_flight[stage] += 1
         elif action.op.traits.ends_graph:
             for gradients, activations in held[stage].backward(fresh=stage not in graded):
-                yield others_graded + gradients, others + activations
+                yield action.op, others_graded + gradients, others + activations
             graded.add(stage)
         elif action.op is Op.UPDATE:
-            yield sum(held[each].weights for each in graded), others
+            yield action.op, sum(held[each].weights for each in graded), others
             graded.clear()
 
 

@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pipeline.core.catalogue import CatalogueEntry, Chosen, as_markdown
+from pipeline.core.footprint import Footprint
 from pipeline.core.own_file import constant, is_own, places
 
 ALLREDUCE = "allreduce"
 USUAL_TREE = "chain"  # the topology of those that need a tree
-USUAL_COPIES = 5  # of those that average weights, and remember nothing
+AVERAGING = Footprint(3, 3, 4)  # of those that average weights, and remember nothing
+ONE_VECTOR = Footprint(1, 1, 1)
 Given = Callable[[str], "str | bool | None"]  # field of the settings -> what was given for it, if anything
 
 
@@ -28,8 +30,8 @@ class Sync(CatalogueEntry):
     buckets: it compresses parameter by parameter, or several as one by `--compress-together`.
     local: replicas may exchange after several `--local-steps` only.
     schedule: `--pipeline` of this name asks for it. beside: options that it cannot do without, or does badly.
-    copies: of a stage's weights that it needs memory for at its worst moment: what it remembers, works on, sends and
-    receives. As `bench/memory.py` measures them, with three replicas and its usual compressor and topology.
+    footprint: its memory with the usual compressor, and two neighbours, as `bench/footprint.py` measures it.
+    neighbour: what each further one adds, where it gossips.
     """
 
     elastic: bool = True
@@ -42,7 +44,8 @@ class Sync(CatalogueEntry):
     local: bool = False
     schedule: str = ""
     beside: tuple[str, ...] = ()
-    copies: int = USUAL_COPIES
+    footprint: Footprint = AVERAGING
+    neighbour: Footprint = ONE_VECTOR
 
 
 CHOCO = Sync(
@@ -53,15 +56,15 @@ CHOCO = Sync(
     compresses=True,
     local=True,
     buckets=True,
-    copies=11,
+    footprint=Footprint(8.2, 7.4, 8.4),  # 6.1 at rest, but it works beside the forward
 )
 SYNCHRONISERS: dict[str, Sync] = {
     ALLREDUCE: Sync(
         home="pipeline.sync.from_settings:allreduce",
         help="gradients, all with all, before every update, at the pace of the slowest: without a flag",
         elastic=False,
-        copies=1,
         mixes=False,
+        footprint=Footprint(1, 1, 1),
     ),
     "preduce": Sync(
         home="pipeline.sync.from_settings:partial_reduce",
@@ -75,7 +78,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         help="AD-PSGD: pairs swap weights in the background while gradients are computed; `--adpsgd-matching sync` is "
         "the SDPipe reference's perfect matching per step",
         short=True,
-        copies=9,
+        footprint=Footprint(5, 7, 8),
     ),
     "local_sgd": Sync(
         home="pipeline.sync.from_settings:local_sgd",
@@ -83,6 +86,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "more often), `--outer slowmo` or `--outer diloco`, `--sync-momentum`",
         short=True,
         local=True,
+        footprint=Footprint(3, 2, 4),
     ),
     "ef_sgd": Sync(
         home="pipeline.sync.from_settings:ef_sgd",
@@ -91,7 +95,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         compresses=True,
         buckets=True,
-        copies=8,
+        footprint=Footprint(2.2, 4.3, 5.3),
     ),
     "ef21": Sync(
         home="pipeline.sync.ef21:ef21",
@@ -101,7 +105,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         compresses=True,
         buckets=True,
-        copies=15,
+        footprint=Footprint(5, 8, 9),
     ),
     "signum": Sync(
         home="pipeline.sync.signum:signum",
@@ -109,12 +113,14 @@ SYNCHRONISERS: dict[str, Sync] = {
         "majority by `--learning-rate`, which has to be small; with `--momentum 0`",
         beside=("--momentum", "0"),
         mixes=False,
+        footprint=Footprint(1.1, 3.2, 4.2),
     ),
     "sign_sgd": Sync(
         home="pipeline.sync.signum:sign_sgd",
         help="signSGD: the same, but a weight goes by the mean of the votes, the farther the more agree",
         beside=("--momentum", "0"),
         mixes=False,
+        footprint=Footprint(1.1, 3.2, 4.2),
     ),
     "powersgd": Sync(
         home="pipeline.sync.powersgd:powersgd",
@@ -122,7 +128,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "averaged one after the other: `--compressor low-rank:4`; what they leave out is added to the next ones",
         mixes=False,
         compresses=True,
-        copies=7,
+        footprint=Footprint(1, 5.2, 6.2),
     ),
     "dgc": Sync(
         home="pipeline.sync.dgc:dgc",
@@ -132,7 +138,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         compresses=True,
         buckets=True,
-        copies=11,
+        footprint=Footprint(3.1, 9.4, 10.4),
     ),
     "hetpipe": Sync(
         home="pipeline.sync.from_settings:hetpipe",
@@ -141,7 +147,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         servers=True,
         schedule="hetpipe",
-        copies=8,
+        footprint=Footprint(2.2, 4.2, 5.2),
     ),
     "dist_sync": Sync(
         home="pipeline.sync.from_settings:dist_sync",
@@ -149,7 +155,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "every update",
         mixes=False,
         servers=True,
-        copies=7,
+        footprint=Footprint(2.2, 3, 4.9),
     ),
     "dist_async": Sync(
         home="pipeline.sync.from_settings:dist_async",
@@ -157,7 +163,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "nobody waits; `--async-rule` for old gradients",
         mixes=False,
         servers=True,
-        copies=13,
+        footprint=Footprint(6.2, 7.2, 11.1),
     ),
     "d_psgd": Sync(
         home="pipeline.sync.d_psgd:d_psgd",
@@ -165,7 +171,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "`--topology`; on the complete graph it is all-reduce",
         gossips=True,
         local=True,
-        copies=7,
+        footprint=Footprint(3, 3, 4.8),
     ),
     "sgp": Sync(
         home="pipeline.sync.sgp:sgp",
@@ -173,13 +179,13 @@ SYNCHRONISERS: dict[str, Sync] = {
         "take as much as they give; `one-peer-exponential` is the paper's",
         gossips=True,
         local=True,
-        copies=9,
+        footprint=Footprint(3, 3, 5.8),
     ),
     "osgp": Sync(
         home="pipeline.sync.sgp:osgp",
         help="overlapped SGP: the same beside the next `--overlap-steps` updates",
         gossips=True,
-        copies=9,
+        footprint=Footprint(4, 4, 5.8),
     ),
     "parallel_choco": CHOCO,
     "parallel_choco_v": CHOCO,
@@ -191,7 +197,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         compresses=True,
         local=True,
         buckets=True,
-        copies=12,
+        footprint=Footprint(5.2, 8.3, 9.3),
     ),
     "ecd_psgd": Sync(
         home="pipeline.sync.ecd_psgd:ecd_psgd",
@@ -201,7 +207,8 @@ SYNCHRONISERS: dict[str, Sync] = {
         compresses=True,
         local=True,
         buckets=True,
-        copies=11,
+        footprint=Footprint(6, 8.6, 9.6),
+        neighbour=Footprint(1.5, 1.5, 1.5),
     ),
     "deep_squeeze": Sync(
         home="pipeline.sync.deep_squeeze:deep_squeeze",
@@ -211,14 +218,14 @@ SYNCHRONISERS: dict[str, Sync] = {
         compresses=True,
         local=True,
         buckets=True,
-        copies=11,
+        footprint=Footprint(3.2, 6.2, 7.2),
     ),
     "d2": Sync(
         home="pipeline.sync.d2:d2",
         help="D2: D-PSGD for replicas whose data differ: each corrects what its own data add, and all reach the same "
         "optimum",
         gossips=True,
-        copies=10,
+        footprint=Footprint(4, 7, 8),
     ),
     "motef": Sync(
         home="pipeline.sync.motef:motef",
@@ -228,7 +235,8 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         compresses=True,
         buckets=True,
-        copies=19,
+        footprint=Footprint(11.3, 15.4, 16.4),
+        neighbour=Footprint(2, 2, 2),
     ),
     "beer": Sync(
         home="pipeline.sync.motef:beer",
@@ -237,7 +245,8 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         compresses=True,
         buckets=True,
-        copies=19,
+        footprint=Footprint(11.3, 15.4, 16.4),
+        neighbour=Footprint(2, 2, 2),
     ),
     "relaysum": Sync(
         home="pipeline.sync.relaysum:relaysum",
@@ -245,21 +254,22 @@ SYNCHRONISERS: dict[str, Sync] = {
         "everybody's count as much; `--topology chain`, `star` or `binary-trees`",
         beside=("--topology", USUAL_TREE),
         gossips=True,
-        copies=9,
+        footprint=Footprint(5, 8.1, 9.1),
+        neighbour=Footprint(2, 3, 3),
     ),
     "local_sign_sgd": Sync(
         home="pipeline.sync.local_sign:local_sign_sgd",
         help="local SGD that sends a bit for every weight: which way it has gone in `--local-steps` updates",
         local=True,
         buckets=True,
-        copies=10,
+        footprint=Footprint(2.2, 4.2, 5.9),
     ),
     "local_ef_sign_sgd": Sync(
         home="pipeline.sync.local_sign:local_ef_sign_sgd",
         help="the same, and what a bit leaves out is added to the next ones",
         local=True,
         buckets=True,
-        copies=12,
+        footprint=Footprint(4.2, 6.2, 7.9),
     ),
 }
 ALSO = {"sgd": "d_psgd", "ef_sign_sgd": "ef_sgd"}  # names that ChocoSGD has for them
@@ -296,17 +306,6 @@ def local_steps_of(name: str, given: int | None = None) -> int:
     (4, 1, 1, 8)
     """
     return given or (LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1)
-
-
-def copies_of(name: str, pipelines: int) -> int:
-    """`Sync.copies` in a job of so many pipelines; of the user's own what is usual.
-
-    >>> copies_of("allreduce", 4), copies_of("motef", 1)
-    (1, 0)
-    """
-    if pipelines == 1 and name not in SERVED:
-        return 0
-    return SYNCHRONISERS[name].copies if name in SYNCHRONISERS else USUAL_COPIES
 
 
 def of_store(kvstore: str, *, compressed: bool = False) -> str:

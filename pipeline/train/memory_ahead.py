@@ -3,6 +3,8 @@
 --dry-run               all of it: with a --profile that was measured, else by the shapes of all tensors
 before every training   the same; but shapes take seconds to work out, so that a run begins without them if a high guess
                         of its activations fits, and they may be wrong, so that a run is refused only beyond their error
+
+On CPUs a run that fits, but not with the holes of a heap (`cluster/heap.py`), does without these and is slower.
 """
 
 from __future__ import annotations
@@ -15,23 +17,26 @@ import torch
 from torch import nn
 
 from pipeline.cluster.cores import host_memory
+from pipeline.cluster.heap import ROOM, give_back_freed_memory
 from pipeline.cluster.world import World
 from pipeline.errors import UserError, attempt
-from pipeline.models.costs import block_sizes, blocks_and_sizes, guessed_sizes
+from pipeline.models.costs import block_sizes, blocks_and_sizes, guessed_sizes, tied_size
 from pipeline.models.partition import aligned, shown_bytes
 from pipeline.models.profile_file import BlockCost
+from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.stage.bare_optimizer import bare_optimizer
 from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.stage.optimizer_state import STEP, state_keys
 from pipeline.stage.seeding import GENERATOR_LOCK
-from pipeline.sync.catalogue import copies_of
+from pipeline.train.footprint import footprint_of
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.optim import optimizer_of
 from pipeline.train.plan import AMP, RunPlan, Task, samples_at_once
 
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
 ERROR_OF_SHAPES = 0.15  # they may tell so much more than is needed
+REMEDY = "take more stages, another --partition, more --microbatches or a smaller --batch-size"
 
 
 def say_memory(
@@ -53,6 +58,8 @@ def say_memory(
     costs, by = _costs(plan.settings, task, profile)
     found = memories(plan, task, costs)
     say(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
+    if world.device.type == "cpu":
+        say(f"on a host with room for it, workers take up to {ROOM:g} times as much, which is faster")
     if elsewhere:
         say(f"whether {world.host} has so much is not known here; heturun plan says what fits, by a profile")
     else:
@@ -64,26 +71,53 @@ def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], N
     costs = attempt(lambda: _measured(profile))
     if costs is None or isinstance(costs, UserError):  # measured of something else, which others complain of
         with GENERATOR_LOCK:  # blocks are built for a look at them
-            _check_unmeasured(plan, task, world, say)
+            found = _check_unmeasured(plan, task, world, say)
     else:
-        check_fits(memories(plan, task, costs), world, say)
+        found = memories(plan, task, costs)
+        check_fits(found, world, say)
+    if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _here(world)[0]:
+        say(
+            f"memory is scarce on {world.host}: workers need about {shown_bytes(_of_host(found, world))} of "
+            f"{shown_bytes(host_memory())}, and give back what they free, which can halve their speed; for more room, "
+            f"{REMEDY}"
+        )
 
 
-def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[str], None]) -> None:
-    """Shapes tell what a CPU's plain kernels keep; those of a GPU or the compiler may keep far less, of attention."""
+def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[str], None]) -> list[WorkerMemory]:
+    """What is needed, as nearly as it matters.
+
+    Shapes tell what a CPU's plain kernels keep; those of a GPU or the compiler may keep far less, of attention.
+    """
     settings = plan.settings
     guessed = guessed_sizes(task.model, batch=samples_at_once(settings))
-    if not _shortage(memories(plan, task, guessed), world):
-        return
-    check_fits(memories(plan, task, [replace(cost, activation_bytes=None) for cost in guessed]), world, say)
+    at_most = memories(plan, task, guessed)
+    if not _shortage(at_most, world) and not _is_scarce(at_most, world):
+        return at_most
+    at_least = memories(plan, task, [replace(cost, activation_bytes=None) for cost in guessed])
+    check_fits(at_least, world, say)
     sizes = _by_shapes(settings, task)
     if sizes is None:
-        return
-    shortage = _shortage(memories(plan, task, sizes), world, error=ERROR_OF_SHAPES)
+        return at_least
+    found = memories(plan, task, sizes)
+    shortage = _shortage(found, world, error=ERROR_OF_SHAPES)
     if shortage and world.device.type == "cpu" and not settings.compile:
         raise UserError(shortage)
     if shortage:
         say(f"this may not fit: by the shapes of tensors {shortage}")
+    return found
+
+
+def _is_scarce(found: Sequence[WorkerMemory], world: World) -> bool:
+    """Whether the workers of this host compute in its memory, and have no room for keeping what they free."""
+    return world.device.type == "cpu" and ROOM * _of_host(found, world) > host_memory()
+
+
+def _here(world: World) -> list[Place]:
+    return [place for place in world.places if place.host == world.places[world.rank].host]
+
+
+def _of_host(found: Sequence[WorkerMemory], world: World) -> int:
+    return sum(found[place.stage].total for place in _here(world))
 
 
 def _measured(profile: GivenProfile) -> Sequence[BlockCost] | None:
@@ -114,12 +148,13 @@ def _costs(settings: Settings, task: Task, profile: GivenProfile) -> tuple[Seque
 def memories(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[WorkerMemory]:
     """Of every worker of a pipeline."""
     settings = plan.settings
-    inputs, copies = task.model.sample(1), copies_of(settings.synchroniser, plan.pipelines)
+    inputs, moments = task.model.sample(1), num_moments(settings)
+    footprint, tied = footprint_of(settings, plan.pipelines, moments=moments), tied_size(task.model)
     input_bytes = samples_at_once(settings) * sum(tensor.nbytes for tensor in inputs)
     return [
         memory_of(
             costs, plan.counts, plan.schedule, plan.shape, worker,
-            moments=num_moments(settings), copies=copies, input_bytes=input_bytes, recompute=settings.recompute,
+            moments=moments, footprint=footprint, tied=tied, input_bytes=input_bytes, recompute=settings.recompute,
         )
         for worker in range(plan.shape.workers)
     ]  # fmt: skip
@@ -165,12 +200,8 @@ def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0
         needed, there = found[stage].total, device_memory(world.device)
         what, where = f"stage {stage} needs", f"{torch.cuda.get_device_name(world.device)} of {world.host}"
     else:
-        here = [place for place in world.places if place.host == world.places[world.rank].host]
-        needed, there = sum(found[place.stage].total for place in here), host_memory()
-        what, where = f"{len(here)} worker(s) need", world.host
+        needed, there = _of_host(found, world), host_memory()
+        what, where = f"{len(_here(world))} worker(s) need", world.host
     if needed <= there * (1 + error):
         return ""
-    return (
-        f"{what} about {shown_bytes(needed)} of memory, and {where} has {shown_bytes(there)}; "
-        "take more stages, another --partition, more --microbatches or a smaller --batch-size"
-    )
+    return f"{what} about {shown_bytes(needed)} of memory, and {where} has {shown_bytes(there)}; {REMEDY}"

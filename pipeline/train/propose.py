@@ -14,6 +14,7 @@ from statistics import mean
 from time import perf_counter
 
 from pipeline.errors import UserError
+from pipeline.models.costs import tied_size
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Profile, read_costs
 from pipeline.placement import Offer, Placement
@@ -25,7 +26,7 @@ from pipeline.schedules.own import schedule_of
 from pipeline.settings import DEFAULT_MICROBATCHES, Settings
 from pipeline.simulation.forecast import forecast
 from pipeline.simulation.host_links import LinkPace
-from pipeline.sync.catalogue import copies_of
+from pipeline.train.footprint import footprint_of
 from pipeline.train.memory_ahead import memory_table, num_moments
 from pipeline.train.simulate import job_of, pace_of, settings_of, worker_memories
 from pipeline.train.stage_costs import Seconds, StageCosts, check_model, input_bytes, seconds_of
@@ -86,8 +87,8 @@ def question_of(
     first, measured = profiles[0], [each for profile in profiles for each in profile.everywhere]
     if any([cost.name for cost in each.costs] != [cost.name for cost in first.costs] for each in measured):
         raise UserError("the profiles are of different models; measure one model with several --batch-size")
-    check_model(settings, first)
-    ways = _ways(settings, words, {each.conditions.batch for each in measured})
+    model = check_model(settings, first)
+    ways = _ways(settings, words, {each.conditions.batch for each in measured}, devices=len(offers))
     kinds, devices = kinds_of(offers, measured, batch=settings.batch_size, parts={way.microbatches for way in ways})
 
     def message_s(source: str, to: str, num_bytes: float) -> float:
@@ -100,11 +101,12 @@ def question_of(
         ways=ways,
         moments=num_moments(settings),
         input_bytes=input_bytes(settings, first.conditions.inputs),
+        tied=tied_size(model),
         message_s=message_s,
     )
 
 
-def _ways(settings: Settings, words: Sequence[str], measured: set[int]) -> tuple[Manner, ...]:
+def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devices: int) -> tuple[Manner, ...]:
     """As the command says; where it does not, what goes at the pace of the slowest, and what does not."""
     given = {word.partition("=")[0] for word in words}
     chosen = given & {"--sync", "--preduce", "--adpsgd", "--local-sgd", "--kvstore", "--kv-store"}
@@ -120,12 +122,17 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int]) -> tuple
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )
     ways = tuple(
-        Manner(schedule, number, sync, sync not in AT_OWN_PACE, copies_of(sync, pipelines=2))
+        Manner(schedule, number, sync, sync not in AT_OWN_PACE)
         for schedule in schedules
         for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
         for sync in syncs
     )
-    return tuple(way for way in ways if _goes(settings, way)) or ways  # which one is then refused with its reason
+    going = tuple(
+        replace(way, footprint=footprint_of(_as(settings, way), devices, moments=num_moments(settings)))
+        for way in ways
+        if _goes(settings, way)
+    )
+    return going or ways  # which one is then refused with its reason
 
 
 def _goes(settings: Settings, way: Manner) -> bool:
@@ -174,6 +181,7 @@ def simulated(
         blocks=question.kinds[0].costs[way.microbatches],
         counts=proposal.counts,
         seconds={},
+        tied=question.tied,
         input_bytes=question.input_bytes // way.microbatches,
     )
     job = job_of(settings, placement, costs, pace=pace)

@@ -32,7 +32,8 @@ from pipeline.simulation.timed import TimedRun
 from pipeline.simulation.timed_job import FOR_EVER_S, TimedJob
 from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.sync import make_synchroniser
-from pipeline.sync.catalogue import SERVED, copies_of
+from pipeline.sync.catalogue import SERVED
+from pipeline.train.footprint import footprint_of
 from pipeline.train.growth import growth
 from pipeline.train.large_batch import with_macrobatch
 from pipeline.train.memory_ahead import num_moments
@@ -200,7 +201,7 @@ def job_of(
         hosts=hosts,
         activation_bytes=costs.output_bytes,
         weight_bytes=_of_workers(costs.parameter_bytes, workers),
-        tied_bytes=costs.tied_bytes,
+        tied_bytes=0 if costs.tied is None else costs.tied.nbytes,
         vectors=1 + sync.updates_elsewhere + (num_moments(settings) if settings.sync_momentum == "average" else 0),
         pace=pace,
         delay_s=pace(server_hosts[0], hosts[0][0]).latency_s,
@@ -232,14 +233,12 @@ def _of_workers(of_stages: Sequence[int], workers: int) -> tuple[int, ...]:
 
 def worker_memories(settings: Settings, job: TimedJob, costs: StageCosts) -> tuple[WorkerMemory, ...]:
     """What each worker of a pipeline needs, above what an idle process does."""
-    sync = job.sync()
-    shared = job.fixed or "gradients" in sync.acts_on
-    mixed = not job.fixed and "parameters" in sync.acts_on and job.pipelines > 1
-    shape, moments = job.shape(replicas=job.pipelines if shared else 1, mixing=int(mixed)), num_moments(settings)
+    moments = num_moments(settings)
+    footprint = footprint_of(settings, job.pipelines, moments=moments)
     return tuple(
         memory_of(
-            costs.blocks, costs.counts, schedule_of(job.schedule), shape, worker,
-            moments=moments, copies=copies_of(settings.synchroniser, job.pipelines),
+            costs.blocks, costs.counts, schedule_of(job.schedule), job.shape(), worker,
+            moments=moments, footprint=footprint, tied=costs.tied,
             input_bytes=costs.input_bytes, recompute=settings.recompute,
         )
         for worker in range(job.stages)

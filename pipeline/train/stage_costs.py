@@ -12,13 +12,14 @@ from pipeline.core.actions import Op
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.catalogue import stem_for
-from pipeline.models.layered import LayeredModel, build_blocks, locate
+from pipeline.models.costs import tied_size
+from pipeline.models.layered import LayeredModel
 from pipeline.models.partition import cut_points, stage_ranges
-from pipeline.models.profile_file import BlockCost, Profile
+from pipeline.models.profile_file import BlockCost, Profile, TiedSize
 from pipeline.placement import Placement
 from pipeline.settings import Settings
 from pipeline.simulation.emulation import parse_emulate
-from pipeline.stage.build import stage_of_parameter, tie_of
+from pipeline.stage.build import tie_of
 from pipeline.stage.tied import Tie
 from pipeline.train.plan import samples_at_once
 
@@ -32,7 +33,7 @@ class StageCosts:
     """Of a micro-batch.
 
     blocks: of the whole model. counts: blocks per stage. seconds: by host, of each stage. input_bytes: as the first
-    stage gets it. tie, tied_bytes: a parameter that two workers share.
+    stage gets it. tied: a parameter that two blocks share; tie: where these are on two workers.
     """
 
     blocks: Sequence[BlockCost]
@@ -40,7 +41,7 @@ class StageCosts:
     seconds: Mapping[str, Sequence[Seconds]]
     input_bytes: int
     tie: Tie | None = None
-    tied_bytes: int = 0
+    tied: TiedSize | None = None
 
     @property
     def output_bytes(self) -> tuple[int, ...]:
@@ -92,7 +93,7 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
         seconds={host: tuple(seconds_of(costs[first:end]) for first, end in ranges) for host, costs in of_host.items()},
         input_bytes=input_bytes(settings, profile.conditions.inputs) // settings.num_microbatches,
         tie=tie,
-        tied_bytes=0 if tie is None else _size_of(model, counts, tie.owner_name),
+        tied=tied_size(model),
     )
 
 
@@ -152,11 +153,3 @@ def _check_batch(settings: Settings, profile: Profile) -> None:
             f"the profile was measured with {measured} samples in a micro-batch, and this run has {batch}; measure "
             f"again, or give --batch-size {measured * settings.num_microbatches}"
         )
-
-
-def _size_of(model: LayeredModel, counts: Sequence[int], name: str) -> int:
-    """Bytes of the parameter of this name."""
-    _, block = stage_of_parameter(model, counts, name)
-    found = locate(model, build_blocks(model, block, block + 1, 0), name, start=block)
-    assert found is not None, "that block has it"
-    return found[0].get_parameter(found[1]).nbytes
