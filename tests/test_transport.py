@@ -116,7 +116,8 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Any:
             known[backend] = run_threads(backend)
         elif backend not in known:
             folder = tmp_path_factory.mktemp(backend)
-            status, printed = run_world(backend, folder, *TOGETHER, OF_ONE_BACKEND[backend])
+            own = [scenario for scenario, of in OF_ONE_BACKEND.items() if of == backend]
+            status, printed = run_world(backend, folder, *TOGETHER, *own)
             known[backend] = [read_results(folder / f"{stage}.json") for stage in range(STAGES)]
             assert status == 0 or any(set(results.values()) - {"passed"} for results in known[backend]), printed
         return known[backend]
@@ -139,9 +140,11 @@ def test_contract(outcomes: Any, backend: str, scenario: str) -> None:
     assert all(each.get(scenario) == "passed" for each in results), "\n".join(failures)
 
 
-@pytest.mark.parametrize("backend", OF_ONE_BACKEND)
-def test_contract_of_one_backend(outcomes: Any, backend: str) -> None:
-    test_contract(outcomes, backend, OF_ONE_BACKEND[backend])
+@pytest.mark.parametrize(
+    "scenario", [pytest.param(name, marks=pytest.mark.xdist_group(of)) for name, of in OF_ONE_BACKEND.items()]
+)
+def test_contract_of_one_backend(outcomes: Any, scenario: str) -> None:
+    test_contract(outcomes, OF_ONE_BACKEND[scenario], scenario)
 
 
 def test_a_killed_peer_is_missed_at_once_over_gloo(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ import signal
 import sys
 import time
 import traceback
+import weakref
 from collections.abc import Callable
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -296,6 +297,25 @@ def headers_and_carried_tensors_keep_step(world: World) -> None:
     another_microbatch_than_expected_is_an_error(carried)
 
 
+def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
+    """The owner of BERT's tied embeddings kept several copies of them that the borrower had long had."""
+    transport, kept = world.make(), []
+    for number in range(6):
+        if world.stage == 0:
+            heavy = torch.ones(1 << 20)
+            memory = weakref.ref(heavy.untyped_storage())
+            transport.send(1, "A", number, (heavy,))
+            del heavy
+            transport.recv(1, "G", number)
+            kept.append(memory() is not None)
+        elif world.stage == 1:
+            transport.send(0, "G", number, transport.recv(0, "A", number))
+    transport.flush()
+    world.barrier()
+    transport.close()
+    assert not any(kept), kept
+
+
 def tensors_may_travel_in_pieces(world: World) -> None:
     """As those beyond 1 GiB do over MPI."""
     cut = replace(world, make=lambda: world.make(piece_bytes=100))
@@ -321,12 +341,17 @@ SCENARIOS: dict[str, Callable[[World], object]] = {
         waiting_ends_at_the_deadline_and_names_the_peer,
         waiting_with_cores_to_spare_spins_only_at_first,
         headers_and_carried_tensors_keep_step,
+        heavy_messages_are_let_go_when_the_answer_has_come,
         tensors_may_travel_in_pieces,
         a_killed_peer_is_missed,
     )
 }
-OF_ONE_BACKEND = {"gloo": "headers_and_carried_tensors_keep_step", "mpi": "tensors_may_travel_in_pieces"}
-TOGETHER = tuple(name for name in SCENARIOS if name not in (*ALONE, *OF_ONE_BACKEND.values()))
+OF_ONE_BACKEND = {
+    "headers_and_carried_tensors_keep_step": "gloo",
+    "heavy_messages_are_let_go_when_the_answer_has_come": "gloo",
+    "tensors_may_travel_in_pieces": "mpi",
+}
+TOGETHER = tuple(name for name in SCENARIOS if name not in (*ALONE, *OF_ONE_BACKEND))
 
 
 def run_scenarios(world: World, names: tuple[str, ...]) -> dict[str, str]:
