@@ -69,12 +69,12 @@ def say_memory(
 def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], None], *, profile: GivenProfile) -> None:
     """UserError if what is known to be needed is more than there is; where that is only likely, a line says so."""
     costs = attempt(lambda: _measured(profile))
-    if costs is None or isinstance(costs, UserError):  # measured of something else, which others complain of
-        with GENERATOR_LOCK:  # blocks are built for a look at them
+    with GENERATOR_LOCK:  # blocks are built for a look at them
+        if costs is None or isinstance(costs, UserError):  # measured of something else, which others complain of
             found = _check_unmeasured(plan, task, world, say)
-    else:
-        found = memories(plan, task, costs)
-        check_fits(found, world, say)
+        else:
+            found = memories(plan, task, costs)
+            check_fits(found, world, say)
     if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _here(world)[0]:
         say(
             f"memory is scarce on {world.host}: workers need about {shown_bytes(_of_host(found, world))} of "
