@@ -242,7 +242,7 @@ def slow_model(clock: FakeClock, *seconds: list[float]) -> LayeredModel:
 
 def test_a_profile_has_the_median_after_the_warm_up_and_the_bytes_that_cross():
     clock = FakeClock()
-    model = slow_model(clock, [90.0, 1.0, 2.0, 60.0], [5.0])
+    model = slow_model(clock, [70.0, 90.0, 1.0, 2.0, 60.0], [5.0])  # one forward for the sizes, one to warm up
     first, second = profile_blocks(model, batch=4, device="cpu", clock=clock, repeats=3, warmup=1)
     assert (first.name, first.forward_s, first.backward_s) == ("b0", 2.0, 20.0)
     assert (second.forward_s, second.backward_s) == (5.0, 50.0)
