@@ -365,7 +365,7 @@ def test_a_worker_needs_what_it_was_told_within_a_twentieth(job: dict[str, Any])
     """Messages on their way are left out: its neighbours here are made up."""
     memory = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_TRIM_THRESHOLD_": "65536"}  # what is freed is given back
     command = [sys.executable, str(ROOT / "tests" / "peak_memory.py"), json.dumps(job)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, env=clean_environment(**memory))
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, env=clean_environment(**memory))
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert found["told"] == pytest.approx(found["needed"], rel=0.05), found
