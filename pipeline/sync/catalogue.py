@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pipeline.core.catalogue import CatalogueEntry, Chosen, as_markdown
-from pipeline.core.footprint import Footprint
+from pipeline.core.footprint import ALONE, Footprint
 from pipeline.core.own_file import constant, is_own, places
 
 ALLREDUCE = "allreduce"
@@ -31,7 +31,8 @@ class Sync(CatalogueEntry):
     local: replicas may exchange after several `--local-steps` only.
     schedule: `--pipeline` of this name asks for it. beside: options that it cannot do without, or does badly.
     footprint: its memory with the usual compressor, and two neighbours, as `bench/footprint.py` measures it.
-    neighbour: what each further one adds, where it gossips.
+    neighbour: what each further one adds, where it gossips; whole_mean: but on the complete graph it takes the mean of
+    all, in chunks. varying: what it adds where there are so many replicas that its groups are of several sizes.
     """
 
     elastic: bool = True
@@ -46,6 +47,8 @@ class Sync(CatalogueEntry):
     beside: tuple[str, ...] = ()
     footprint: Footprint = AVERAGING
     neighbour: Footprint = ONE_VECTOR
+    whole_mean: bool = False
+    varying: Footprint = ALONE
 
 
 CHOCO = Sync(
@@ -72,6 +75,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         "connects all replicas within `--connect-within` rounds. With `--overlap-sync` the same during the next step; "
         "the correction is added when it arrives, so nobody waits at all",
         short=True,
+        varying=Footprint(0.8, 0.8, 0.8),  # pairs send whole vectors, larger groups chunks: there are buffers for both
     ),
     "adpsgd": Sync(
         home="pipeline.sync.from_settings:adpsgd",
@@ -172,6 +176,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         gossips=True,
         local=True,
         footprint=Footprint(3, 3, 4.8),
+        whole_mean=True,
     ),
     "sgp": Sync(
         home="pipeline.sync.sgp:sgp",

@@ -13,7 +13,6 @@ from pipeline.sync.catalogue import AVERAGING, GOSSIPING, SERVED, SYNCHRONISERS
 from pipeline.sync.gossip import topology_of
 
 ON_A_RING = 2  # neighbours
-SMALLER_GROUPS = Footprint(0.8, 0.8, 0.8)  # pairs send whole vectors, larger groups chunks: there are buffers for both
 OUTER = Footprint(2, 7, 6)
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
@@ -26,10 +25,10 @@ def footprint_of(settings: Settings, pipelines: int, *, moments: int) -> Footpri
     name = settings.synchroniser
     if pipelines == 1 and name not in SERVED:
         return ALONE
-    found = SYNCHRONISERS[name].footprint if name in SYNCHRONISERS else AVERAGING
+    known = SYNCHRONISERS.get(name)
+    found = AVERAGING if known is None else known.footprint.plus(known.varying, pipelines > 2)
     if name in GOSSIPING:
         found = found.plus(SYNCHRONISERS[name].neighbour, _num_neighbours(settings, pipelines) - ON_A_RING)
-    found = found.plus(SMALLER_GROUPS, name == "preduce" and pipelines > 2)
     found = found.plus(OUTER, settings.outer != "none")
     found = found.plus(QUASI_GLOBAL, settings.sync_momentum == "quasi-global")
     return found.plus(Footprint(3, 3, 3), moments * (settings.sync_momentum == "average"))  # sent, received, mixed
@@ -40,6 +39,6 @@ def _num_neighbours(settings: Settings, pipelines: int) -> float:
     matrices = attempt(lambda: topology_of(settings).of(max(2, pipelines // settings.team)))
     if isinstance(matrices, UserError):  # a plan may take fewer; a run is refused by its synchroniser
         return ON_A_RING
-    if settings.synchroniser == "d_psgd" and is_uniform(matrices[0]):
-        return ON_A_RING  # it takes the mean of all, in chunks
+    if SYNCHRONISERS[settings.synchroniser].whole_mean and is_uniform(matrices[0]):
+        return ON_A_RING
     return max(sum(len(row.keys() - {own}) for own, row in enumerate(matrix)) / len(matrix) for matrix in matrices)
