@@ -66,7 +66,7 @@ def make_stage(
         lent = tie_of(model, counts, stages_per_worker=stages_per_worker)
         if lent is not None and lent.borrower == worker:
             borrowed = {lent.borrower_name: lent.owner_name}
-            _copy_initial(model, counts, modules, lent, seed)
+            _copy_initial(model, modules, lent, seed)
     chunks = [
         Chunk(
             [BlockModule(index, model.blocks[index].prefix, modules[index].to(device)) for index in blocks],
@@ -88,9 +88,9 @@ def _build(model: LayeredModel, held: Iterable[range], seed: int) -> list[nn.Mod
     return modules
 
 
-def _copy_initial(model: LayeredModel, counts: Sequence[int], modules: list[nn.Module], lent: Tie, seed: int) -> None:
+def _copy_initial(model: LayeredModel, modules: list[nn.Module], lent: Tie, seed: int) -> None:
     """Gives the borrower the value its owner starts from, by building the owner's block once more."""
-    _, block = stage_of_parameter(model, counts, lent.owner_name)
+    block, _ = block_with(model, lent.owner_name)
     there = locate(model, build_blocks(model, block, block + 1, seed), lent.owner_name, start=block)
     here = locate(model, modules, lent.borrower_name)
     assert here is not None and there is not None
