@@ -57,7 +57,7 @@ def main() -> None:
     labels = (torch.zeros(batch, dtype=torch.long),)
 
     costs = profile_blocks(
-        model, batch=batch, device="cpu", clock=lambda: 0.0, repeats=1, warmup=0,
+        model, batch=batch, device="cpu", clock=lambda: 0.0, repeats=1, warmup=0, kernels=True,
         loss=lambda outputs: criterion(outputs, labels, criterion.count(labels))[0],
     )  # fmt: skip
     inputs = model.sample(batch)

@@ -94,7 +94,7 @@ def test_what_is_wrong_is_said_before_minutes_of_measuring(
     wrong: dict[str, Any], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_here(tmp_path, checkpoint=str(tmp_path / "used"), max_steps=1)
-    monkeypatch.setattr("pipeline.train.run.profile_blocks", lambda *more, **rest: pytest.fail("it measures"))
+    monkeypatch.setattr("pipeline.train.measuring.profile_blocks", lambda *more, **rest: pytest.fail("it measures"))
     wrong = {name: value.format(folder=tmp_path) if isinstance(value, str) else value for name, value in wrong.items()}
     with pytest.raises(UserError, match=re.escape(said)):
         run_here(tmp_path, pipeline="interleaved", stages_per_worker=2, partition="balanced", **wrong)

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from pipeline.errors import UserError
 from pipeline.models import Block, LayeredModel, make_model
-from pipeline.models.costs import conditions_of, load_profile, profile_blocks
+from pipeline.models.costs import conditions_of, in_passes, load_profile, profile_blocks
 from pipeline.models.criterion import Classification
 from pipeline.models.partition import (
     BlockCost,
@@ -247,6 +247,30 @@ def test_a_profile_has_the_median_after_the_warm_up_and_the_bytes_that_cross():
     assert (first.name, first.forward_s, first.backward_s) == ("b0", 2.0, 20.0)
     assert (second.forward_s, second.backward_s) == (5.0, 50.0)
     assert (first.output_bytes, first.parameter_bytes) == (4 * 3 * 4 + 4, 3 * 4)
+
+
+@pytest.mark.parametrize(("for_s", "cut"), [(0.0, (3, 1)), (1000.0, (2, 2))])
+def test_a_busy_moment_of_the_machine_does_not_move_the_cut_if_there_is_time_for_more_passes(for_s, cut):
+    """Equal layers of a BERT were measured to take 20, 20, 32 and 29 ms."""
+    clock = FakeClock()
+
+    def measure(number: int) -> list[BlockCost]:
+        model = slow_model(clock, [1.0], [1.0], [1.0], [3.0 if number == 0 else 1.0])
+        return profile_blocks(model, batch=1, device="cpu", clock=clock, repeats=1, warmup=0)
+
+    assert balance(in_passes(measure, clock=clock, most=3, for_s=for_s), 2) == cut
+
+
+def test_an_update_is_timed_once_the_optimiser_has_its_state_and_by_the_owner_of_a_tied_parameter():
+    clock = FakeClock()
+
+    def make_step(parameters):
+        seconds = iter([50.0, 2.0])
+        return lambda: setattr(clock, "now", clock.now + next(seconds))
+
+    model = replace(slow_model(clock, [1.0], [1.0]), ties={"b1.weight": "b0.weight"})
+    costs = profile_blocks(model, batch=1, device="cpu", clock=clock, repeats=1, make_step=make_step)
+    assert [cost.update_s for cost in costs] == [2.0, 0.0]
 
 
 def test_the_loss_counts_with_the_last_block():

@@ -2,14 +2,18 @@
 
 images --> stem --> layer1.0 --> ... --> head      every block runs on the real output of the one before it,
            F B      F B                  F B       a few times; the medians of its two halves are its cost
+
+On a shared machine the speed of a core moves by half for seconds, which would fall on some blocks and not on others:
+`in_passes` goes through the model several times.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
@@ -19,6 +23,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.autograd.graph import get_gradient_edge
 
 from pipeline.errors import UserError
+from pipeline.models.allocated import most_allocated
 from pipeline.models.layered import LayeredModel, Tensors, as_tuple, build_blocks, locate
 from pipeline.models.live_bytes import LiveBytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_costs
@@ -26,6 +31,7 @@ from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSiz
 # bytes that a block keeps for each of its units and each number of the model's inputs, and what was seen of that
 KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4
 KEPT_PER_TOKEN = 32  # BERT-base: 3, a narrow one that reads 512 tokens: 16
+MakeStep = Callable[[list[nn.Parameter]], Callable[[], None]]  # parameters -> what updates them by their gradients
 
 
 def conditions_of(
@@ -53,28 +59,54 @@ def profile_blocks(
     warmup: int = 2,
     autocast: torch.dtype | None = None,
     loss: Callable[[Tensors], Tensor] | None = None,
+    make_step: MakeStep | None = None,
+    kernels: bool = False,
 ) -> list[BlockCost]:
     """Median seconds of each block's forward and backward in training, on a chain of real outputs.
 
     clock: returns seconds, e.g. time.perf_counter; the device is idle whenever it is read.
     loss: of the last block's outputs; its time is the last block's. Blocks are built, measured and freed one by
     one, and the random generators are left as they were found.
+    make_step: of the optimiser, if its time is wanted. kernels: what they need inside themselves counts as workspace.
     """
     if batch < 1 or repeats < 1:
         raise ValueError(f"a profile needs a batch and repeats of at least 1; got {batch} and {repeats}")
     device, costs = torch.device(device), []
+    clock = _idle_clock(clock, device)
     with _random_state_kept(device):
         tensors = tuple(tensor.to(device) for tensor in model.sample(batch))
         for index, block in enumerate(model.blocks):
             module = build_blocks(model, index, index + 1, 0)[0].to(device).train()
             finish = loss if index == len(model.blocks) - 1 else None
-            once = partial(_once, module, tensors, _idle_clock(clock, device), autocast, finish)
-            kept, more = _memory(module, tensors, autocast, finish)
-            outputs, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
-            sizes = _bytes(outputs), _bytes(module.parameters()), kept, more
-            costs.append(BlockCost(block.name, forward_s, backward_s, *sizes))
-            tensors = outputs
+            once = partial(_once, module, tensors, clock, autocast, finish)
+            memory = partial(_memory, module, tensors, autocast, finish)
+            kept, more = memory()
+            tensors, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
+            if kernels:  # by now they are chosen
+                more = max(more, most_allocated(memory, device) - kept)
+            own = [each for name, each in module.named_parameters() if block.prefix + name not in model.ties]
+            update_s = 0.0 if make_step is None else _update_s(own, make_step, clock, repeats=repeats)
+            sizes = _sizes(block.name, module, tensors, kept, more)
+            costs.append(replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s))
     return costs
+
+
+def in_passes(
+    measure: Callable[[int], Sequence[BlockCost]], *, clock: Callable[[], float], most: int, for_s: float
+) -> tuple[BlockCost, ...]:
+    """The sizes of pass 0 with the median seconds of `most` passes; none is begun when `for_s` seconds are over."""
+    end_s, passes = clock() + for_s, [measure(0)]
+    while len(passes) < most and clock() < end_s:
+        passes.append(measure(len(passes)))
+    return tuple(
+        replace(
+            costs[0],
+            forward_s=median(cost.forward_s for cost in costs),
+            backward_s=median(cost.backward_s for cost in costs),
+            update_s=median(cost.update_s for cost in costs),
+        )
+        for costs in zip(*passes, strict=True)
+    )
 
 
 def block_sizes(
@@ -100,7 +132,7 @@ def block_sizes(
                 finish = loss if index == len(model.blocks) - 1 else None
                 kept, more = _memory(module, tensors, autocast, finish)
                 tensors = _cut_off(_forward(module, _cut_off(tensors), autocast, None)[0])
-                costs.append(BlockCost(block.name, 0.0, 0.0, _bytes(tensors), _bytes(module.parameters()), kept, more))
+                costs.append(_sizes(block.name, module, tensors, kept, more))
     except (AssertionError, NotImplementedError, RuntimeError, ValueError, TypeError):
         return None
     return costs
@@ -119,6 +151,29 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
         BlockCost(name, 0.0, 0.0, 0, _bytes(parameters), per_unit * sum(len(each) for each in parameters if each.ndim))
         for name, parameters in built
     ]
+
+
+def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int) -> BlockCost:
+    each = [_bytes([parameter]) for parameter in module.parameters()]
+    return BlockCost(name, 0.0, 0.0, _bytes(outputs), sum(each), kept, more, max(each, default=0))
+
+
+def _update_s(
+    parameters: Sequence[nn.Parameter], make_step: MakeStep, clock: Callable[[], float], *, repeats: int
+) -> float:
+    """The median of the optimiser's steps after the first, which makes its state."""
+    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    if not trained:
+        return 0.0
+    for parameter in trained:
+        parameter.grad = torch.ones_like(parameter)
+    step, ends = make_step(trained), []
+    for _ in range(1 + repeats):
+        step()
+        ends.append(clock())
+    for parameter in trained:
+        parameter.grad = None
+    return median(end - start for start, end in pairwise(ends))
 
 
 Timed = tuple[Tensors, float, float]  # outputs, seconds forward, seconds backward

@@ -16,32 +16,8 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
 from pipeline.errors import UserError
-from pipeline.models.costs import conditions_of, load_profile, profile_blocks
 from pipeline.models.layered import LayeredModel
-from pipeline.models.profile_file import BlockCost, Profile, save_profile
-
-__all__ = [
-    "BALANCED",
-    "REFERENCE",
-    "BlockCost",
-    "Profile",
-    "StageCost",
-    "aligned",
-    "balance",
-    "block_table",
-    "check_enough",
-    "conditions_of",
-    "cut_points",
-    "cut_table",
-    "imbalance",
-    "load_profile",
-    "needs_profile",
-    "profile_blocks",
-    "save_profile",
-    "shown_bytes",
-    "stage_costs",
-    "stage_ranges",
-]
+from pipeline.models.profile_file import BlockCost
 
 BALANCED, REFERENCE = "balanced", "reference"
 

@@ -2,7 +2,8 @@
 
     {"conditions": {"model": "resnet18", "batch": 32, "inputs": "3x32x32", "device": "cpu", "precision": "float32"},
      "costs": [{"name": "stem", "forward_s": 0.002, "backward_s": 0.004, "output_bytes": 8388608,
-                "parameter_bytes": 7424, "activation_bytes": 25166336, "workspace_bytes": 16784640}, ...],
+                "parameter_bytes": 7424, "activation_bytes": 25166336, "workspace_bytes": 16784640,
+                "largest_bytes": 6912, "update_s": 0.0001}, ...],
      "host": "w0", "memory_bytes": 67430612992,
      "devices": [{"conditions": {...}, "costs": [...], "host": "w1"}],
      "links": [{"from": "w0", "to": "w1", "bytes": [1, 1048576], "seconds": [0.0001, 0.009]}]}
@@ -32,7 +33,8 @@ class BlockCost:
 
     activation_bytes: what autograd keeps of one micro-batch between the block's forward and its backward, its outputs
     included and its inputs not, so that those of neighbours add up. workspace_bytes: what else is needed for a moment,
-    gradients among it. None in files that do not say.
+    gradients among it. None in files that do not say. largest_bytes: of one parameter. update_s: of the optimiser's
+    step with its parameters, once for all micro-batches of an update.
     """
 
     name: str
@@ -42,6 +44,8 @@ class BlockCost:
     parameter_bytes: int
     activation_bytes: int | None = None
     workspace_bytes: int | None = None
+    largest_bytes: int = 0
+    update_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -215,6 +219,8 @@ def _read_cost(raw: Mapping[str, Any]) -> BlockCost:
         int(raw["parameter_bytes"]),
         None if kept is None else int(kept),
         None if more is None else int(more),
+        int(raw.get("largest_bytes", 0)),
+        float(raw.get("update_s", 0.0)),
     )
 
 

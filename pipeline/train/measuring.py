@@ -19,9 +19,10 @@ import torch
 import torch.distributed as dist
 
 from pipeline.cluster.cores import own_share
-from pipeline.models.costs import conditions_of, device_name, profile_blocks
+from pipeline.models.costs import conditions_of, device_name, in_passes, profile_blocks
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
+    BlockCost,
     DeviceCosts,
     LinkCost,
     Profile,
@@ -34,13 +35,18 @@ from pipeline.models.profile_file import (
 )
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
+from pipeline.stage.bare_optimizer import bare_optimizer
+from pipeline.stage.kept_gradients import KeptGradients
 from pipeline.train.memory_ahead import device_memory
+from pipeline.train.optim import optimizer_of
 from pipeline.train.outputs import Output, try_outputs
 from pipeline.train.plan import AMP, Task, samples_at_once
 
 SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
 LONG_S = 1.0  # a message that takes longer is the last one
 REPEATS = 5
+PASSES, PROFILE_S = 5, 20.0  # through a model for a file, and the seconds after which no further one begins
+CUT_PASSES, CUT_S = 3, 3.0  # the same for a cut alone
 RoundTrip = Callable[[int], float]  # bytes there, one back -> seconds
 
 
@@ -62,7 +68,7 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
     mine = None
     for ranks in rounds(places):
         if world.rank in side_by_side(places, ranks, rooms):
-            measured = _blocks(settings, task, world.device, world.host)
+            measured = device_costs(settings, task, world.device, world.host)
             mine = measured if world.rank in ranks else None
         others.barrier()
     links = _links([host for host, _ in places], world.rank)
@@ -76,6 +82,31 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
         say(described(profile))
         say(f"profile written to {path}")
     others.close()
+
+
+def device_costs(settings: Settings, task: Task, device: torch.device, host: str) -> DeviceCosts:
+    """All that a profile says of this device."""
+    once, optimizer = _one_pass(settings, task, device), optimizer_of(settings)
+    if optimizer is not KeptGradients:  # else servers make the updates
+        once = partial(once, make_step=lambda parameters: bare_optimizer(optimizer, parameters)[1])
+    costs = in_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
+    conditions = conditions_of(task.model, batch=samples_at_once(settings), device=device, autocast=AMP[settings.amp])
+    return DeviceCosts(conditions, costs, host, device_memory(device))
+
+
+def costs_to_cut_by(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
+    """Forwards and backwards alone, and in a hurry: a job waits for them."""
+    once = _one_pass(settings, task, device)
+    return in_passes(lambda number: once(), clock=perf_counter, most=CUT_PASSES, for_s=CUT_S)
+
+
+def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
+    """Through all blocks; the look at their sizes warms them up."""
+    batch = samples_at_once(settings)
+    return partial(
+        profile_blocks, task.model, batch=batch, device=device, clock=perf_counter, repeats=3, warmup=0,
+        autocast=AMP[settings.amp], loss=task.first_loss(batch, device),
+    )  # fmt: skip
 
 
 def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:
@@ -138,14 +169,6 @@ def described(profile: Profile) -> str:
 
 def _known_to_all(value: Any, others: Collectives) -> list[Any]:
     return list(others.broadcast_from_zero(others.gather_to_zero(value)))
-
-
-def _blocks(settings: Settings, task: Task, device: torch.device, host: str) -> DeviceCosts:
-    batch, autocast = samples_at_once(settings), AMP[settings.amp]
-    loss = task.first_loss(batch, device)
-    costs = profile_blocks(task.model, batch=batch, device=device, clock=perf_counter, autocast=autocast, loss=loss)
-    conditions = conditions_of(task.model, batch=batch, device=device, autocast=autocast)
-    return DeviceCosts(conditions, tuple(costs), host, device_memory(device))
 
 
 def _links(hosts: Sequence[str], rank: int) -> list[LinkCost]:

@@ -23,16 +23,8 @@ from pipeline.cluster.world import World
 from pipeline.core.host_clock import HostClock
 from pipeline.core.printing import print_line
 from pipeline.errors import Fenced, UserError, attempt
-from pipeline.models.costs import profile_blocks
-from pipeline.models.partition import (
-    BlockCost,
-    Profile,
-    conditions_of,
-    cut_points,
-    cut_table,
-    needs_profile,
-    save_profile,
-)
+from pipeline.models.partition import cut_points, cut_table, needs_profile
+from pipeline.models.profile_file import BlockCost, profile_of, save_profile
 from pipeline.placement import Place
 from pipeline.replicas.collectives import Collectives, FixedCollectives
 from pipeline.replicas.coordinated import CoordinatedCollectives
@@ -49,11 +41,11 @@ from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.archive import check_empty
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.large_batch import describe_large_batch, with_macrobatch
-from pipeline.train.measuring import measure
+from pipeline.train.measuring import costs_to_cut_by, device_costs, measure
 from pipeline.train.memory_ahead import check_memory, say_memory
 from pipeline.train.optim import scaled
 from pipeline.train.outputs import Output, outputs_of, rescue_weights, try_outputs
-from pipeline.train.plan import AMP, EVEN, RunPlan, Task, plan_run, samples_at_once
+from pipeline.train.plan import EVEN, RunPlan, Task, plan_run
 from pipeline.train.resuming import Begun, find_begun
 from pipeline.train.threads import run_threads
 from pipeline.train.trainer import Trainer
@@ -253,19 +245,10 @@ def find_begun_for_all(settings: Settings, others: Collectives, *, samples: int 
 
 
 def _balanced(settings: Settings, task: Task, world: World, say: Say, *, profile: GivenProfile) -> tuple[int, ...]:
-    batch, autocast = samples_at_once(settings), AMP[settings.amp]
-    path, costs = profile.path, profile.costs()
-    if costs is None:
-        if path is not None:
-            try_outputs([Output("profile", path, "whole file")], rank=world.rank, host=world.host)
-        measured = profile_blocks(
-            task.model, batch=batch, device=world.device, clock=perf_counter, repeats=3, warmup=1, autocast=autocast,
-            loss=task.first_loss(batch, world.device),
-        )  # fmt: skip
-        costs = tuple(measured)
-        if path is not None:
-            conditions = conditions_of(task.model, batch=batch, device=world.device, autocast=autocast)
-            save_profile(path, Profile(conditions, costs))
+    if profile.path is not None and profile.costs() is None:
+        try_outputs([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
+        save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
+    costs = profile.costs() or costs_to_cut_by(settings, task, world.device)
     counts = _cut(settings, task, world, costs)
     say(cut_table(costs, counts, bandwidth_bytes_per_s=settings.bandwidth or math.inf))
     return counts
