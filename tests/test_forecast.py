@@ -161,10 +161,12 @@ def test_activations_of_limited_links_hold_up_the_pipeline(tmp_path: Path) -> No
 # --- profiles
 
 
-def written(folder: Path, *, output_bytes: int = 1000, **more: Any) -> Path:
+def written(folder: Path, *, output_bytes: int = 1000, update_s: float = 0.0, **more: Any) -> Path:
     """A profile of resnet18 by hand: 1 ms forward and 2 ms backward a block."""
     model = make_model("resnet18", num_classes=10, stem="cifar", image_size=32)
-    costs = tuple(BlockCost(block.name, 0.001, 0.002, output_bytes, 4000, 5000) for block in model.blocks)
+    costs = tuple(
+        BlockCost(block.name, 0.001, 0.002, output_bytes, 4000, 5000, update_s=update_s) for block in model.blocks
+    )
     path = folder / "profile.json"
     save_profile(path, Profile(Conditions(model.name, 8, "3x32x32", "cpu", "float32"), costs, **more))
     return path
@@ -184,6 +186,25 @@ def test_a_command_is_predicted_by_a_profile_that_was_written_by_hand(
     assert main(["simulate", "--profile", str(profile), *command]) == 0
     text = capsys.readouterr().out
     assert "bubble of the makespan 20." in text and "localhost:cpu3" in text
+
+
+@pytest.mark.parametrize(
+    ("words", "workers", "update_s", "batch_ms"),
+    [
+        ("--pipeline gpipe", 1, 0.004, 4 * 30 + 40),
+        ("--pipeline gpipe --accumulate 2", 1, 0.004, 4 * 30 + 20),
+        ("--pipeline interleaved", 1, 0.004, 4 * 30 + 40),
+        ("--pipeline gpipe", 2, 0.004, 5 * 15 + 20),
+        ("--pipeline gpipe --recompute", 2, 0.0, 5 * (15 + 5)),
+        ("--pipeline 1f1b --recompute", 1, 0.0, 4 * 30),  # one micro-batch in flight: nothing is run again
+    ],
+)
+def test_updates_and_forwards_that_are_run_again_take_their_time(
+    tmp_path: Path, words: str, workers: int, update_s: float, batch_ms: int
+) -> None:
+    profile = written(tmp_path, update_s=update_s)
+    found = predicted(f"{words} --batch-size 32 --max-steps 5 --partition balanced", grid(workers, 1), profile=profile)
+    assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
 
 
 def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[str]) -> None:

@@ -276,3 +276,10 @@ def test_memory_is_what_its_owner_says_or_what_was_measured_and_workers_on_cores
     offers += [Offer(rcpu("w1", 0)), Offer(rcpu("w1", 1)), Offer(rcpu("w3", 0), speed=2.0)]
     kinds, devices = kinds_of(offers, measured, batch=32, parts=[1])
     assert [kinds[number].memory_bytes for _, number in devices][:5] == [16e9, 80, 80, 32, 32]
+
+
+def test_gradients_and_updates_do_not_shrink_with_the_micro_batch() -> None:
+    costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 4000 + 800, update_s=0.5),)
+    measured = [DeviceCosts(Conditions("m", 32, "3x32x32", "cpu", "float32"), costs, "w0")]
+    (kind,), _ = kinds_of([Offer(rcpu("w0", 0), speed=2.0)], measured, batch=32, parts=[4])
+    assert [(cost.workspace_bytes, cost.update_s) for cost in kind.costs[4]] == [(4000 + 200, 0.25)]

@@ -25,8 +25,10 @@ from pipeline.cluster.world import join_world
 from pipeline.core.footprint import Footprint
 from pipeline.errors import UserError
 from pipeline.models import make_model
+from pipeline.models.allocated import most_allocated
 from pipeline.models.costs import block_sizes, guessed_sizes, profile_blocks, tied_size
 from pipeline.models.criterion import BertPretraining, Classification
+from pipeline.models.live_bytes import LiveBytes
 from pipeline.models.profile_file import (
     BlockCost,
     Conditions,
@@ -44,11 +46,14 @@ from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.train import memory_ahead
 from pipeline.train.footprint import footprint_of
 from pipeline.train.given_profile import GivenProfile
-from pipeline.train.measuring import link_cost, measure, rounds
+from pipeline.train.measuring import device_costs, link_cost, measure, rounds
 from pipeline.train.plan import plan_run
 
 CPU = Conditions("mlp", 2, "4", "cpu", "float32")
-COSTS = (BlockCost("stem", 0.1, 0.2, 32, 80, 64), BlockCost("head", 0.1, 0.1, 8, 20, 8))
+COSTS = (
+    BlockCost("stem", 0.1, 0.2, 32, 80, 64, largest_bytes=64, update_s=0.05),
+    BlockCost("head", 0.1, 0.1, 8, 20, 8),
+)
 
 
 def test_a_profile_of_several_devices_and_links_comes_back_equal(tmp_path: Path) -> None:
@@ -123,6 +128,25 @@ def test_the_loss_is_part_of_what_the_last_block_costs(tmp_path: Path) -> None:
     alone = FixedCollectives(join_world(None, timeout_s=60, directory=ROOT))
     measure(settings, replace(tiny_task(), criterion=Late()), alone, say=lambda line: None)
     assert read_costs(tmp_path / "p.json").costs[-1].forward_s > 0.02
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lars", "lamb", "lbsgd", "adagrad", "signum"])
+def test_a_profile_has_the_time_of_the_commands_optimiser(tmp_path: Path, optimizer: str) -> None:
+    found = device_costs(tiny_settings(tmp_path, optimizer=optimizer), tiny_task(), torch.device("cpu"), "w0")
+    assert all(cost.update_s > 0 for cost in found.costs)
+
+
+def test_updates_that_servers_make_cost_a_worker_nothing(tmp_path: Path) -> None:
+    found = device_costs(tiny_settings(tmp_path, sync="dist_async"), tiny_task(), torch.device("cpu"), "w0")
+    assert not any(cost.update_s for cost in found.costs)
+
+
+def test_the_allocator_knows_of_a_copy_that_a_kernel_makes_for_itself() -> None:
+    x = torch.rand(250_000)
+    with LiveBytes(x) as live:
+        x.median()
+    assert live.most == 4
+    assert most_allocated(lambda: (x.median(), x.median()), x.device) == pytest.approx(x.nbytes, rel=0.01)
 
 
 def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> None:
@@ -323,6 +347,13 @@ def test_a_tied_parameter_is_trained_once_and_sent_between_two_workers() -> None
     assert owner.weights + borrower.weights == weights + embeddings
     assert owner.optimiser + borrower.optimiser == alone.optimiser
     assert owner.communication == borrower.communication == embeddings
+
+
+@pytest.mark.parametrize(("microbatches", "more"), [(1, 0), (2, 700)])
+def test_a_gradient_that_is_added_to_an_earlier_one_lies_beside_it(microbatches: int, more: int) -> None:
+    blocks = (replace(BLOCK, largest_bytes=largest) for largest in (0, 700))
+    small, large = (memories("1f1b", 1, block, microbatches=microbatches)[0].total for block in blocks)
+    assert large - small == more
 
 
 def test_an_uneven_cut_needs_memory_where_the_blocks_are() -> None:

@@ -76,8 +76,8 @@ def _scaled(measured: Sequence[DeviceCosts], samples: int, speed: float) -> tupl
     nearest = min(measured, key=lambda each: abs(log(each.conditions.batch / samples)))
     share = samples / nearest.conditions.batch
 
-    def size(value: int | None) -> int | None:
-        return None if value is None else round(value * share)
+    def size(value: int | None, *, fixed: int = 0) -> int | None:
+        return None if value is None else min(value, fixed) + round(max(0, value - fixed) * share)
 
     return tuple(
         replace(
@@ -86,7 +86,8 @@ def _scaled(measured: Sequence[DeviceCosts], samples: int, speed: float) -> tupl
             backward_s=cost.backward_s * share / speed,
             output_bytes=round(cost.output_bytes * share),
             activation_bytes=size(cost.activation_bytes),
-            workspace_bytes=size(cost.workspace_bytes),
+            workspace_bytes=size(cost.workspace_bytes, fixed=cost.parameter_bytes),  # gradients are among it
+            update_s=cost.update_s / speed,
         )
         for cost in nearest.costs
     )

@@ -99,6 +99,11 @@ def most_in_flight(schedule: Schedule, shape: Shape, worker: int) -> Mapping[int
     return dict(most)
 
 
+def worth_recomputing(schedule: Schedule, shape: Shape, worker: int) -> set[int]:
+    """The stages of this worker whose forwards --recompute runs again: those with several micro-batches in flight."""
+    return {stage for stage, most in most_in_flight(schedule, shape, worker).items() if most > 1}
+
+
 def peak_versions(order: Iterable[Action]) -> int:
     """How many versions of the weights a worker holds at most: those of micro-batches in flight and the newest.
 

@@ -18,7 +18,8 @@ class TimedJob(VirtualJob):
     """A job and what everything in it costs.
 
     Args:
-        seconds: by host, of each stage of the model: those of a micro-batch, by operation.
+        seconds: by host, of each stage of the model: those of a micro-batch, by operation, and of an update.
+        recompute: a backward runs its forward again, on stages where that saves memory.
         of_places: (pipeline, worker) -> the same, of a device that is not like the others of its host; several numbers
             are those of one micro-batch after another, over and over.
         activation_bytes: of what each stage of the model gives the next one for a micro-batch.
@@ -40,6 +41,7 @@ class TimedJob(VirtualJob):
     vectors: int = 1
     server_hosts: tuple[str, ...] = ()
     pace: Callable[[str, str], LinkPace] = lambda source, to: AT_ONCE
+    recompute: bool = False
     fixed: bool = False
     early: bool = False
     alike: bool = False

@@ -14,6 +14,8 @@ from torch import Tensor
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.data.work import Work
 from pipeline.schedules.orders import Program
+from pipeline.schedules.own import schedule_of
+from pipeline.schedules.program import worth_recomputing
 from pipeline.schedules.shape import Shape
 from pipeline.simulation.alike import Alike
 from pipeline.simulation.numbers import FewNumbers
@@ -75,12 +77,16 @@ def _in_turn(seconds: float | Sequence[float]) -> Iterator[float]:
     return cycle(seconds) if isinstance(seconds, Sequence) else repeat(seconds)
 
 
+def _together(seconds: Iterable[float | Sequence[float]]) -> Iterator[float]:
+    return (sum(parts) for parts in zip(*map(_in_turn, seconds), strict=True))
+
+
 class TimedWorker(VirtualWorker):
     """A process, and when it did what.
 
     Attributes:
-        began, stopped: the stretch of training. first, last: its first forward's beginning, its last backward's end.
-        busy_s: of forwards and backwards, with all that slows them down. batches: that it did.
+        began, stopped: the stretch of training. first, last: when it began to compute, and when it ended.
+        busy_s: of forwards, backwards and updates, with all that slows them down. batches: that it did.
     """
 
     run: TimedRun
@@ -102,16 +108,27 @@ class TimedWorker(VirtualWorker):
         return Alike(sync, self.place.stage, self.run.said) if self.job.alike else sync
 
     def _timed(self, handlers: Handlers) -> Handlers:
-        timed = handlers | {op: self._lasting(op, handlers[op]) for op in SLOWED}
+        seconds = self._seconds()
+        timed = handlers | {op: self._lasting(handlers[op], seconds[op]) for op in seconds}
         if self.job.hetero.slows(self.place):
             clock = VirtualClock(self.run.engine)
             timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=clock))
-        return self.run.watched(self.place, timed | {op: self._noted(timed[op]) for op in SLOWED})
+        return self.run.watched(self.place, timed | {op: self._noted(timed[op]) for op in seconds})
 
-    def _lasting(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:
+    def _seconds(self) -> dict[Op, list[Iterator[float]]]:
+        """Of the operations that take time, by stage of the model: those of one after another."""
+        job, worker = self.job, self.place.stage
+        stages = job.of_places.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
+        found = {op: [_in_turn(stage[op]) for stage in stages] for op in SLOWED}
+        for again in worth_recomputing(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
+            found[Op.BACKWARD][again] = _together([stages[again][Op.FORWARD], stages[again][Op.BACKWARD]])
+        updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
+        return found | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
+
+    def _lasting(
+        self, handler: Callable[[Action], object], seconds: Sequence[Iterator[float]]
+    ) -> Callable[[Action], object]:
         sleep, worker = self.run.engine.sleep, self.place.stage
-        of_host = self.job.seconds.get(self.place.host, ())
-        seconds = [_in_turn(stage[op]) for stage in self.job.of_places.get((self.place.pipeline, worker), of_host)]
 
         def act(action: Action) -> None:
             handler(action)

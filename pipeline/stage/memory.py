@@ -18,7 +18,7 @@ from pipeline.core.actions import Op
 from pipeline.core.footprint import ALONE, Footprint
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
-from pipeline.schedules.program import most_in_flight, peak_versions, updates_of
+from pipeline.schedules.program import peak_versions, updates_of, worth_recomputing
 from pipeline.schedules.shape import Shape
 
 UNTIED = TiedSize("", "", 0)
@@ -47,7 +47,6 @@ class _HeldStage:
     blocks: Sequence[BlockCost]
     entering: int
     leaving: int
-    tied: TiedSize
 
     @property
     def weights(self) -> int:
@@ -67,8 +66,8 @@ class _HeldStage:
         for block in reversed(self.blocks):
             done += block.parameter_bytes
             beside = max(0, (block.workspace_bytes or 0) - block.parameter_bytes)  # its gradients are among both
-            if not fresh and block.name in (self.tied.owner, self.tied.borrower):
-                beside += self.tied.nbytes  # a new gradient lies beside the sum for a moment, and this is a large one
+            if not fresh:
+                beside += block.largest_bytes  # a new gradient lies beside the sum for a moment
             yield done if fresh else self.weights, kept + beside
             kept -= block.activation_bytes or 0
 
@@ -93,14 +92,14 @@ def memory_of(
     without `activation_bytes` are counted without activations. footprint: of the synchroniser.
     """
     tied = tied or UNTIED
-    held = _held(costs, counts, shape, worker, input_bytes, tied)
+    held = _held(costs, counts, shape, worker, input_bytes)
     names = {block.name for stage in held.values() for block in stage.blocks}
     owns, borrows = tied.owner in names, tied.borrower in names
     weights = sum(stage.weights for stage in held.values()) - borrows * tied.nbytes  # that are trained here
     feed = range(2 * shape.microbatches * shape.accumulate * shape.stages)  # until the pipe has been full for a while
     steady = replace(shape, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
-    again = {stage for stage, most in most_in_flight(schedule, steady, worker).items() if recompute and most > 1}
+    again = worth_recomputing(schedule, steady, worker) if recompute else set()
     training = (
         (gradients, activations, weights * (footprint.exchange if op is Op.UPDATE else footprint.kept))
         for op, gradients, activations in _moments(held, schedule, steady, worker, feed, again)
@@ -119,7 +118,7 @@ def memory_of(
 
 
 def _held(
-    costs: Sequence[BlockCost], counts: Sequence[int], shape: Shape, worker: int, input_bytes: int, tied: TiedSize
+    costs: Sequence[BlockCost], counts: Sequence[int], shape: Shape, worker: int, input_bytes: int
 ) -> dict[int, _HeldStage]:
     """The stages of a worker, by number."""
     found = {}
@@ -128,7 +127,7 @@ def _held(
         blocks = costs[start : start + counts[stage]]
         entering = costs[start - 1].output_bytes if start else input_bytes
         leaving = blocks[-1].output_bytes if stage < shape.stages - 1 else 0
-        found[stage] = _HeldStage(blocks, entering, leaving, tied)
+        found[stage] = _HeldStage(blocks, entering, leaving)
     return found
 
 

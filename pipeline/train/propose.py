@@ -182,6 +182,7 @@ def simulated(
         counts=proposal.counts,
         seconds={},
         tied=question.tied,
+        recompute=settings.recompute,
         input_bytes=question.input_bytes // way.microbatches,
     )
     job = job_of(settings, placement, costs, pace=pace)

@@ -198,6 +198,7 @@ def job_of(
         tie=costs.tie,
         seed=settings.seed,
         seconds=costs.seconds,
+        recompute=costs.recompute,
         hosts=hosts,
         activation_bytes=costs.output_bytes,
         weight_bytes=_of_workers(costs.parameter_bytes, workers),

@@ -25,7 +25,7 @@ from pipeline.train.plan import samples_at_once
 
 EMULATED_BYTES = 8  # of a sample between two emulated stages
 FURTHER = "+"  # w0+1 is a machine like w0
-Seconds = Mapping[Op, float]  # of a micro-batch
+Seconds = Mapping[Op, float]  # of a micro-batch, and of an update
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +34,7 @@ class StageCosts:
 
     blocks: of the whole model. counts: blocks per stage. seconds: by host, of each stage. input_bytes: as the first
     stage gets it. tied: a parameter that two blocks share; tie: where these are on two workers.
+    recompute: forwards are run again, which `seconds` do not include.
     """
 
     blocks: Sequence[BlockCost]
@@ -42,6 +43,7 @@ class StageCosts:
     input_bytes: int
     tie: Tie | None = None
     tied: TiedSize | None = None
+    recompute: bool = False
 
     @property
     def output_bytes(self) -> tuple[int, ...]:
@@ -94,6 +96,7 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
         input_bytes=input_bytes(settings, profile.conditions.inputs) // settings.num_microbatches,
         tie=tie,
         tied=tied_size(model),
+        recompute=settings.recompute,
     )
 
 
@@ -107,6 +110,7 @@ def seconds_of(blocks: Sequence[BlockCost]) -> Seconds:
     return {
         Op.FORWARD: sum(block.forward_s for block in blocks),
         Op.BACKWARD: sum(block.backward_s for block in blocks),
+        Op.UPDATE: sum(block.update_s for block in blocks),
     }
 
 
