@@ -22,11 +22,15 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from bench.simulate import BERT_OF_4, HETURUN, carry_out, placement_of, training
 from pipeline.cluster.heap import SMALLEST
+from pipeline.sync.catalogue import BUCKETING
+from pipeline.sync.compression.fused import LEAST
+from pipeline.train.simulate import settings_of
 
 LIMIT_S = 600  # for one run
 UNITS = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 SHORT = "--dataset synthetic --learning-rate 0.0001 --epochs 1 --max-steps 5 --validate-every 0"
 TINY = '{"num_hidden_layers": 2, "hidden_size": 8, "num_attention_heads": 2, "intermediate_size": 8, "vocab_size": 200}'
+WITH_NUMBA = ["--compress-together", str(LEAST)]  # a library is part of the idle process, and long vectors load this
 MODELS = {  # name: its command, and that of next to no model
     "resnet50": (
         "train_resnet.py --model resnet50 --image-size 96 --batch-size 16",
@@ -42,7 +46,7 @@ JOBS = (  # model, way, and what only the model itself is told
     ("resnet50", "--placement 1x2 --pipeline dp --preduce", ""),
     ("resnet50", "--placement 1x4 --pipeline dp --sync parallel_choco", ""),
     ("resnet50", "--placement 2x1 --pipeline gpipe", "--partition 12,6"),
-    ("resnet50", "--placement 2x2 --pipeline pipedream --preduce", ""),
+    ("resnet50", "--placement 2x2 --pipeline pipedream --preduce", "--partition 12,6"),
     ("bert", "--placement 2x1 --pipeline 1f1b", "--partition 4,2"),
     ("bert", "--placement 2x1 --pipeline pipedream", "--partition 5,1"),
     ("bert", "--placement 1x2 --pipeline dp --local-sgd", ""),
@@ -85,6 +89,7 @@ def main() -> None:
             continue
         words, idle = (shlex.split(f"{command} {SHORT} {way}") for command in MODELS[model])
         words += more.split()
+        idle += WITH_NUMBA if settings_of(idle[0], idle[1:]).synchroniser in BUCKETING else []
         with tempfile.TemporaryDirectory() as folder:
             told = foretold(words, Path(folder), profile=options.profile)
             peaks = [peaks_of(each, Path(folder), roomy=options.roomy) for each in (words, idle)]

@@ -12,9 +12,11 @@ Settings with --bandwidth run as processes of two hosts (network namespaces, eac
 whose cables carry so much; where there can be none, they are left out.
 
 With --real a ResNet-18 and a BERT of four layers compute, with two workers on two cores. Their speed follows from the
-median time between two updates, so that a moment in which the machine has other work counts little.
+median time between two updates, so that a moment in which the machine has other work counts little. Where
+the speed of its cores moves for longer than that, take several --rounds.
 
-    error     of the predicted samples per second, of those measured
+    error     of the predicted samples per second, of those measured; medians of the rounds
+    at best   the same of the fastest prediction and the fastest run, which others have disturbed least
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -86,6 +88,7 @@ REAL: tuple[str, ...] = tuple(
         "--placement 2x1 --pipeline gpipe",
         "--placement 2x1 --pipeline pipedream",
         "--placement 1x2 --pipeline dp",
+        "--placement 2x1 --pipeline gpipe --recompute",
     )
 )
 
@@ -192,6 +195,24 @@ def markdown(pairs: Sequence[Pair]) -> str:
     return "\n".join(["| setting | predicted | measured | error |", "|---|---:|---:|---:|", *rows, "", summary])
 
 
+def in_turn(settings: Sequence[str], *, steps: int, rounds: int) -> list[list[Pair]]:
+    """By setting, those of every round; all have a turn in each, so that a busy minute does not fall on one alone."""
+    found: dict[str, list[Pair]] = {}
+    for setting in [*settings] * rounds:
+        if "--bandwidth" in setting and (reason := why_not()):
+            print(f"left out: {setting}: {reason}", file=sys.stderr)
+            continue
+        words = words_of(setting, steps)
+        pair = Pair(setting, predicted(words), measured(words))
+        print(f"{pair.error:+.1%} {setting}: {pair.predicted:.2f} predicted, {pair.measured:.2f}", file=sys.stderr)
+        found.setdefault(setting, []).append(pair)
+    return list(found.values())
+
+
+def summed_up(pairs: Sequence[Pair], by: Callable[[list[float]], float]) -> Pair:
+    return Pair(pairs[0].setting, by([pair.predicted for pair in pairs]), by([pair.measured for pair in pairs]))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=12, help="updates of each pipeline, on average")
@@ -202,18 +223,11 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=len(SETTINGS), help="so many of them")
     parser.add_argument("--output", type=Path, help="also write the table to this file")
     options = parser.parse_args()
-    pairs = []
     offered = [each for each in (REAL if options.real else SETTINGS) if options.only in each]
-    for setting in offered[options.first :][: options.count]:
-        if "--bandwidth" in setting and (reason := why_not()):
-            print(f"left out: {setting}: {reason}", file=sys.stderr)
-            continue
-        words = words_of(setting, options.steps)
-        found = [(predicted(words), measured(words)) for _ in range(options.rounds)]
-        pair = Pair(setting, *map(statistics.median, zip(*found, strict=True)))
-        print(f"{pair.error:+.1%} {setting}: {pair.predicted:.1f} predicted, {pair.measured:.1f}", file=sys.stderr)
-        pairs.append(pair)
-    table = markdown(pairs)
+    rounds = in_turn(offered[options.first :][: options.count], steps=options.steps, rounds=options.rounds)
+    table = markdown([summed_up(pairs, statistics.median) for pairs in rounds])
+    if options.rounds > 1:
+        table += "\n\nat best:\n\n" + markdown([summed_up(pairs, max) for pairs in rounds])
     print(table)
     if options.output:
         options.output.write_text(table + "\n", encoding="utf-8")
