@@ -18,7 +18,7 @@ from heturun.__main__ import main
 from pipeline.core.actions import Op
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, save_profile
+from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, TiedSize, save_profile
 from pipeline.placement import Placement, grid, rcpu
 from pipeline.report.pictures import draw_growth
 from pipeline.settings import Settings
@@ -29,7 +29,7 @@ from pipeline.sync.allreduce import AllReduce
 from pipeline.sync.catalogue import SYNCHRONISERS
 from pipeline.train.growth import growth
 from pipeline.train.simulate import job_of, pace_of, predict, settings_of
-from pipeline.train.stage_costs import emulated_costs
+from pipeline.train.stage_costs import StageCosts, emulated_costs
 
 FORWARD_S, BACKWARD_S = 0.01, 0.02
 STEP_S = FORWARD_S + BACKWARD_S
@@ -205,6 +205,15 @@ def test_updates_and_forwards_that_are_run_again_take_their_time(
     profile = written(tmp_path, update_s=update_s)
     found = predicted(f"{words} --batch-size 32 --max-steps 5 --partition balanced", grid(workers, 1), profile=profile)
     assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
+
+
+def test_replicas_exchange_a_tied_parameter_once() -> None:
+    blocks = [BlockCost(name, 1.0, 1.0, 8, 1000) for name in ("embeddings", "head")]
+    costs = StageCosts(
+        blocks=blocks, counts=(1, 1), seconds={}, input_bytes=8, tied=TiedSize("embeddings", "head", 900)
+    )
+    assert costs.parameter_bytes == (1000, 100)
+    assert costs.tie(workers=1) is None
 
 
 def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[str]) -> None:

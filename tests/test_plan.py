@@ -16,15 +16,18 @@ from hypothesis import strategies as st
 from heturun.__main__ import main
 from pipeline.core.footprint import Footprint
 from pipeline.models import make_model
-from pipeline.models.profile_file import BlockCost, Conditions, DeviceCosts, Profile, save_profile
+from pipeline.models.profile_file import BlockCost, Conditions, DeviceCosts, Profile, TiedSize, save_profile
 from pipeline.placement import Offer, load_placement, rcpu, rgpu
 from pipeline.planning.offered import kinds_of
-from pipeline.planning.question import DeviceKind, Manner, Question, Seats
+from pipeline.planning.question import DeviceKind, Manner, Proposal, Question, Seats
 from pipeline.planning.search import best_cut, search
 from pipeline.planning.tables import WayTables
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.shape import Shape
+from pipeline.simulation.host_links import LinkPace
 from pipeline.stage.memory import memory_of
+from pipeline.train.propose import simulated
+from pipeline.train.simulate import settings_of
 
 FAIR = Manner("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
 FREE = Manner("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
@@ -164,14 +167,26 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
     "way",
     [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
 )
-def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner) -> None:
-    asked = question([3, 1, 2, 4, 2, 2], [1.0], [way])
+@pytest.mark.parametrize("recompute", [False, True])
+def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner, recompute: bool) -> None:
+    asked = replace(question([3, 1, 2, 4, 2, 2], [1.0], [way]), recompute=recompute)
     counts, blocks = (2, 1, 3), asked.kinds[0].costs[way.microbatches]
     needs = WayTables(asked, way).needs(3, replicas=2)
     shape = Shape(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
     for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
-        exact = memory_of(blocks, counts, SCHEDULES[way.schedule], shape, worker, footprint=way.footprint).total
+        exact = memory_of(
+            blocks, counts, SCHEDULES[way.schedule], shape, worker, footprint=way.footprint, recompute=recompute
+        ).total
         assert exact <= needs[worker, start, end] <= 1.3 * exact
+
+
+def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_update() -> None:
+    """Its gradient one way, its new value the other: `simulate` knew that, and `plan` did not."""
+    asked = question([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
+    two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
+    slow = LinkPace(0.0, 1e6)
+    found = simulated(given, replace(asked, tied=TiedSize("b0", "b1", 10**6)), lambda *hosts: slow, two_stages)
+    assert given.batch_size / found.samples_per_s == pytest.approx(2.0, rel=0.02)
 
 
 # --- the command

@@ -71,7 +71,7 @@ class Question:
     """Everything that a search is told.
 
     kinds: of devices; devices: each with the number of its kind. moments: that the optimiser keeps of every weight.
-    input_bytes: of a whole batch, as the first stage gets it.
+    input_bytes: of a whole batch, as the first stage gets it. recompute: micro-batches wait with their inputs alone.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -80,6 +80,7 @@ class Question:
     moments: int = 1
     input_bytes: int = 0
     tied: TiedSize | None = None
+    recompute: bool = False
     message_s: MessageTime = at_once
 
     @property

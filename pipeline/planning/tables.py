@@ -60,8 +60,9 @@ class WayTables:
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
             messages = messages + (stages > 1) * (versions + 1) * self._lent
-            backward = (1 + sync.kept) * weights + flying * (entering + self.kept) + self._workspace
-            update = (1 + sync.exchange) * weights + (flying - 1) * (entering + self.kept)
+            waiting = (flying - 1) * (entering if self.question.recompute else entering + self.kept)
+            backward = (1 + sync.kept) * weights + waiting + entering + self.kept + self._workspace
+            update = (1 + sync.exchange) * weights + waiting
             worst = np.maximum(np.maximum(backward, update), sync.stop * weights)
             self._needs[key] = (versions + self.question.moments) * weights + worst + messages
         return self._needs[key]

@@ -102,6 +102,7 @@ def question_of(
         moments=num_moments(settings),
         input_bytes=input_bytes(settings, first.conditions.inputs),
         tied=tied_size(model),
+        recompute=settings.recompute,
         message_s=message_s,
     )
 

@@ -195,7 +195,7 @@ def job_of(
         hetero=hetero,
         rules=rules,
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
-        tie=costs.tie,
+        tie=costs.tie(workers),
         seed=settings.seed,
         seconds=costs.seconds,
         recompute=costs.recompute,

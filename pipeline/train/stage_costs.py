@@ -17,9 +17,9 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.partition import cut_points, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, TiedSize
 from pipeline.placement import Placement
+from pipeline.schedules.shape import worker_of
 from pipeline.settings import Settings
 from pipeline.simulation.emulation import parse_emulate
-from pipeline.stage.build import tie_of
 from pipeline.stage.tied import Tie
 from pipeline.train.plan import samples_at_once
 
@@ -33,7 +33,7 @@ class StageCosts:
     """Of a micro-batch.
 
     blocks: of the whole model. counts: blocks per stage. seconds: by host, of each stage. input_bytes: as the first
-    stage gets it. tied: a parameter that two blocks share; tie: where these are on two workers.
+    stage gets it. tied: a parameter that two blocks share.
     recompute: forwards are run again, which `seconds` do not include.
     """
 
@@ -41,7 +41,6 @@ class StageCosts:
     counts: Sequence[int]
     seconds: Mapping[str, Sequence[Seconds]]
     input_bytes: int
-    tie: Tie | None = None
     tied: TiedSize | None = None
     recompute: bool = False
 
@@ -52,9 +51,19 @@ class StageCosts:
 
     @property
     def parameter_bytes(self) -> tuple[int, ...]:
-        """Of each stage."""
-        ranges = stage_ranges(self.counts)
-        return tuple(sum(block.parameter_bytes for block in self.blocks[first:end]) for first, end in ranges)
+        """That each stage trains, and its replicas exchange: a tied parameter is its owner's."""
+        borrowed = {} if self.tied is None else {self.tied.borrower: self.tied.nbytes}
+        own = [block.parameter_bytes - borrowed.get(block.name, 0) for block in self.blocks]
+        return tuple(sum(own[first:end]) for first, end in stage_ranges(self.counts))
+
+    def tie(self, workers: int) -> Tie | None:
+        """Where the two ends of the tied parameter are on different ones of so many workers."""
+        if self.tied is None:
+            return None
+        stages = [stage for stage, count in enumerate(self.counts) for _ in range(count)]
+        on = {block.name: worker_of(stage, workers) for block, stage in zip(self.blocks, stages, strict=True)}
+        owner, borrower = self.tied.owner, self.tied.borrower
+        return None if on[owner] == on[borrower] else Tie(on[owner], on[borrower], owner, borrower)
 
 
 def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
@@ -88,13 +97,11 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     measured = {device.host: device.costs for device in reversed(profile.everywhere)}
     of_host = {host: measured.get(kind_of(host), profile.costs) for host in placement.hosts}
     ranges = stage_ranges(counts)
-    tie = tie_of(model, counts, stages_per_worker=several)
     return StageCosts(
         blocks=profile.costs,
         counts=counts,
         seconds={host: tuple(seconds_of(costs[first:end]) for first, end in ranges) for host, costs in of_host.items()},
         input_bytes=input_bytes(settings, profile.conditions.inputs) // settings.num_microbatches,
-        tie=tie,
         tied=tied_size(model),
         recompute=settings.recompute,
     )
