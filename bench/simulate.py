@@ -16,7 +16,8 @@ median time between two updates, so that a moment in which the machine has other
 the speed of its cores moves for longer than that, take several --rounds.
 
     error     of the predicted samples per second, of those measured; medians of the rounds
-    at best   the same of the fastest prediction and the fastest run, which others have disturbed least
+    at best   with --real: each block as fast as in any profile of its model and micro-batch, beside the fastest update
+              of all rounds. Others only ever slow a machine down, so that this is the error on one that is left alone
 """
 
 from __future__ import annotations
@@ -30,8 +31,10 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,6 +45,7 @@ from netns import NAMES, two_hosts, why_not  # noqa: E402
 
 from bench.trace import step_s  # noqa: E402
 from heturun.launch.agent import die_with_parent  # noqa: E402
+from pipeline.models.profile_file import Profile, read_costs, save_profile  # noqa: E402
 from pipeline.placement import Placement, load_placement  # noqa: E402
 from pipeline.timelines.tell import read_account  # noqa: E402
 from pipeline.timelines.waits import as_done  # noqa: E402
@@ -118,15 +122,29 @@ def placement_of(words: Sequence[str]) -> Placement:
     return load_placement(words[words.index("--placement") + 1], directory=ROOT)
 
 
-def predicted(words: Sequence[str]) -> float:
-    """Samples per second, as simulate says; of a model that computes by a profile made now."""
-    settings = settings_of(words[0], words[1:])
+def profiled(words: Sequence[str]) -> Profile:
+    """What heturun profile measures now."""
     with tempfile.TemporaryDirectory() as folder:
-        profile = None if settings.emulate else Path(folder, "profile.json")
+        path = Path(folder, "profile.json")
+        command = [*HETURUN, "profile", "-w", str(len(placement_of(words).workers())), "--out", str(path), "--"]
+        carry_out([*command, *training(words)], Path(folder))
+        return read_costs(path)
+
+
+def predicted(words: Sequence[str], profile: Profile | None = None) -> float:
+    """Samples per second, as simulate says."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = None
         if profile is not None:
-            command = [*HETURUN, "profile", "-w", str(len(placement_of(words).workers())), "--out", str(profile), "--"]
-            subprocess.run([*command, *training(words)], cwd=folder, env=ENVIRONMENT, check=True, capture_output=True)
-        return predict(settings, placement_of(words), profile=profile).samples_per_s
+            save_profile(path := Path(folder, "profile.json"), profile)
+        return predict(settings_of(words[0], words[1:]), placement_of(words), profile=path).samples_per_s
+
+
+def at_best(profiles: Sequence[Profile]) -> Profile:
+    """Every block from the profile in which it was fastest."""
+    blocks = zip(*(profile.costs for profile in profiles), strict=True)
+    costs = tuple(min(each, key=lambda cost: cost.forward_s + cost.backward_s) for each in blocks)
+    return replace(profiles[0], costs=costs)
 
 
 def training(words: Sequence[str]) -> list[str]:
@@ -177,13 +195,19 @@ def measured(words: Sequence[str]) -> float:
     """
     with tempfile.TemporaryDirectory() as name, command_of(words, folder := Path(name)) as command:
         carry_out(command, folder)
-        if "--trace" in words:
-            samples = int(words[words.index("--batch-size") + 1]) * placement_of(words).num_pipelines
-            return samples / step_s(as_done(read_account(folder / TRACE).past))
         ranks = json.loads((folder / "out" / "summary.json").read_text(encoding="utf-8"))["ranks"]
     stretches = [stretch for rank in ranks for stretch in rank["stretches"]]
     seconds = max(end for _, end in stretches) - min(begin for begin, _ in stretches)
     return sum(rank["samples"] for rank in ranks if rank["stage"] == 0) / seconds
+
+
+def paces(words: Sequence[str]) -> tuple[float, float]:
+    """Samples per second of a real run by its median update, and by its fastest."""
+    with tempfile.TemporaryDirectory() as name, command_of(words, folder := Path(name)) as command:
+        carry_out(command, folder)
+        spans = as_done(read_account(folder / TRACE).past)
+    samples = int(words[words.index("--batch-size") + 1]) * placement_of(words).num_pipelines
+    return samples / step_s(spans), samples / step_s(spans, by=min)
 
 
 def markdown(pairs: Sequence[Pair]) -> str:
@@ -195,22 +219,46 @@ def markdown(pairs: Sequence[Pair]) -> str:
     return "\n".join(["| setting | predicted | measured | error |", "|---|---:|---:|---:|", *rows, "", summary])
 
 
-def in_turn(settings: Sequence[str], *, steps: int, rounds: int) -> list[list[Pair]]:
-    """By setting, those of every round; all have a turn in each, so that a busy minute does not fall on one alone."""
-    found: dict[str, list[Pair]] = {}
-    for setting in [*settings] * rounds:
+def emulated(turns: Sequence[str], steps: int) -> str:
+    """The table of these settings, each of which may have several turns."""
+    pairs = []
+    for setting in turns:
         if "--bandwidth" in setting and (reason := why_not()):
             print(f"left out: {setting}: {reason}", file=sys.stderr)
             continue
         words = words_of(setting, steps)
-        pair = Pair(setting, predicted(words), measured(words))
-        print(f"{pair.error:+.1%} {setting}: {pair.predicted:.2f} predicted, {pair.measured:.2f}", file=sys.stderr)
-        found.setdefault(setting, []).append(pair)
-    return list(found.values())
+        pairs.append(told(Pair(setting, predicted(words), measured(words))))
+    return markdown(medians(pairs))
 
 
-def summed_up(pairs: Sequence[Pair], by: Callable[[list[float]], float]) -> Pair:
-    return Pair(pairs[0].setting, by([pair.predicted for pair in pairs]), by([pair.measured for pair in pairs]))
+def computing(turns: Sequence[str], steps: int) -> str:
+    """The same of models that compute, and a second one of them at their best."""
+    pairs, fastest, conditions, profiles = [], dict.fromkeys(turns, 0.0), {}, defaultdict(list)
+    for setting in turns:
+        words = words_of(setting, steps)
+        profile = profiled(words)
+        usual, best = paces(words)
+        pairs.append(told(Pair(setting, predicted(words, profile), usual)))
+        fastest[setting], conditions[setting] = max(fastest[setting], best), profile.conditions
+        profiles[profile.conditions].append(profile)
+    left_alone = [
+        Pair(setting, predicted(words_of(setting, steps), at_best(profiles[conditions[setting]])), best)
+        for setting, best in fastest.items()
+    ]
+    return f"{markdown(medians(pairs))}\n\nat best:\n\n{markdown(left_alone)}"
+
+
+def told(pair: Pair) -> Pair:
+    print(f"{pair.error:+.1%} {pair.setting}: {pair.predicted:.2f} predicted, {pair.measured:.2f}", file=sys.stderr)
+    return pair
+
+
+def medians(pairs: Sequence[Pair]) -> list[Pair]:
+    """One of each setting."""
+    speeds = defaultdict(list)
+    for setting, *both in pairs:
+        speeds[setting].append(both)
+    return [Pair(setting, *map(statistics.median, zip(*each, strict=True))) for setting, each in speeds.items()]
 
 
 def main() -> None:
@@ -224,10 +272,8 @@ def main() -> None:
     parser.add_argument("--output", type=Path, help="also write the table to this file")
     options = parser.parse_args()
     offered = [each for each in (REAL if options.real else SETTINGS) if options.only in each]
-    rounds = in_turn(offered[options.first :][: options.count], steps=options.steps, rounds=options.rounds)
-    table = markdown([summed_up(pairs, statistics.median) for pairs in rounds])
-    if options.rounds > 1:
-        table += "\n\nat best:\n\n" + markdown([summed_up(pairs, max) for pairs in rounds])
+    turns = offered[options.first :][: options.count] * options.rounds  # a busy minute does not fall on one alone
+    table = (computing if options.real else emulated)(turns, options.steps)
     print(table)
     if options.output:
         options.output.write_text(table + "\n", encoding="utf-8")
