@@ -56,6 +56,7 @@ ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
 BATCH = 8
 EMULATE = "200,400"
 LIMIT_S = 200  # for one run
+STEADY = 400  # updates of a prediction that stands beside single ones: the filling of the pipe is no part of those
 TRACE = "trace"  # a folder of the run's
 MOST_PROCESSES = 8  # each of which loads torch
 CABLE = "100Mbit"
@@ -238,11 +239,11 @@ def computing(turns: Sequence[str], steps: int) -> str:
         words = words_of(setting, steps)
         profile = profiled(words)
         usual, best = paces(words)
-        pairs.append(told(Pair(setting, predicted(words, profile), usual)))
+        pairs.append(told(Pair(setting, predicted(words_of(setting, STEADY), profile), usual)))
         fastest[setting], conditions[setting] = max(fastest[setting], best), profile.conditions
         profiles[profile.conditions].append(profile)
     left_alone = [
-        Pair(setting, predicted(words_of(setting, steps), at_best(profiles[conditions[setting]])), best)
+        Pair(setting, predicted(words_of(setting, STEADY), at_best(profiles[conditions[setting]])), best)
         for setting, best in fastest.items()
     ]
     return f"{markdown(medians(pairs))}\n\nat best:\n\n{markdown(left_alone)}"
