@@ -46,7 +46,7 @@ from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.train import memory_ahead
 from pipeline.train.footprint import footprint_of
 from pipeline.train.given_profile import GivenProfile
-from pipeline.train.measuring import device_costs, link_cost, measure, rounds
+from pipeline.train.measuring import device_costs, link_cost, measure, one_of_each, rounds
 from pipeline.train.plan import plan_run
 
 CPU = Conditions("mlp", 2, "4", "cpu", "float32")
@@ -114,6 +114,16 @@ def test_a_link_is_found_to_be_what_it_is() -> None:
 def test_every_kind_of_device_of_a_host_is_measured_once_and_not_beside_another() -> None:
     places = [("w0", "cpu"), ("w1", "card"), ("w0", "card"), ("w0", "cpu"), ("w1", "cpu"), ("w1", "card")]
     assert rounds(places) == [[0, 1], [2, 4]]
+
+
+def test_what_held_up_one_core_of_a_host_counts_for_all_blocks_alike() -> None:
+    """Medians, and of the first worker alone, foretold trainings on a shared machine to be a fifth faster."""
+
+    def measured(host: str, *seconds: float) -> DeviceCosts:
+        return DeviceCosts(CPU, tuple(BlockCost("", each, 2 * each, 0, 0) for each in seconds), host)
+
+    found = one_of_each([measured("w0", 1, 1), measured("w1", 5, 5), measured("w0", 1, 4), measured("w0", 1, 1)])
+    assert found == [measured("w0", 1.5, 1.5), measured("w1", 5, 5)]
 
 
 def test_the_loss_is_part_of_what_the_last_block_costs(tmp_path: Path) -> None:

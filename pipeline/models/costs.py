@@ -14,8 +14,9 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import partial
 from itertools import pairwise
+from operator import attrgetter
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 
 import torch
 from torch import Tensor, nn
@@ -94,18 +95,28 @@ def profile_blocks(
 def in_passes(
     measure: Callable[[int], Sequence[BlockCost]], *, clock: Callable[[], float], most: int, for_s: float
 ) -> tuple[BlockCost, ...]:
-    """The sizes of pass 0 with the median seconds of `most` passes; none is begun when `for_s` seconds are over."""
+    """`on_average` of `most` passes, numbered from 0; none is begun when `for_s` seconds are over."""
     end_s, passes = clock() + for_s, [measure(0)]
     while len(passes) < most and clock() < end_s:
         passes.append(measure(len(passes)))
+    return on_average(passes)
+
+
+def on_average(passes: Sequence[Sequence[BlockCost]]) -> tuple[BlockCost, ...]:
+    """The sizes of the first pass, and seconds that add up to the mean pass, shared out as the blocks' medians are.
+
+    Busy moments slow a training down as well, but they belong to no block.
+    """
+
+    def seconds(of: Callable[[BlockCost], float]) -> list[float]:
+        usual = [median(map(of, costs)) for costs in zip(*passes, strict=True)]
+        slower = fmean(sum(map(of, each)) for each in passes) / (sum(usual) or 1.0)
+        return [slower * each for each in usual]
+
+    times = (seconds(attrgetter(name)) for name in ("forward_s", "backward_s", "update_s"))
     return tuple(
-        replace(
-            costs[0],
-            forward_s=median(cost.forward_s for cost in costs),
-            backward_s=median(cost.backward_s for cost in costs),
-            update_s=median(cost.update_s for cost in costs),
-        )
-        for costs in zip(*passes, strict=True)
+        replace(cost, forward_s=forward_s, backward_s=backward_s, update_s=update_s)
+        for cost, forward_s, backward_s, update_s in zip(passes[0], *times, strict=True)
     )
 
 

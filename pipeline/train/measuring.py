@@ -8,6 +8,7 @@ w0: cpu cpu gpu   w1: cpu       round 0: the cpus of w0, that of w1       a host
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import permutations
 from pathlib import Path
@@ -19,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from pipeline.cluster.cores import own_share
-from pipeline.models.costs import conditions_of, device_name, in_passes, profile_blocks
+from pipeline.models.costs import conditions_of, device_name, in_passes, on_average, profile_blocks
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
     BlockCost,
@@ -68,15 +69,14 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
     mine = None
     for ranks in rounds(places):
         if world.rank in side_by_side(places, ranks, rooms):
-            measured = device_costs(settings, task, world.device, world.host)
-            mine = measured if world.rank in ranks else None
+            mine = device_costs(settings, task, world.device, world.host)
         others.barrier()
     links = _links([host for host, _ in places], world.rank)
     gathered = others.gather_to_zero(
         {"device": mine and device_values(mine), "links": [link_values(link) for link in links]}
     )
     if gathered is not None:
-        devices = [device_of(each["device"]) for each in gathered if each["device"]]
+        devices = one_of_each([device_of(each["device"]) for each in gathered if each["device"]])
         profile = profile_of(devices, [link_of(link) for each in gathered for link in each["links"]])
         save_profile(path, profile)
         say(described(profile))
@@ -92,6 +92,14 @@ def device_costs(settings: Settings, task: Task, device: torch.device, host: str
     costs = in_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=samples_at_once(settings), device=device, autocast=AMP[settings.amp])
     return DeviceCosts(conditions, costs, host, device_memory(device))
+
+
+def one_of_each(measured: Sequence[DeviceCosts]) -> list[DeviceCosts]:
+    """Of every kind of device of a host, from all who measured it side by side: one core may be busier than another."""
+    alike: dict[tuple[str, str], list[DeviceCosts]] = {}
+    for each in measured:
+        alike.setdefault((each.host, each.conditions.device), []).append(each)
+    return [replace(same[0], costs=on_average([each.costs for each in same])) for same in alike.values()]
 
 
 def costs_to_cut_by(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
