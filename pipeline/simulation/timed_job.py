@@ -19,7 +19,6 @@ class TimedJob(VirtualJob):
 
     Args:
         seconds: by host, of each stage of the model: those of a micro-batch, by operation, and of an update.
-        recompute: a backward runs its forward again, on stages where that saves memory.
         of_places: (pipeline, worker) -> the same, of a device that is not like the others of its host; several numbers
             are those of one micro-batch after another, over and over.
         activation_bytes: of what each stage of the model gives the next one for a micro-batch.
@@ -27,6 +26,7 @@ class TimedJob(VirtualJob):
         vectors: as large as the weights that are mixed at once.
         hosts: [stage][pipeline]. server_hosts: those of servers that keep weights, and of the coordinator.
         pace: (from, to) -> how long messages take between these hosts.
+        recompute: a backward runs its forward again, on stages where that saves memory.
         fixed: whether replicas share gradients by an all-reduce; else they go through the coordinator.
         early: whether gradients are there when the backward begins, as on emulated devices.
         alike: whether a synchroniser needs nothing later on of what it makes of the last answer in a group of all.
