@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -157,6 +158,13 @@ def test_the_allocator_knows_of_a_copy_that_a_kernel_makes_for_itself() -> None:
         x.median()
     assert live.most == 4
     assert most_allocated(lambda: (x.median(), x.median()), x.device) == pytest.approx(x.nbytes, rel=0.01)
+
+
+def test_a_worker_that_is_a_thread_leaves_the_profiler_alone() -> None:
+    """Under --launcher threads it printed "ERROR: External init callback must run in same thread"."""
+    x = torch.rand(1000)
+    with ThreadPoolExecutor(1) as worker:
+        assert worker.submit(most_allocated, x.median, x.device).result() == 0
 
 
 def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> None:

@@ -13,13 +13,17 @@ from itertools import accumulate
 
 import torch
 
-_PROFILER = threading.Lock()  # a process has one, and workers may be its threads
-SILENT = "6"  # of its levels of logging; else it tells of every start and stop, and of GPUs that are not there
+SILENT = "6"  # a level of the profiler's log; else it tells of every start and stop, and of GPUs that are not there
 
 
 def most_allocated(act: Callable[[], object], device: torch.device) -> int:
-    """Bytes at the worst moment of `act`, above what was there before."""
-    return _on_gpu(act, device) if device.type == "cuda" else _on_cpu(act)
+    """Bytes at the worst moment of `act`, above what was there before; 0 where nobody can tell.
+
+    That is on a CPU outside the main thread: a process has one profiler, which complains of every other.
+    """
+    if device.type == "cuda":
+        return _on_gpu(act, device)
+    return _on_cpu(act) if threading.current_thread() is threading.main_thread() else 0
 
 
 def _on_gpu(act: Callable[[], object], device: torch.device) -> int:
@@ -31,7 +35,7 @@ def _on_gpu(act: Callable[[], object], device: torch.device) -> int:
 
 def _on_cpu(act: Callable[[], object]) -> int:
     os.environ.setdefault("KINETO_LOG_LEVEL", SILENT)
-    with _PROFILER, torch.autograd.profiler.profile(profile_memory=True) as seen:
+    with torch.autograd.profiler.profile(profile_memory=True) as seen:
         act()
     changes = (event for event in seen.kineto_results.events() if event.name() == "[memory]")
     in_order = sorted(changes, key=lambda event: event.start_ns())
