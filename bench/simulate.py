@@ -17,7 +17,7 @@ the speed of its cores moves for longer than that, take several --rounds.
 
     error     of the predicted samples per second, of those measured; medians of the rounds
     at best   with --real: each block as fast as in any profile of its model and micro-batch, beside the fastest update
-              of all rounds. Others only ever slow a machine down, so that this is the error on one that is left alone
+              of all rounds. Others only ever slow a machine down, so that with many rounds they have less part in this
 """
 
 from __future__ import annotations
