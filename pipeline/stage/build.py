@@ -23,18 +23,17 @@ def bounds(counts: Sequence[int], stage: int) -> tuple[int, int]:
     return ends[stage] - counts[stage], ends[stage]
 
 
-def stage_of_parameter(model: LayeredModel, counts: Sequence[int], name: str) -> tuple[int, int]:
-    """(stage, block) that hold the parameter called `name`."""
-    block, _ = block_with(model, name)
-    return next(stage for stage, end in enumerate(accumulate(counts)) if block < end), block
+def worker_with(block: int, counts: Sequence[int], *, workers: int) -> int:
+    """Which of so many workers holds the block of this number."""
+    return worker_of(next(stage for stage, end in enumerate(accumulate(counts)) if block < end), workers)
 
 
 def tie_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> Tie | None:
     """The tie of `model` if this cut puts its two ends on different workers, else None."""
     workers = len(counts) // stages_per_worker
     for borrower_name, owner_name in model.ties.items():
-        ends = (stage_of_parameter(model, counts, name)[0] for name in (owner_name, borrower_name))
-        owner, borrower = (worker_of(stage, workers) for stage in ends)
+        ends = (block_with(model, name)[0] for name in (owner_name, borrower_name))
+        owner, borrower = (worker_with(block, counts, workers=workers) for block in ends)
         if owner != borrower:
             return Tie(owner, borrower, owner_name, borrower_name)
     return None

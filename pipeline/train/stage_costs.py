@@ -17,9 +17,9 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.partition import cut_points, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, TiedSize
 from pipeline.placement import Placement
-from pipeline.schedules.shape import worker_of
 from pipeline.settings import Settings
 from pipeline.simulation.emulation import parse_emulate
+from pipeline.stage.build import worker_with
 from pipeline.stage.tied import Tie
 from pipeline.train.plan import samples_at_once
 
@@ -60,10 +60,9 @@ class StageCosts:
         """Where the two ends of the tied parameter are on different ones of so many workers."""
         if self.tied is None:
             return None
-        stages = [stage for stage, count in enumerate(self.counts) for _ in range(count)]
-        on = {block.name: worker_of(stage, workers) for block, stage in zip(self.blocks, stages, strict=True)}
-        owner, borrower = self.tied.owner, self.tied.borrower
-        return None if on[owner] == on[borrower] else Tie(on[owner], on[borrower], owner, borrower)
+        names, ends = [block.name for block in self.blocks], (self.tied.owner, self.tied.borrower)
+        owner, borrower = (worker_with(names.index(name), self.counts, workers=workers) for name in ends)
+        return None if owner == borrower else Tie(owner, borrower, *ends)
 
 
 def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
