@@ -357,6 +357,7 @@ def test_a_tied_parameter_is_trained_once_and_sent_between_two_workers() -> None
     config = '{"hidden_size": 8, "num_attention_heads": 2, "num_hidden_layers": 1, "vocab_size": 200}'
     model = make_model("bert", config=config)
     costs, embeddings = guessed_sizes(model, batch=1), 200 * 8 * 4
+    assert costs[0].largest_bytes >= embeddings, "a guess, too, knows what a summed gradient takes"
     weights = sum(cost.parameter_bytes for cost in costs) - embeddings
     told = partial(memory_of, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
     alone = told([3], shape=Shape(stages=1), worker=0)

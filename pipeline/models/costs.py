@@ -157,14 +157,14 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
     inputs = model.sample(1)
     per_unit = batch * max(x.numel() * (KEPT_PER_PIXEL if x.is_floating_point() else KEPT_PER_TOKEN) for x in inputs)
     with torch.device("meta"):  # shapes only
-        built = [(block.name, list(block.build().parameters())) for block in model.blocks]
+        built = [(block.name, block.build()) for block in model.blocks]
     return [
-        BlockCost(name, 0.0, 0.0, 0, _bytes(parameters), per_unit * sum(len(each) for each in parameters if each.ndim))
-        for name, parameters in built
+        _sizes(name, module, (), per_unit * sum(len(each) for each in module.parameters() if each.ndim), None)
+        for name, module in built
     ]
 
 
-def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int) -> BlockCost:
+def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int | None) -> BlockCost:
     each = [_bytes([parameter]) for parameter in module.parameters()]
     return BlockCost(name, 0.0, 0.0, _bytes(outputs), sum(each), kept, more, max(each, default=0))
 
