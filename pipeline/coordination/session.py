@@ -159,12 +159,14 @@ class Session:
         out, self._pings = self._pings, []
         if not self.has_questions:
             return out
-        sent = [number for number in self._waiting if number <= self._sent]
-        for number, waiting in self._waiting.items():
-            if number > self._sent and len(sent) < UNDER_WAY:
+        sent: list[int] = []
+        for number, waiting in self._waiting.items():  # in the order of their numbers
+            if number > self._sent:
+                if len(sent) >= UNDER_WAY:
+                    break
                 out.append(self._payload(number, waiting, sent))
                 self._sent = number
-                sent.append(number)
+            sent.append(number)
         return out
 
     def _payload(self, number: int, waiting: OpenQuestion, sent: list[int]) -> Payload:

@@ -22,7 +22,7 @@ SPARE = 8  # for each pipeline and ticket ahead
 CLEARLY = 0.9  # the others are sooner if they need less than this part of the time
 
 
-@dataclass
+@dataclass(eq=False, slots=True)
 class _Share:
     """One team's part of the segment."""
 
@@ -36,10 +36,6 @@ class _Share:
     recent_s: deque[float] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
     last_done: float | None = None
     batch_s: float | None = None  # typical time from one batch to the next
-
-    @property
-    def open(self) -> bool:
-        return self.live and self.end is None
 
     def learn(self, batches: int, now: float) -> None:
         if self.last_done is not None:
@@ -62,6 +58,7 @@ class Shares:
         self.segment = -1
         self._even, self._fixed, self._team = even, even and fixed, team
         self._shares = [_Share() for _ in range(pipelines // team)]
+        self._open = set(self._shares)  # those that are live and have no end yet
         self._next, self._stop = 0, 0  # tickets that nobody was given or promised
         self._returned: list[int] = []  # a heap
         self._least_s = inf  # that a batch has taken anybody, typically
@@ -94,6 +91,7 @@ class Shares:
             share.first_k, share.last_done = share.next_k, None
             share.end = None if share.live else share.next_k
             share.tickets, share.under_way, share.own = {}, {}, deque()
+        self._open = {share for share in self._shares if share.live}
         takers = [share for share in self._shares if share.live or self._fixed]
         if self._even and takers:
             for turn, share in enumerate(takers):
@@ -121,6 +119,7 @@ class Shares:
             if ticket is not None:
                 return ticket
             share.end = k
+            self._open.discard(share)
         return None
 
     def ahead(self, pipeline: int, k: int) -> list[int]:
@@ -128,10 +127,8 @@ class Shares:
         share = self._of(pipeline)
         if k + 1 != share.next_k or share.end is not None or share.batch_s is None:
             return []
-        left = len(share.own) if self._even else self._left()
-        most, tickets = left // SPARE, list[int]()
-        if not self._even and most < (AT_ONCE - 1) * len(self._shares):  # else there are enough, however many compete
-            most = left // (SPARE * sum(other.open for other in self._shares))
+        left, takers = (len(share.own), 1) if self._even else (self._left(), len(self._open))
+        most, tickets = left // (SPARE * takers), list[int]()
         while len(tickets) < min(AT_ONCE - 1, most):
             ticket = self._grant(share)
             if ticket is None:
@@ -168,10 +165,10 @@ class Shares:
         left = self._left()
         if left > len(self._shares) * ceil(time_s / self._least_s):
             return False  # however many there are, and as fast as anybody ever was
-        for other in self._shares:
-            if other is not share and other.open and other.batch_s is not None and len(other.recent_s) >= ENOUGH:
-                done = ceil(time_s / other.batch_s) - 1  # strictly before
-                left -= max(0, done - len(other.under_way))
+        for other in self._open:
+            batch_s = other.batch_s
+            if batch_s and time_s / batch_s > len(other.under_way) + 1 and len(other.recent_s) >= ENOUGH:
+                left -= ceil(time_s / batch_s) - 1 - len(other.under_way)  # strictly before, so never this one
                 if left <= 0:
                     return True
         return False
@@ -196,6 +193,7 @@ class Shares:
             self._return(share.own)
             share.own = deque()
         share.live, share.end, share.last_done, share.under_way = False, share.next_k, None, {}
+        self._open.discard(share)
 
     def _return(self, tickets: Iterable[int]) -> None:
         for ticket in tickets:
@@ -205,6 +203,7 @@ class Shares:
         """This pipeline takes part from its batch `k` on."""
         share = self._of(pipeline)
         share.live, share.end, share.last_done = True, None, None
+        self._open.add(share)
         share.next_k = share.first_k = k
         share.tickets, share.under_way = {}, {}
         share.recent_s.clear()
@@ -222,7 +221,7 @@ class Shares:
 
     def _deal_anew(self) -> None:
         """All that nobody has begun, in turns."""
-        shares = [share for share in self._shares if share.open]
+        shares = [share for share in self._shares if share in self._open]
         rest = sorted((*self._returned, *(ticket for share in shares for ticket in share.own)))
         self._returned = []
         for turn, share in enumerate(shares):

@@ -149,7 +149,9 @@ class Contacts:
 
     @property
     def standing(self) -> Standing:
-        live = tuple(sorted({*self.groups.live, self.pipeline}))
+        live = self.groups.live
+        if self.pipeline not in live:
+            live = tuple(sorted((*live, self.pipeline)))
         return Standing(self.stage, self.pipeline, live, self.stages, self.shares, self.groups.generations)
 
     @property

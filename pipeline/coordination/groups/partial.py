@@ -15,6 +15,8 @@ no other stage keeps it longer than its deadline, and whoever asks has computed 
 
 from __future__ import annotations
 
+from array import array
+
 from pipeline.coordination.groups.events import Form, Ready
 from pipeline.coordination.groups.policy import ROUNDS_PER_REPLICA, Attendance, Shared
 from pipeline.coordination.groups.waits import WAITS
@@ -38,7 +40,7 @@ class Partial:
         self._held = False
         self._splits = pipelines > rules.max_group
         # [pipeline][pipeline]: the round in which they met last; own entry: last round in company
-        self._met = [[0] * pipelines for _ in range(pipelines)] if self._splits else []
+        self._met = [array("q", [0]) * pipelines for _ in range(pipelines)] if self._splits else []
 
     def ready(self, event: Ready, now: float) -> list[Form]:
         self.waiting[event.pipeline] = None
@@ -154,7 +156,7 @@ class Partial:
             best = last_met.index(min(last_met))
             group.append(pool[best])
             row = self._met[pool[best]]
-            last_met = list(map(max, last_met, [row[other] for other in pool]))
+            last_met = [met if (met := row[other]) > last else last for other, last in zip(pool, last_met, strict=True)]
             last_met[best] = never
         return group
 
