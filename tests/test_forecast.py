@@ -22,6 +22,7 @@ from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profil
 from pipeline.placement import Placement, grid, rcpu
 from pipeline.report.pictures import draw_growth
 from pipeline.settings import Settings
+from pipeline.simulation.coordinator import VirtualCoordinator
 from pipeline.simulation.forecast import Forecast, forecast
 from pipeline.simulation.timed import TimedRun
 from pipeline.simulation.timed_job import TimedJob
@@ -286,6 +287,23 @@ def test_what_one_replica_works_out_for_all_takes_as_long_as_if_each_did(sync: s
     job = job_of(settings, placement, emulated_costs(settings, placement), pace=partial(pace_of, settings, None))
     shared, alone = (forecast(replace(job, alike=alike), placement, memory_bytes=(0, 0)) for alike in (True, False))
     assert job.alike and shared == alone
+
+
+class OneByOne(TimedRun):
+    """Every question and every answer is an event, as in the jobs that are searched for faults."""
+
+    coordinator_class = VirtualCoordinator
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.003])
+@pytest.mark.parametrize("sync", ["preduce", "local_sgd", "hetpipe"])
+def test_questions_that_travel_together_take_as_long_as_one_by_one(sync: str, delay_s: float) -> None:
+    words = f"{OF_BOTH} 12 --sync {sync} --hetero slow:pipeline=1,factor=1.7"
+    settings, layout = settings_of("train_resnet.py", words.split()), grid(2, 10)
+    job = job_of(settings, layout, emulated_costs(settings, layout), pace=partial(pace_of, settings, None))
+    together, alone = (kind(replace(job, delay_s=delay_s)).run() for kind in (TimedRun, OneByOne))
+    assert not together.unfinished() and together.engine.count < alone.engine.count
+    assert together.engine.now == pytest.approx(alone.engine.now, rel=1e-9)
 
 
 def test_more_machines_like_these_are_faster_as_far_as_their_links_allow(tmp_path: Path) -> None:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 
 import pytest
 
-from pipeline.core.actions import render
+from pipeline.core.actions import Action, render
 from pipeline.schedules.orders import SCHEDULES, Program
 from pipeline.schedules.program import program
 from pipeline.schedules.shape import Shape
 from pipeline.simulation.shared_program import SharedProgram
+from pipeline.stage.executor import LOOK_AHEAD
 
 SHAPES = (
     Shape(stages=3, mixing=1),
@@ -42,9 +44,20 @@ def carried_out(program_of: Program, feed: Asked) -> tuple[str, dict[int, int]]:
     return render(actions), feed.asked
 
 
+def read_ahead(actions: Program, ahead: int) -> Program:
+    """As an executor does."""
+    known: deque[Action] = deque()
+    for action in actions:
+        known.append(action)
+        if len(known) > ahead:
+            yield known.popleft()
+    yield from known
+
+
+@pytest.mark.parametrize("ahead", [0, 1, LOOK_AHEAD])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("name", ["pipedream", "1f1b", "gpipe"])
-def test_a_shared_program_is_the_one_that_each_would_have_written(shape: Shape, name: str) -> None:
+def test_a_shared_program_is_the_one_that_each_would_have_written(shape: Shape, name: str, ahead: int) -> None:
     """Action for action, and it asks for the next micro-batch at the same moment, whoever came further before."""
     first = 4 * shape.microbatches * shape.accumulate
     for worker in range(shape.workers):
@@ -56,4 +69,5 @@ def test_a_shared_program_is_the_one_that_each_would_have_written(shape: Shape, 
         for batches in (3, 8, 0, 5, 8, 9):
             numbers = range(first, first + batches * shape.microbatches)
             ours, alone = Asked(numbers), Asked(numbers)
-            assert carried_out(shared.play(ours), ours) == carried_out(write(alone), alone)
+            expected = carried_out(read_ahead(write(alone), ahead), alone)
+            assert carried_out(shared.play(ours, ahead=ahead), ours) == expected

@@ -73,18 +73,18 @@ class VirtualCoordinator:
         make_scheduler: Callable[..., GroupScheduler],
         speech: Speech = AS_TEXT,
     ) -> None:
-        self.engine, self._delay_s, self.speech = engine, delay_s, speech
+        self.engine, self.delay_s, self.speech = engine, delay_s, speech
         self.director = Director(engine.now, make_scheduler, speech)
         self._lines: dict[bytes, VirtualLine] = {}
         self._wake_at: float | None = None
 
     def join(self, client: VirtualClient) -> VirtualLine:
-        line = VirtualLine(self, client)
+        line = self._make_line(client)
         self._lines[line.name] = line
         return line
 
-    def delay_s(self) -> float:
-        return self._delay_s()
+    def _make_line(self, client: VirtualClient) -> VirtualLine:
+        return VirtualLine(self, client)
 
     def hear(self, name: bytes, payload: Payload) -> None:
         self._send(self.director.handle(name, payload, self.engine.now))
@@ -94,12 +94,15 @@ class VirtualCoordinator:
         self._send(self.director.lost(pipeline, reason, self.engine.now, incarnation=incarnation))
 
     def _send(self, outgoing: Outgoing) -> None:
-        for name, payload in outgoing:
-            self._lines[name].bring(payload)
+        self._bring(outgoing)
         wake = self.director.next_wake
         if wake is not None and (self._wake_at is None or wake < self._wake_at):
             self._wake_at = wake
             self.engine.at(wake, partial(self._tick, wake))
+
+    def _bring(self, outgoing: Outgoing) -> None:
+        for name, payload in outgoing:
+            self._lines[name].bring(payload)
 
     def _tick(self, due: float) -> None:
         if self._wake_at == due:
@@ -114,7 +117,7 @@ class VirtualLine:
     """
 
     def __init__(self, coordinator: VirtualCoordinator, client: VirtualClient) -> None:
-        self._coordinator, self._client = coordinator, client
+        self._coordinator, self.client = coordinator, client
         self.name = client.identity
         self._connection = 0
         self._free_at = {True: 0.0, False: 0.0}  # towards the coordinator, and back
@@ -134,7 +137,7 @@ class VirtualLine:
     def _carry(self, out: bool, payload: Payload) -> None:
         engine = self._coordinator.engine
         due = self._free_at[out] = max(engine.now + self._coordinator.delay_s(), self._free_at[out])
-        machine = None if out else self._client.machine
+        machine = None if out else self.client.machine
         engine.at(due, partial(self._arrive, out, payload, self._connection), machine)
 
     def _arrive(self, out: bool, payload: Payload, connection: int) -> None:
@@ -143,7 +146,7 @@ class VirtualLine:
         if out:
             self._coordinator.hear(self.name, payload)
         else:
-            self._client.take(payload)
+            self.client.take(payload)
 
     def cut(self, seconds: float) -> None:
         """All that is under way is lost; there is a new connection so much later."""
@@ -155,7 +158,7 @@ class VirtualLine:
         self.up, kept, self._kept = True, self._kept, []
         for payload in kept:
             self.send(payload)
-        self._coordinator.engine.at(self._coordinator.engine.now, self._client.connected, self._client.machine)
+        self._coordinator.engine.at(self._coordinator.engine.now, self.client.connected, self.client.machine)
 
 
 class VirtualClient(Questions):

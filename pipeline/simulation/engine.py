@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from functools import partial
 from heapq import heappop, heappush
 from typing import Any, TypeVar
 
@@ -29,11 +28,23 @@ class Machine:
         self.name = name
         self.alive = True
         self.frozen = False
-        self.tasks: list[greenlet] = []
+        self.tasks: list[VirtualTask] = []
         self.late: list[Callable[[], object]] = []  # what happened while it stood still
 
 
-Events = deque[tuple[Machine | None, Callable[[], object]]]  # of one moment, in the order in which they were told
+Happening = tuple[Machine | None, Callable[[], object]]
+Events = deque[Happening]  # of one moment, in the order in which they were told
+
+
+class VirtualTask(greenlet):  # type: ignore[misc]  # which has no types
+    """Code that may wait. `goes_on`: the event that ends its wait."""
+
+    __slots__ = ("goes_on", "machine")
+    machine: Machine
+    goes_on: Happening
+
+
+current_task: Callable[[], VirtualTask] = getcurrent  # the task that calls this
 
 
 class Engine:
@@ -46,7 +57,6 @@ class Engine:
         self._later: dict[float, Events] = {}
         self._soon: Events = deque()  # those at this time
         self._hub, self._stopped = getcurrent(), False
-        self._homes: dict[greenlet, Machine] = {}
 
     def time(self) -> float:
         """The clock, for whoever wants a function."""
@@ -56,12 +66,15 @@ class Engine:
 
     def at(self, time: float, act: Callable[[], object], machine: Machine | None = None) -> None:
         """Calls `act` then, unless its machine is dead; when it goes on, if it stands still."""
+        self._tell(time, (machine, act))
+
+    def _tell(self, time: float, event: Happening) -> None:
         self.count += 1
         events = self._later.get(time) if time > self.now else self._soon
         if events is None:
             events = self._later[time] = deque()
             heappush(self._moments, time)
-        events.append((machine, act))
+        events.append(event)
 
     def run(self, until: float = float("inf")) -> None:
         """Until nothing more happens, that time, or somebody says `stop`."""
@@ -87,42 +100,37 @@ class Engine:
 
     def spawn(self, machine: Machine, work: Callable[[], object]) -> None:
         """Begins `work` on a machine, now; an error in it ends the run."""
-        task = greenlet(work, parent=self._hub)
-        self._homes[task] = machine
+        task = VirtualTask(work, parent=self._hub)
+        task.machine, task.goes_on = machine, (machine, task.switch)
         machine.tasks.append(task)
-        self.at(self.now, task.switch, machine)
+        self.wake(task)
 
     def sleep(self, seconds: float) -> None:
         """The task that calls this goes on so much later."""
-        task = getcurrent()
-        self.at(self.now + seconds, task.switch, self._homes[task])
+        self._tell(self.now + seconds, current_task().goes_on)
         self._hub.switch()
 
     def wait_for(self, wake: Callable[[Callable[..., object]], object]) -> None:
         """The task that calls this goes on when somebody calls what `wake` is given; later calls do nothing."""
-        task, woken = getcurrent(), False
+        task, woken = current_task(), False
 
         def go_on(*said: object) -> None:
             nonlocal woken
             if not woken:
                 woken = True
-                self._wake(task)
+                self.wake(task)
 
         wake(go_on)
         self._hub.switch()
 
-    def waker(self) -> Callable[..., None]:
-        """Ends the next `pause` of the task that calls this; quicker than `wait_for`, but to be called once only."""
-        return partial(self._wake, getcurrent())
-
     def pause(self) -> None:
-        """The task that calls this goes on when its `waker` is called."""
+        """The task that calls this goes on when somebody wakes it; quicker than `wait_for`."""
         self._hub.switch()
 
-    def _wake(self, task: greenlet, *said: object) -> None:
-        machine = self._homes.get(task)
-        if machine is not None:  # else it was killed meanwhile
-            self.at(self.now, task.switch, machine)
+    def wake(self, task: VirtualTask, at: float = 0.0) -> None:
+        """Ends the `pause` of a task, then or now, unless it was killed meanwhile; to be called once only."""
+        if task.machine.alive:
+            self._tell(at, task.goes_on)
 
     def future(self) -> Future[Any]:
         """One for whose result a task waits on this clock."""
@@ -138,7 +146,6 @@ class Engine:
         for task in machine.tasks:
             if task and task is not getcurrent():
                 task.throw(GreenletExit)
-            self._homes.pop(task, None)
 
     def freeze(self, machine: Machine) -> None:
         machine.frozen = True
@@ -157,49 +164,53 @@ class VirtualFuture:
     All happens in one thread, so it has no lock: making one is as quick as making any other object.
     """
 
+    __slots__ = ("_done", "_engine", "_error", "_value", "_waiting")
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._done = False
         self._value: Any = None
         self._error: BaseException | None = None
-        self._callbacks: list[Callable[[Any], object]] = []
+        self._waiting: list[VirtualTask | Callable[[Any], object]] = []
 
     def done(self) -> bool:
         return self._done
 
     def result(self, timeout: float | None = None) -> Any:
-        self._await()
+        if not self._done:
+            self._await()
         if self._error is not None:
             raise self._error
         return self._value
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        self._await()
+        if not self._done:
+            self._await()
         return self._error
 
     def set_result(self, value: Any) -> None:
-        self._end(value, None)
+        assert not self._done, "it ends once"
+        self._done, self._value = True, value
+        for who in self._waiting:
+            if isinstance(who, VirtualTask):
+                self._engine.wake(who)
+            else:
+                who(self)
+        self._waiting.clear()
 
     def set_exception(self, error: BaseException) -> None:
-        self._end(None, error)
+        self._error = error
+        self.set_result(None)
 
     def add_done_callback(self, act: Callable[[Any], object]) -> None:
         if self._done:
             act(self)
         else:
-            self._callbacks.append(act)
-
-    def _end(self, value: Any, error: BaseException | None) -> None:
-        assert not self._done, "it ends once"
-        self._done, self._value, self._error = True, value, error
-        callbacks, self._callbacks = self._callbacks, []
-        for act in callbacks:
-            act(self)
+            self._waiting.append(act)
 
     def _await(self) -> None:
-        if not self._done:
-            self._callbacks.append(self._engine.waker())
-            self._engine.pause()
+        self._waiting.append(current_task())
+        self._engine.pause()
 
 
 class VirtualCondition:

@@ -57,7 +57,7 @@ class Forecast:
 def seldom_collected() -> Iterator[None]:
     """Python looks for unreachable circles less often: among so many live objects that takes half of the time."""
     before = gc.get_threshold()
-    gc.set_threshold(500_000, 50, 100)
+    gc.set_threshold(3_000_000, 50, 100)
     try:
         yield
     finally:

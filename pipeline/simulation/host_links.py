@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise, product
 from typing import NamedTuple
 
@@ -35,10 +35,12 @@ class HostLinks:
 
     Attributes:
         sent: (from, to) -> bytes so far.
+        way: (from, to, bytes) -> `due` of such a message; the same object for all who send them.
     """
 
     def __init__(self, engine: Engine, pace: Callable[[str, str], LinkPace]) -> None:
         self._engine, self._pace = engine, cache(pace)
+        self.way = cache(self._way)
         self._free_at: dict[tuple[str, str], float] = {}
         self.sent = defaultdict[tuple[str, str], float](int)
 
@@ -51,6 +53,9 @@ class HostLinks:
             return now + latency_s + nbytes / rate
         self._free_at[link] = sent = max(now, self._free_at.get(link, 0.0)) + nbytes / rate
         return sent + latency_s
+
+    def _way(self, source: str, to: str, nbytes: float) -> Callable[[], float]:
+        return partial(self.due, source, to, nbytes)
 
     def mean_due(self, hosts: Sequence[str], nbytes: float) -> float:
         """When replicas on these hosts have their mean, if each sends a part to every other and gets its mean back."""

@@ -115,6 +115,7 @@ class JobRun:
     """
 
     speech: Speech = AS_TEXT  # how workers and the coordinator talk
+    coordinator_class = VirtualCoordinator
 
     def __init__(
         self,
@@ -152,7 +153,7 @@ class JobRun:
         )
         self.segments = Segments(calendar=calendar, pipelines=apart, tickets_per_epoch=self.plan.batches_per_epoch)
         self.wires = self._make_wires()
-        self.coordinator = VirtualCoordinator(self.engine, self._delay_s, self._make_scheduler, self.speech)
+        self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.speech)
         self.servers = VirtualServers(self.wires, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}
         self._coming = 0  # pipelines that are to be started again

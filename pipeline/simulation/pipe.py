@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 
 from pipeline.errors import PeerLost
-from pipeline.simulation.engine import Engine
+from pipeline.simulation.engine import Engine, VirtualTask, current_task
 from pipeline.transport.protocol import Tensors, Unbuffered
 
 Edge = tuple[int, int, str]  # source, destination, channel
@@ -18,7 +18,7 @@ class Pipe:
     def __init__(self, engine: Engine, delay_s: Callable[[], float]) -> None:
         self.engine, self.delay_s = engine, delay_s
         self.queues: defaultdict[Edge, deque[tuple[int, Tensors]]] = defaultdict(deque)
-        self.waiting: dict[Edge, Callable[[], object]] = {}
+        self.waiting: dict[Edge, VirtualTask] = {}
         self.free_at: defaultdict[Edge, float] = defaultdict(float)
 
     def due(self, edge: Edge) -> float:
@@ -30,7 +30,8 @@ class Pipe:
 
         def arrive() -> None:
             self.queues[edge].append(message)
-            self.waiting.pop(edge, lambda: None)()
+            if edge in self.waiting:
+                self.engine.wake(self.waiting.pop(edge))
 
         self.free_at[edge] = max(self.due(edge), self.free_at[edge])
         self.engine.at(self.free_at[edge], arrive)
@@ -38,7 +39,7 @@ class Pipe:
     def take(self, edge: Edge) -> tuple[int, Tensors]:
         """The next one, when it has come."""
         while not self.queues[edge]:
-            self.waiting[edge] = self.engine.waker()
+            self.waiting[edge] = current_task()
             self.engine.pause()
         return self.queues[edge].popleft()
 

@@ -7,7 +7,7 @@ without end    F0 F1 B0 | F2 B1 | F3 B2 | ...          | here it asks whether th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import count, islice
+from itertools import chain, count, islice
 
 from pipeline.core.actions import Action
 from pipeline.schedules.orders import Program
@@ -30,20 +30,25 @@ class SharedProgram:
                 self._asked.append(len(self._actions))
             yield self._first + ahead
 
-    def play(self, feed: Iterable[int]) -> Program:
-        """The program for this feed, which is asked for every micro-batch when the program itself would ask."""
-        actions, asked = self._actions, self._asked
-        numbers, known, at = iter(feed), 0, 0
-        while True:
-            if at == len(actions):
+    def play(self, feed: Iterable[int], *, ahead: int = 0) -> Program:
+        """The program for this feed, which is asked for every micro-batch when the program itself would ask.
+
+        ahead: so many actions earlier, as by an executor that reads ahead.
+        """
+        return chain.from_iterable(self._stretches(iter(feed), ahead))
+
+    def _stretches(self, numbers: Iterator[int], ahead: int) -> Iterator[list[Action]]:
+        """The actions from one question to the next."""
+        actions, asked, at = self._actions, self._asked, 0
+        for known in count():
+            while known == len(asked):
                 actions.append(next(self._rest))
-            while known < len(asked) and asked[known] == at:
-                if next(numbers, None) is None:
-                    yield from self._ending(known, at)
-                    return
-                known += 1
-            yield actions[at]
-            at += 1
+            if at < (until := asked[known] - ahead):
+                yield actions[at:until]
+                at = until
+            if next(numbers, None) is None:
+                yield actions[at : asked[known]] + self._ending(known, asked[known])
+                return
 
     def _ending(self, known: int, at: int) -> list[Action]:
         if known not in self._endings:

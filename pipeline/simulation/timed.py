@@ -10,9 +10,6 @@ Programs, synchronisers, coordinator and servers are those of real jobs.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Sequence
-from dataclasses import dataclass, field
 from functools import partial
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
@@ -20,82 +17,21 @@ from pipeline.placement import Place
 from pipeline.schedules.shape import Shape
 from pipeline.simulation.alike import Talk
 from pipeline.simulation.coordinator import AsTheyAre
-from pipeline.simulation.engine import Engine, Machine
+from pipeline.simulation.engine import Machine
 from pipeline.simulation.host_links import HostLinks
 from pipeline.simulation.job import Fate, JobRun, Watched
 from pipeline.simulation.mesh import VirtualMesh, Wires
-from pipeline.simulation.pipe import Edge, Pipe
+from pipeline.simulation.pipe import Pipe
 from pipeline.simulation.servers import machine_of
 from pipeline.simulation.shared_program import SharedProgram
 from pipeline.simulation.sharing import GradientSums, SharingWorker
+from pipeline.simulation.timed_coordinator import TimedCoordinator
 from pipeline.simulation.timed_job import TimedJob
 from pipeline.simulation.timed_mesh import AveragingMesh, Exchanges, Meetings, TimedMesh
+from pipeline.simulation.timed_pipe import TimedPipe
 from pipeline.simulation.timed_worker import StillNumbers, TimedWorker
 from pipeline.simulation.worker import VirtualWorker
 from pipeline.sync.gossip import Gossip
-from pipeline.transport.protocol import Tensors
-
-SMALL_MESSAGES = {"N": 64, "C": 24}  # norms, tickets: channel -> bytes
-
-
-@dataclass(frozen=True, slots=True)
-class _TimedEdge:
-    """An edge: its two hosts, the bytes of a message, their rate under --hetero, and what is sent, with its arrival."""
-
-    source: str
-    to: str
-    nbytes: int
-    limit: float | None
-    sent: deque[tuple[float, tuple[int, Tensors]]] = field(default_factory=deque)
-
-
-class TimedPipe(Pipe):
-    """The messages of one pipeline, whose workers are these."""
-
-    def __init__(self, job: TimedJob, network: HostLinks, row: Sequence[Place], engine: Engine) -> None:
-        super().__init__(engine, lambda: 0.0)
-        self._job, self._network, self._row = job, network, row
-        self._limits = job.hetero.edges(row) if job.hetero.links else {}
-        self._limited_until = defaultdict[tuple[int, int], float](float)
-        self._ways: dict[Edge, _TimedEdge] = {}
-
-    def put(self, edge: Edge, message: tuple[int, Tensors]) -> None:
-        way = self._ways.get(edge) or self._open(edge)
-        due, sent = self._network.due(way.source, way.to, way.nbytes), way.sent
-        if way.limit is not None:
-            free_at = max(self.engine.now, self._limited_until[edge[:2]]) + way.nbytes / way.limit
-            self._limited_until[edge[:2]], due = free_at, max(due, free_at)
-        if sent and sent[-1][0] > due:
-            due = sent[-1][0]  # they arrive in order
-        sent.append((due, message))
-        waiting = self.waiting.pop(edge, None)
-        if waiting is not None:
-            self.engine.at(due, waiting)
-
-    def take(self, edge: Edge) -> tuple[int, Tensors]:
-        sent = (self._ways.get(edge) or self._open(edge)).sent
-        if not sent:
-            self.waiting[edge] = self.engine.waker()
-            self.engine.pause()
-        due, message = sent.popleft()
-        if due > self.engine.now:
-            self.engine.sleep(due - self.engine.now)
-        return message
-
-    def _open(self, edge: Edge) -> _TimedEdge:
-        source, to, _ = edge
-        hosts = self._row[source].host, self._row[to].host
-        way = self._ways[edge] = _TimedEdge(*hosts, self._bytes_on(*edge), self._limits.get((source, to)))
-        return way
-
-    def _bytes_on(self, source: int, to: int, channel: str) -> int:
-        kind, lap = channel[0], int(channel[1:] or 0)
-        if kind in SMALL_MESSAGES:
-            return SMALL_MESSAGES[kind]
-        if kind in "TW":
-            return self._job.tied_bytes
-        behind = lap * self._job.stages + (to if kind == "A" else source)  # the boundary is called like this stage
-        return self._job.activation_bytes[behind - 1]
 
 
 class TimedRun(JobRun):
@@ -104,6 +40,7 @@ class TimedRun(JobRun):
     job: TimedJob
     network: HostLinks
     speech = AsTheyAre()
+    coordinator_class = TimedCoordinator
 
     def __init__(self, job: TimedJob, watched: Watched = lambda place, handlers: handlers) -> None:
         self._left, self._training = job.stages * job.pipelines, False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import cycle, repeat
@@ -23,11 +24,16 @@ from pipeline.simulation.profile import SLOWED
 from pipeline.simulation.shared_program import SharedProgram
 from pipeline.simulation.straggler import Straggler, slowed
 from pipeline.simulation.timed_job import TimedJob
-from pipeline.simulation.worker import VirtualClock, VirtualWorker
+from pipeline.simulation.timed_pipe import TimedPipe
+from pipeline.simulation.worker import VirtualWorker
+from pipeline.stage.executor import Executor, look_ahead_of
+from pipeline.stage.mail import mail_of
 from pipeline.sync.protocol import Part, Synchroniser
 
 if TYPE_CHECKING:
     from pipeline.simulation.timed import TimedRun
+
+Act = Callable[[Action], object]
 
 
 class StillNumbers(FewNumbers):
@@ -81,16 +87,36 @@ def _together(seconds: Iterable[float | Sequence[float]]) -> Iterator[float]:
     return (sum(parts) for parts in zip(*map(_in_turn, seconds), strict=True))
 
 
+def _by_stage(handlers: Mapping[int | None, Act]) -> Act:
+    """One handler for all stages of a worker, of those by what its actions call them."""
+    return handlers.get(None) or (lambda action: handlers[action.stage](action))
+
+
+class TimedExecutor(Executor):
+    """Without what only a real process needs: the time of day, a logbook, and receives that are posted ahead."""
+
+    def _run(self, program: Program, handlers: Handlers) -> None:
+        update, updated = Op.UPDATE, self.hooks.updated
+        assert updated is not None
+        for action in program:
+            op = action.op
+            handlers[op](action)
+            if op is update:
+                updated(action.microbatch)
+
+
 class TimedWorker(VirtualWorker):
-    """A process, and when it did what.
+    """A process, and when it did what; the `clocks.Clock` of its device. No tensors pass between its stages.
 
     Attributes:
         began, stopped: the stretch of training. first, last: when it began to compute, and when it ended.
         busy_s: of forwards, backwards and updates, with all that slows them down. batches: that it did.
     """
 
+    executor_class = TimedExecutor
     run: TimedRun
     job: TimedJob
+    pipe: TimedPipe
     began = stopped = first = last = busy_s = 0.0
     batches = 0
     waited_before_s = 0.0
@@ -107,13 +133,47 @@ class TimedWorker(VirtualWorker):
         sync = super()._make_sync()
         return Alike(sync, self.place.stage, self.run.said) if self.job.alike else sync
 
+    def now(self) -> float:
+        return self.run.engine.now
+
+    def wait(self, seconds: float) -> None:
+        """Its device is busy for so long."""
+        engine = self.run.engine
+        began = engine.now
+        if not self.busy_s:
+            self.first = began
+        engine.sleep(seconds)
+        self.last = engine.now
+        self.busy_s += self.last - began
+
     def _timed(self, handlers: Handlers) -> Handlers:
-        seconds = self._seconds()
-        timed = handlers | {op: self._lasting(handlers[op], seconds[op]) for op in seconds}
+        timed = handlers | {Op.LOAD: lambda action: None} | self._computing(handlers) | self._messages()
         if self.job.hetero.slows(self.place):
-            clock = VirtualClock(self.run.engine)
-            timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=clock))
-        return self.run.watched(self.place, timed | {op: self._noted(timed[op]) for op in seconds})
+            timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self))
+        return self.run.watched(self.place, timed)
+
+    def _computing(self, handlers: Handlers) -> Handlers:
+        """Of the operations that take time."""
+        seconds, held = self._seconds(), self.shape.stages_of(self.place.stage)
+        found = {
+            op: _by_stage({name: self._lasting(seconds[op][stage]) for name, stage in held.items()}) for op in SLOWED
+        }
+        if Op.UPDATE in seconds:
+            update, lasting = handlers[Op.UPDATE], self._lasting(seconds[Op.UPDATE][0])
+            found[Op.UPDATE] = lambda action: (update(action), lasting(action))
+        return found
+
+    def _lasting(self, seconds: Iterator[float]) -> Act:
+        return lambda action: self.wait(next(seconds))
+
+    def _messages(self) -> Handlers:
+        """Of activations and their gradients."""
+        me, found = self.place.stage, defaultdict[Op, dict[int | None, Act]](dict)
+        for name, mail in mail_of(me, self.shape).items():
+            for op, (other, channel, _) in mail.ways.items():
+                edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
+                found[op][name] = edge.put if op.traits.sends else edge.take
+        return {op: _by_stage(handlers) for op, handlers in found.items()}
 
     def _seconds(self) -> dict[Op, list[Iterator[float]]]:
         """Of the operations that take time, by stage of the model: those of one after another."""
@@ -125,36 +185,12 @@ class TimedWorker(VirtualWorker):
         updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
         return found | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
 
-    def _lasting(
-        self, handler: Callable[[Action], object], seconds: Sequence[Iterator[float]]
-    ) -> Callable[[Action], object]:
-        sleep, worker = self.run.engine.sleep, self.place.stage
-
-        def act(action: Action) -> None:
-            handler(action)
-            sleep(next(seconds[action.stage_on(worker)]))
-
-        return act
-
-    def _noted(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        engine = self.run.engine
-
-        def act(action: Action) -> None:
-            began = engine.now
-            if not self.busy_s:
-                self.first = began
-            handler(action)
-            self.last = engine.now
-            self.busy_s += self.last - began
-
-        return act
-
     def _program(self, shape: Shape, feed: Iterable[int]) -> Program:
         programs, first = self.run.programs, self.work.first * self.job.microbatches
         key = (self.place.stage, first, shape)
         if key not in programs:
             programs[key] = SharedProgram(partial(super()._program, shape), first)
-        return programs[key].play(feed)
+        return programs[key].play(feed, ahead=look_ahead_of(self.job.stages))
 
     def execute(self, work: Work) -> None:
         self.began = self.began or self.run.engine.now

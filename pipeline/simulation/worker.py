@@ -38,7 +38,7 @@ from pipeline.simulation.engine import Engine, Machine
 from pipeline.simulation.numbers import FewNumbers
 from pipeline.simulation.pipe import Pipe, PipeEnd
 from pipeline.simulation.straggler import Straggler, slowed
-from pipeline.stage.executor import LOOK_AHEAD, Executor, Hooks, NoReducer
+from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_of
 from pipeline.sync.protocol import Synchroniser, begin_anew, pushes_early
 
 if TYPE_CHECKING:
@@ -109,6 +109,7 @@ class SentEarly:
 class VirtualWorker:
     """One process of an elastic job."""
 
+    executor_class = Executor
     replicas: Replicas
     mixer: Mixer | NothingToMix
 
@@ -116,7 +117,7 @@ class VirtualWorker:
         self.run, self.job, self.place, self.incarnation = run, run.job, place, incarnation
         self.machine = Machine(f"p{place.pipeline}.s{place.stage}.i{incarnation}")
         self.numbers = self._make_numbers()
-        self.transport = PipeEnd(pipe, place.stage)
+        self.pipe, self.transport = pipe, PipeEnd(pipe, place.stage)
         self.ended = ""  # how its life has ended
         self.position = "saying hello"
         self.ends: dict[int, int | None] = {}  # segment -> the first batch that was not of it
@@ -258,7 +259,7 @@ class VirtualWorker:
 
     def _make_executor(self, shape: Shape) -> None:
         self.shape = shape
-        self.executor = Executor(
+        self.executor = self.executor_class(
             self.numbers,  # type: ignore[arg-type]
             self.transport,
             position=self.place.stage,
@@ -268,7 +269,7 @@ class VirtualWorker:
             mixer=self.mixer,
             tie=self.job.tie,
             wrap=self._timed,
-            look_ahead=LOOK_AHEAD if self.job.stages > 1 else 1,
+            look_ahead=look_ahead_of(self.job.stages),
         )
 
     def _timed(self, handlers: Handlers) -> Handlers:

@@ -34,6 +34,11 @@ Record = Callable[[Action, float, float], object]
 LOOK_AHEAD = 6  # actions; a receive that far ahead is posted now
 
 
+def look_ahead_of(workers: int) -> int:
+    """How many actions a program is read ahead: a single worker receives nothing, and needs no ticket ahead of time."""
+    return LOOK_AHEAD if workers > 1 else 1
+
+
 @dataclass(kw_only=True)
 class Hooks:
     """What the training loop plugs in: data, the learning rate, and being told about updates.

@@ -40,7 +40,7 @@ from pipeline.simulation.device import EmulatedDevice
 from pipeline.simulation.profile import Slowdowns
 from pipeline.simulation.straggler import Straggler, make_straggler, slowed
 from pipeline.stage.build import make_stage
-from pipeline.stage.executor import LOOK_AHEAD, Executor, Hooks
+from pipeline.stage.executor import Executor, Hooks, look_ahead_of
 from pipeline.stage.gpu_clock import GpuClock, cuda_clock
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.archive import Archive
@@ -173,7 +173,7 @@ class Trainer:
             guard=self.guard,
             tie=self.plan.tie,
             wrap=partial(_slowed_down, device=device, straggler=straggler),
-            look_ahead=LOOK_AHEAD if self.stages > 1 else 1,  # nothing is received, and no ticket needed, ahead of time
+            look_ahead=look_ahead_of(self.stages),
             clock=self.clock,
         )
 

@@ -1,0 +1,57 @@
+"""The coordinator of a timed job, whose lines are never cut and all as long: what leaves together is one event.
+
+questions of one moment ── delay ──► the Director, one after another ── delay ──► all answers to them
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from pipeline.coordination.replies import Outgoing
+from pipeline.coordination.speech import Payload
+from pipeline.simulation.coordinator import VirtualClient, VirtualCoordinator, VirtualLine
+
+
+class TimedLine(VirtualLine):
+    """A worker's way to it."""
+
+    _coordinator: TimedCoordinator
+
+    def send(self, payload: Payload) -> None:
+        self._coordinator.post(self.name, payload)
+
+
+class TimedCoordinator(VirtualCoordinator):
+    """The same director and the same timer; `delay_s` is always the same."""
+
+    _posted_at = -1.0
+    _posted: Outgoing
+
+    def _make_line(self, client: VirtualClient) -> VirtualLine:
+        return TimedLine(self, client)
+
+    def post(self, name: bytes, payload: Payload) -> None:
+        """What a worker says now."""
+        now = self.engine.now
+        if now != self._posted_at:
+            self._posted_at, self._posted = now, []
+            self.engine.at(now + self.delay_s(), partial(self._hear_all, self._posted))
+        self._posted.append((name, payload))
+
+    def _hear_all(self, said: Outgoing) -> None:
+        if said is self._posted:  # without any delay, more may be said at this moment
+            self._posted_at = -1.0
+        handle, now, outgoing = self.director.handle, self.engine.now, Outgoing()
+        for name, payload in said:
+            outgoing += handle(name, payload, now)
+        self._send(outgoing)
+
+    def _bring(self, outgoing: Outgoing) -> None:
+        if outgoing:
+            self.engine.at(self.engine.now + self.delay_s(), partial(self._tell_all, outgoing))
+
+    def _tell_all(self, told: Outgoing) -> None:
+        for name, payload in told:
+            client = self._lines[name].client
+            if client.machine.alive:
+                client.take(payload)
