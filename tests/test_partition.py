@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from pipeline.errors import UserError
 from pipeline.models import Block, LayeredModel, make_model
-from pipeline.models.costs import conditions_of, in_passes, load_profile, profile_blocks
+from pipeline.models.costs import conditions_of, in_passes, load_profile, on_average, profile_blocks
 from pipeline.models.criterion import Classification
 from pipeline.models.partition import (
     BlockCost,
@@ -258,7 +258,7 @@ def test_a_busy_moment_of_the_machine_does_not_move_the_cut_if_there_is_time_for
         model = slow_model(clock, [1.0], [1.0], [1.0], [3.0 if number == 0 else 1.0])
         return profile_blocks(model, batch=1, device="cpu", clock=clock, repeats=1, warmup=0)
 
-    assert balance(in_passes(measure, clock=clock, most=3, for_s=for_s), 2) == cut
+    assert balance(on_average(in_passes(measure, clock=clock, most=3, for_s=for_s)), 2) == cut
 
 
 def test_an_update_is_timed_once_the_optimiser_has_its_state_and_by_the_owner_of_a_tied_parameter():

@@ -16,7 +16,15 @@ from hypothesis import strategies as st
 from heturun.__main__ import main
 from pipeline.core.footprint import Footprint
 from pipeline.models import make_model
-from pipeline.models.profile_file import BlockCost, Conditions, DeviceCosts, Profile, TiedSize, save_profile
+from pipeline.models.profile_file import (
+    BlockCost,
+    Conditions,
+    DeviceCosts,
+    Profile,
+    SharedCores,
+    TiedSize,
+    save_profile,
+)
 from pipeline.placement import Offer, load_placement, rcpu, rgpu
 from pipeline.planning.offered import kinds_of
 from pipeline.planning.question import DeviceKind, Manner, Proposal, Question, Seats
@@ -187,6 +195,23 @@ def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_upda
     slow = LinkPace(0.0, 1e6)
     found = simulated(given, replace(asked, tied=TiedSize("b0", "b1", 10**6)), lambda *hosts: slow, two_stages)
     assert given.batch_size / found.samples_per_s == pytest.approx(2.0, rel=0.02)
+
+
+def test_a_plan_knows_what_cores_lose_side_by_side_and_takes_no_card_for_them() -> None:
+    costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 100),)
+    measured = [DeviceCosts(Conditions("m", 32, "3x32x32", "cpu", "float32"), costs, "w0", None, SharedCores(0.0, 4e5))]
+    given = settings_of("train_resnet.py", ["--batch-size", "32"])
+
+    def batch_s(offers: list[Offer]) -> float:
+        kinds, devices = kinds_of(offers, measured, batch=32, parts=[FLUSHED.microbatches])
+        asked = Question(kinds=kinds, devices=devices, ways=(FLUSHED,), moments=1)
+        both = Proposal(FLUSHED, ((0, 1),), (1,), 0.0)
+        return 64 / simulated(given, asked, lambda *hosts: LinkPace(0.0, 1e12), both).samples_per_s
+
+    assert batch_s([Offer(rcpu("w0", number)) for number in range(2)]) == pytest.approx(0.03 + 0.01, rel=0.01)
+    assert batch_s([Offer(rgpu("w0", number), "A card", speed=1.0) for number in range(2)]) == pytest.approx(
+        0.03, rel=0.01
+    )
 
 
 # --- the command

@@ -21,7 +21,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tiny import run_here, tiny_settings, tiny_task
 
-from pipeline.cluster.cores import host_memory
+from pipeline.cluster.cores import host_memory, own_share
 from pipeline.cluster.world import join_world
 from pipeline.core.footprint import Footprint
 from pipeline.errors import UserError
@@ -36,7 +36,9 @@ from pipeline.models.profile_file import (
     DeviceCosts,
     LinkCost,
     Profile,
+    SharedCores,
     profile_of,
+    profile_values,
     read_costs,
     save_profile,
 )
@@ -47,7 +49,7 @@ from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.train import memory_ahead
 from pipeline.train.footprint import footprint_of
 from pipeline.train.given_profile import GivenProfile
-from pipeline.train.measuring import device_costs, link_cost, measure, one_of_each, rounds
+from pipeline.train.measuring import device_costs, link_cost, measure, of_all, rounds
 from pipeline.train.plan import plan_run
 
 CPU = Conditions("mlp", 2, "4", "cpu", "float32")
@@ -58,7 +60,10 @@ COSTS = (
 
 
 def test_a_profile_of_several_devices_and_links_comes_back_equal(tmp_path: Path) -> None:
-    devices = [DeviceCosts(CPU, COSTS, "w0", 8 << 30), DeviceCosts(replace(CPU, device="a card"), COSTS[::-1], "w1")]
+    devices = [
+        DeviceCosts(CPU, COSTS, "w0", 8 << 30, SharedCores(0.05, 1e9)),
+        DeviceCosts(replace(CPU, device="a card"), COSTS[::-1], "w1"),
+    ]
     profile = profile_of(devices, [LinkCost("w0", "w1", (1, 1000), (0.001, 0.002))])
     save_profile(tmp_path / "p.json", profile)
     assert read_costs(tmp_path / "p.json") == profile
@@ -82,6 +87,17 @@ def test_links_that_make_no_sense_are_refused(tmp_path: Path, links: object) -> 
     save_profile(tmp_path / "p.json", Profile(CPU, COSTS))
     raw = json.loads((tmp_path / "p.json").read_text())
     (tmp_path / "p.json").write_text(json.dumps(raw | {"links": links}))
+    with pytest.raises(UserError, match="is not a profile"):
+        read_costs(tmp_path / "p.json")
+
+
+@pytest.mark.parametrize(
+    "cores",
+    [3, {}, {"spread": 0.1}, {"spread": -0.1, "reduce_bytes_per_s": 1}, {"spread": 1e9, "reduce_bytes_per_s": 1},
+     {"spread": 0.1, "reduce_bytes_per_s": 0}],
+)  # fmt: skip
+def test_cores_that_make_no_sense_are_refused(tmp_path: Path, cores: object) -> None:
+    (tmp_path / "p.json").write_text(json.dumps(profile_values(Profile(CPU, COSTS)) | {"cores": cores}))
     with pytest.raises(UserError, match="is not a profile"):
         read_costs(tmp_path / "p.json")
 
@@ -117,14 +133,29 @@ def test_every_kind_of_device_of_a_host_is_measured_once_and_not_beside_another(
     assert rounds(places) == [[0, 1], [2, 4]]
 
 
+def one_pass(*seconds: float) -> DeviceCosts:
+    return DeviceCosts(CPU, tuple(BlockCost("", each, 2 * each, 0, 0) for each in seconds), "w0")
+
+
 def test_what_held_up_one_core_of_a_host_counts_for_all_blocks_alike() -> None:
     """Medians, and of the first worker alone, foretold trainings on a shared machine to be a fifth faster."""
+    found = of_all([[one_pass(1, 1)], [one_pass(1, 4)], [one_pass(1, 1)]], reduce_bytes_per_s=1e9)
+    assert found.costs == one_pass(1.5, 1.5).costs
+    assert of_all([[one_pass(5, 5)]], reduce_bytes_per_s=None) == one_pass(5, 5)
 
-    def measured(host: str, *seconds: float) -> DeviceCosts:
-        return DeviceCosts(CPU, tuple(BlockCost("", each, 2 * each, 0, 0) for each in seconds), host)
 
-    found = one_of_each([measured("w0", 1, 1), measured("w1", 5, 5), measured("w0", 1, 4), measured("w0", 1, 1)])
-    assert found == [measured("w0", 1.5, 1.5), measured("w1", 5, 5)]
+@pytest.mark.parametrize(
+    ("first", "second", "spread"),
+    [
+        ([(9, 9), (11, 11)], [(11, 11), (9, 9)], 0.1 * 2**0.5),
+        ([(9, 9), (11, 11)], [(9, 9), (11, 11), (50, 50)], 0.0),  # both at once; a pass that only one made
+        ([(0.001, 10)], [(0.003, 10)], 0.01),  # next to no time in a block that differs threefold
+        ([(0, 0)], [(0, 0)], 0.0),
+    ],
+)
+def test_cores_differ_by_what_holds_up_one_of_them_and_not_the_other(first: Any, second: Any, spread: float) -> None:
+    found = of_all([[one_pass(*each) for each in passes] for passes in (first, second)], reduce_bytes_per_s=1e9)
+    assert found.cores is not None and found.cores.spread == pytest.approx(spread, abs=1e-4)
 
 
 def test_the_loss_is_part_of_what_the_last_block_costs(tmp_path: Path) -> None:
@@ -175,6 +206,7 @@ def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> 
     profile = read_costs(tmp_path / "p.json")
     assert profile.conditions.batch == 2 and len(profile.everywhere) == 1 and profile.links == ()
     assert all(cost.forward_s > 0 and cost.activation_bytes for cost in profile.costs)
+    assert (profile.cores is not None) == ("side by side" in done.stdout) == (own_share(1) > 1)
     assert [path.name for path in tmp_path.iterdir()] == ["p.json"]  # nothing was trained
 
 

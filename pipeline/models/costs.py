@@ -14,9 +14,10 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import partial
 from itertools import pairwise
+from math import sqrt
 from operator import attrgetter
 from pathlib import Path
-from statistics import fmean, median
+from statistics import fmean, median, variance
 
 import torch
 from torch import Tensor, nn
@@ -94,12 +95,23 @@ def profile_blocks(
 
 def in_passes(
     measure: Callable[[int], Sequence[BlockCost]], *, clock: Callable[[], float], most: int, for_s: float
-) -> tuple[BlockCost, ...]:
-    """`on_average` of `most` passes, numbered from 0; none is begun when `for_s` seconds are over."""
+) -> list[Sequence[BlockCost]]:
+    """`most` passes, numbered from 0; none is begun when `for_s` seconds are over."""
     end_s, passes = clock() + for_s, [measure(0)]
     while len(passes) < most and clock() < end_s:
         passes.append(measure(len(passes)))
-    return on_average(passes)
+    return passes
+
+
+def spread_of(workers: Sequence[Sequence[Sequence[BlockCost]]]) -> float:
+    """How much two or more workers differ that measured side by side, [worker][pass][block]: a standard deviation.
+
+    It is of a block's time as a share of their mean, and long blocks count for more. What slows all of them down at
+    once lets nobody wait, and is no part of it.
+    """
+    timed = ([cost.forward_s + cost.backward_s for costs in passes for cost in costs] for passes in workers)
+    alike = [seconds for seconds in zip(*timed, strict=False) if any(seconds)]  # some may have made a pass more
+    return sqrt(sum(variance(seconds) / fmean(seconds) for seconds in alike) / (sum(map(fmean, alike)) or 1.0))
 
 
 def on_average(passes: Sequence[Sequence[BlockCost]]) -> tuple[BlockCost, ...]:

@@ -4,7 +4,7 @@
      "costs": [{"name": "stem", "forward_s": 0.002, "backward_s": 0.004, "output_bytes": 8388608,
                 "parameter_bytes": 7424, "activation_bytes": 25166336, "workspace_bytes": 16784640,
                 "largest_bytes": 6912, "update_s": 0.0001}, ...],
-     "host": "w0", "memory_bytes": 67430612992,
+     "host": "w0", "memory_bytes": 67430612992, "cores": {"spread": 0.06, "reduce_bytes_per_s": 9e8},
      "devices": [{"conditions": {...}, "costs": [...], "host": "w1"}],
      "links": [{"from": "w0", "to": "w1", "bytes": [1, 1048576], "seconds": [0.0001, 0.009]}]}
 
@@ -25,6 +25,8 @@ from typing import Any
 from pipeline.core.outside import parse_json
 from pipeline.core.plain import fault
 from pipeline.errors import UserError
+
+MOST_SPREAD = 2
 
 
 @dataclass(frozen=True)
@@ -69,16 +71,34 @@ class Conditions:
 
 
 @dataclass(frozen=True)
+class SharedCores:
+    """What workers lose that compute side by side on the cores of one host.
+
+    spread: the standard deviation of the time that they take for the same work at the same moment, as a share of it.
+    reduce_bytes_per_s: that each sends in an all-reduce of gradients, which its cores have to do beside the backward.
+    """
+
+    spread: float
+    reduce_bytes_per_s: float
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.spread <= MOST_SPREAD or not self.reduce_bytes_per_s > 0:
+            raise ValueError(f"cores have a spread from 0 to {MOST_SPREAD}, and reduce more than 0 bytes/s; got {self}")
+
+
+@dataclass(frozen=True)
 class DeviceCosts:
     """The cost of every block, in order, on one device.
 
     host: where that is, "" if nobody said. memory_bytes: of a card, or of the host whose cores these are.
+    cores: where several workers have measured on them.
     """
 
     conditions: Conditions
     costs: tuple[BlockCost, ...]
     host: str = ""
     memory_bytes: int | None = None
+    cores: SharedCores | None = None
 
 
 @dataclass(frozen=True)
@@ -128,11 +148,12 @@ class Profile:
     links: tuple[LinkCost, ...] = ()
     host: str = ""
     memory_bytes: int | None = None
+    cores: SharedCores | None = None
 
     @property
     def everywhere(self) -> tuple[DeviceCosts, ...]:
         """All devices, the first one first."""
-        return (DeviceCosts(self.conditions, self.costs, self.host, self.memory_bytes), *self.devices)
+        return (DeviceCosts(self.conditions, self.costs, self.host, self.memory_bytes, self.cores), *self.devices)
 
     def link(self, source: str, target: str) -> LinkCost | None:
         """What was measured from one host to the other, or at least the other way; None if neither was."""
@@ -143,7 +164,9 @@ class Profile:
 def profile_of(devices: Sequence[DeviceCosts], links: Sequence[LinkCost] = ()) -> Profile:
     """These devices, of which there is at least one, as one profile."""
     first, *others = devices
-    return Profile(first.conditions, first.costs, tuple(others), tuple(links), first.host, first.memory_bytes)
+    return Profile(
+        first.conditions, first.costs, tuple(others), tuple(links), first.host, first.memory_bytes, first.cores
+    )
 
 
 def save_profile(path: Path, profile: Profile) -> None:
@@ -192,7 +215,7 @@ def link_values(link: LinkCost) -> dict[str, Any]:
 def device_values(device: DeviceCosts) -> dict[str, Any]:
     """A device as the file has it."""
     costs = [{key: value for key, value in asdict(cost).items() if value is not None} for cost in device.costs]
-    known = {"host": device.host, "memory_bytes": device.memory_bytes}
+    known = {"host": device.host, "memory_bytes": device.memory_bytes, "cores": device.cores and asdict(device.cores)}
     return {"conditions": asdict(device.conditions), "costs": costs} | {key: known[key] for key in known if known[key]}
 
 
@@ -206,7 +229,9 @@ def device_of(raw: Mapping[str, Any]) -> DeviceCosts:
     """The opposite of `device_values`."""
     conditions = Conditions(**{field.name: raw["conditions"][field.name] for field in fields(Conditions)})
     costs, memory = tuple(_read_cost(cost) for cost in raw["costs"]), raw.get("memory_bytes")
-    return DeviceCosts(conditions, costs, str(raw.get("host", "")), None if memory is None else int(memory))
+    cores = raw.get("cores")
+    shared = None if cores is None else SharedCores(*(float(cores[field.name]) for field in fields(SharedCores)))
+    return DeviceCosts(conditions, costs, str(raw.get("host", "")), None if memory is None else int(memory), shared)
 
 
 def _read_cost(raw: Mapping[str, Any]) -> BlockCost:

@@ -34,6 +34,7 @@ def kinds_of(
             name=offer.name or like[0].conditions.device,
             costs={each: _scaled(like, max(1, batch // each), speed) for each in sorted(parts)},
             memory_bytes=_memory(offer, like, offers),
+            cores=None if offer.name else like[0].cores,
         )
         kinds += [] if kind in kinds else [kind]
         # a cluster file need not say which hosts have GPUs: then whoever measured there has found them

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import inf
 
 from pipeline.core.footprint import ALONE, Footprint
-from pipeline.models.profile_file import BlockCost, TiedSize
+from pipeline.models.profile_file import BlockCost, SharedCores, TiedSize
 from pipeline.placement import Device
 from pipeline.schedules.orders import SCHEDULES
 
@@ -24,11 +24,13 @@ class DeviceKind:
     """Devices that are alike.
 
     costs: of each block, by the number of micro-batches that a batch is split into. memory_bytes: inf if nobody said.
+    cores: what they lose side by side, if they are a host's.
     """
 
     name: str
     costs: Mapping[int, tuple[BlockCost, ...]]
     memory_bytes: float = inf
+    cores: SharedCores | None = None
 
     @property
     def batch_s(self) -> float:

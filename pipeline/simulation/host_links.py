@@ -27,6 +27,11 @@ class LinkPace(NamedTuple):
     bytes_per_s: float
 
 
+def ring_bytes(nbytes: float, members: int) -> float:
+    """What each member of a ring sends for a mean of so many bytes."""
+    return 2 * nbytes * (members - 1) / members
+
+
 class HostLinks:
     """The links between hosts.
 
@@ -70,7 +75,7 @@ class HostLinks:
     def ring_due(self, hosts: Sequence[str], nbytes: float) -> float:
         """The same for a ring of replicas in this order."""
         ways = Counter(pairwise([*hosts, hosts[0]]))
-        return self._all_due(ways, 2 * nbytes * (len(hosts) - 1) / len(hosts))
+        return self._all_due(ways, ring_bytes(nbytes, len(hosts)))
 
     def _all_due(self, ways: Mapping[tuple[str, str], int], nbytes: float) -> float:
         """When so many times these bytes have gone each way; replicas of one host send side by side."""

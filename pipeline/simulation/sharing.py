@@ -20,7 +20,7 @@ from pipeline.replicas.fixed import FixedReplicas
 from pipeline.replicas.loop import go_through
 from pipeline.replicas.mixers import NothingToMix
 from pipeline.simulation.engine import Engine
-from pipeline.simulation.host_links import HostLinks
+from pipeline.simulation.host_links import HostLinks, ring_bytes
 from pipeline.simulation.timed_job import TimedJob
 from pipeline.simulation.timed_worker import TimedWorker
 from pipeline.stage.executor import NoReducer, Reducer
@@ -133,6 +133,9 @@ class SharingWorker(TimedWorker):
         go_through(self.replicas, self, self, segments=len(segments.stops))
         self.position = self.ended = "finished"
         run.ended()
+
+    def _reduced_bytes(self) -> float:
+        return ring_bytes(self.job.weight_bytes[self.place.stage], self.job.pipelines)
 
     @property
     def waited_s(self) -> float:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from pipeline.core.actions import Op
+from pipeline.models.profile_file import SharedCores
 from pipeline.simulation.host_links import LinkPace
 from pipeline.simulation.job import VirtualJob
 
@@ -27,6 +28,7 @@ class TimedJob(VirtualJob):
         hosts: [stage][pipeline]. server_hosts: those of servers that keep weights, and of the coordinator.
         pace: (from, to) -> how long messages take between these hosts.
         recompute: a backward runs its forward again, on stages where that saves memory.
+        cores: host -> what its workers lose by sharing them.
         fixed: whether replicas share gradients by an all-reduce; else they go through the coordinator.
         early: whether gradients are there when the backward begins, as on emulated devices.
         alike: whether a synchroniser needs nothing later on of what it makes of the last answer in a group of all.
@@ -42,6 +44,7 @@ class TimedJob(VirtualJob):
     server_hosts: tuple[str, ...] = ()
     pace: Callable[[str, str], LinkPace] = lambda source, to: AT_ONCE
     recompute: bool = False
+    cores: Mapping[str, SharedCores] = field(default_factory=dict)
     fixed: bool = False
     early: bool = False
     alike: bool = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import cycle, repeat
+from itertools import cycle, islice, repeat
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
@@ -20,6 +20,7 @@ from pipeline.schedules.program import worth_recomputing
 from pipeline.schedules.shape import Shape
 from pipeline.simulation.alike import Alike
 from pipeline.simulation.numbers import FewNumbers
+from pipeline.simulation.paces import paces
 from pipeline.simulation.profile import SLOWED
 from pipeline.simulation.shared_program import SharedProgram
 from pipeline.simulation.straggler import Straggler, slowed
@@ -183,7 +184,21 @@ class TimedWorker(VirtualWorker):
         for again in worth_recomputing(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
             found[Op.BACKWARD][again] = _together([stages[again][Op.FORWARD], stages[again][Op.BACKWARD]])
         updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
+        cores = job.cores.get(self.place.host)
+        if cores is not None:
+            found = {op: [self._unsteady(each, cores.spread) for each in seconds] for op, seconds in found.items()}
+            updates.append(self._reduced_bytes() / cores.reduce_bytes_per_s)
         return found | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
+
+    def _unsteady(self, seconds: Iterator[float], spread: float) -> Iterator[float]:
+        """The same on average; forwards and backwards of one batch go at one pace."""
+        for pace in paces(spread, self.job.seed, self.place.pipeline, self.place.stage):
+            for each in islice(seconds, self.job.microbatches):
+                yield each * pace
+
+    def _reduced_bytes(self) -> float:
+        """That it sends in the all-reduce of an update."""
+        return 0.0
 
     def _program(self, shape: Shape, feed: Iterable[int]) -> Program:
         programs, first = self.run.programs, self.work.first * self.job.microbatches

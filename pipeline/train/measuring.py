@@ -2,6 +2,7 @@
 
 w0: cpu cpu gpu   w1: cpu       round 0: the cpus of w0, that of w1       a host measures one kind of device at a time;
                                 round 1: the gpu of w0                    workers that share cores do it side by side
+                                then   : the cpus of w0                   an all-reduce of gradients
                                 then   : w0 ─► w1, w1 ─► w0               a message there, a byte back
 """
 
@@ -20,13 +21,16 @@ import torch
 import torch.distributed as dist
 
 from pipeline.cluster.cores import own_share
-from pipeline.models.costs import conditions_of, device_name, in_passes, on_average, profile_blocks
+from pipeline.cluster.world import World
+from pipeline.models.costs import conditions_of, device_name, in_passes, on_average, profile_blocks, spread_of
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
+    MOST_SPREAD,
     BlockCost,
     DeviceCosts,
     LinkCost,
     Profile,
+    SharedCores,
     device_of,
     device_values,
     link_of,
@@ -35,9 +39,11 @@ from pipeline.models.profile_file import (
     save_profile,
 )
 from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.gradients import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
 from pipeline.stage.bare_optimizer import bare_optimizer
 from pipeline.stage.kept_gradients import KeptGradients
+from pipeline.stage.weights import Weights
 from pipeline.train.memory_ahead import device_memory
 from pipeline.train.optim import optimizer_of
 from pipeline.train.outputs import Output, try_outputs
@@ -46,6 +52,7 @@ from pipeline.train.plan import AMP, Task, samples_at_once
 SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
 LONG_S = 1.0  # a message that takes longer is the last one
 REPEATS = 5
+BUCKETS = 8  # of the gradients whose all-reduce is timed
 PASSES, PROFILE_S = 5, 20.0  # through a model for a file, and the seconds after which no further one begins
 CUT_PASSES, CUT_S = 3, 3.0  # the same for a cut alone
 RoundTrip = Callable[[int], float]  # bytes there, one back -> seconds
@@ -66,17 +73,23 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
     room = own_share(torch.get_num_threads())  # for workers of so many threads
     told = _known_to_all((world.host, device_name(world.device), room), others)
     places, rooms = [(host, device) for host, device, _ in told], {host: room for host, _, room in told}
-    mine = None
+    together = [side_by_side(places, [rank], rooms) for ranks in rounds(places) for rank in ranks]
+    mine: list[DeviceCosts] = []
     for ranks in rounds(places):
         if world.rank in side_by_side(places, ranks, rooms):
-            mine = device_costs(settings, task, world.device, world.host)
+            mine = device_passes(settings, task, world.device, world.host)
         others.barrier()
+    rate = _reduce_rate([ranks for ranks in together if len(ranks) > 1], world)
     links = _links([host for host, _ in places], world.rank)
     gathered = others.gather_to_zero(
-        {"device": mine and device_values(mine), "links": [link_values(link) for link in links]}
+        {"passes": list(map(device_values, mine)), "rate": rate, "links": list(map(link_values, links))}
     )
     if gathered is not None:
-        devices = one_of_each([device_of(each["device"]) for each in gathered if each["device"]])
+        passes = [list(map(device_of, each["passes"])) for each in gathered]
+        devices = [
+            of_all([passes[rank] for rank in ranks], reduce_bytes_per_s=gathered[ranks[0]]["rate"])
+            for ranks in sorted(together)
+        ]
         profile = profile_of(devices, [link_of(link) for each in gathered for link in each["links"]])
         save_profile(path, profile)
         say(described(profile))
@@ -85,27 +98,34 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
 
 
 def device_costs(settings: Settings, task: Task, device: torch.device, host: str) -> DeviceCosts:
-    """All that a profile says of this device."""
+    """All that a profile says of this device, where one worker measures alone."""
+    return of_all([device_passes(settings, task, device, host)], reduce_bytes_per_s=None)
+
+
+def device_passes(settings: Settings, task: Task, device: torch.device, host: str) -> list[DeviceCosts]:
+    """What one pass through the model after another found on this device."""
     once, optimizer = _one_pass(settings, task, device), optimizer_of(settings)
     if optimizer is not KeptGradients:  # else servers make the updates
         once = partial(once, make_step=lambda parameters: bare_optimizer(optimizer, parameters)[1])
-    costs = in_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
+    passes = in_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=samples_at_once(settings), device=device, autocast=AMP[settings.amp])
-    return DeviceCosts(conditions, costs, host, device_memory(device))
+    return [DeviceCosts(conditions, tuple(costs), host, device_memory(device)) for costs in passes]
 
 
-def one_of_each(measured: Sequence[DeviceCosts]) -> list[DeviceCosts]:
-    """Of every kind of device of a host, from all who measured it side by side: one core may be busier than another."""
-    alike: dict[tuple[str, str], list[DeviceCosts]] = {}
-    for each in measured:
-        alike.setdefault((each.host, each.conditions.device), []).append(each)
-    return [replace(same[0], costs=on_average([each.costs for each in same])) for same in alike.values()]
+def of_all(workers: Sequence[Sequence[DeviceCosts]], *, reduce_bytes_per_s: float | None) -> DeviceCosts:
+    """One kind of device of a host, from the passes of all who measured it: one core may be busier than another.
+
+    reduce_bytes_per_s: among them; None where there is one.
+    """
+    passes = [[each.costs for each in worker] for worker in workers]
+    cores = None if reduce_bytes_per_s is None else SharedCores(min(spread_of(passes), MOST_SPREAD), reduce_bytes_per_s)
+    return replace(workers[0][0], costs=on_average([costs for each in passes for costs in each]), cores=cores)
 
 
 def costs_to_cut_by(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
     """Forwards and backwards alone, and in a hurry: a job waits for them."""
     once = _one_pass(settings, task, device)
-    return in_passes(lambda number: once(), clock=perf_counter, most=CUT_PASSES, for_s=CUT_S)
+    return on_average(in_passes(lambda number: once(), clock=perf_counter, most=CUT_PASSES, for_s=CUT_S))
 
 
 def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
@@ -169,6 +189,9 @@ def described(profile: Profile) -> str:
     for device in profile.everywhere:
         parts.append(f"{device.conditions.device} on {device.host or 'this host'}:")
         parts.append(block_table(device.costs))
+        if device.cores is not None:
+            spread, rate = device.cores.spread, device.cores.reduce_bytes_per_s
+            parts.append(f"side by side, workers differ in pace by {spread:.0%}, and all-reduce {rate / 1e6:.4g} MB/s")
     for link in profile.links:
         rate = link.sizes[-1] / link.seconds[-1]
         parts.append(f"{link.source} -> {link.target}: {link.seconds[0] * 1e3:.3g} ms, {rate / 1e6:.4g} MB/s")
@@ -177,6 +200,23 @@ def described(profile: Profile) -> str:
 
 def _known_to_all(value: Any, others: Collectives) -> list[Any]:
     return list(others.broadcast_from_zero(others.gather_to_zero(value)))
+
+
+def _reduce_rate(teams: Sequence[Sequence[int]], world: World) -> float | None:
+    """Bytes per second that this rank sends in all-reduces with its team, if it has one; all ranks call this."""
+    groups = {rank: group for ranks in teams for group in [world.group(ranks)] for rank in ranks}
+    if world.rank not in groups:
+        return None
+    buckets = [torch.zeros(DEFAULT_BUCKET_BYTES // 4) for _ in range(BUCKETS)]
+    weights = Weights([("", torch.nn.ParameterList(buckets))])
+    reducer, rates = GradientReducer(weights, groups[world.rank], timeout_s=world.timeout_s), []
+    for _ in range(1 + REPEATS):
+        weights.gradients[:] = buckets
+        start, before = perf_counter(), reducer.bytes_sent
+        reducer.open()
+        reducer.finish()
+        rates.append((reducer.bytes_sent - before) / (perf_counter() - start))
+    return median(rates[1:])
 
 
 def _links(hosts: Sequence[str], rank: int) -> list[LinkCost]:

@@ -178,10 +178,12 @@ def simulated(
     way, seats = proposal.way, proposal.seats
     settings = replace(_as(settings, way), partition=None, hetero=None, epochs=1, max_steps=updates)
     placement = Placement("plan", tuple(tuple(question.devices[number][0] for number in row) for row in seats))
+    kinds = {question.devices[number][0].host: question.kind_of(number) for row in seats for number in row}
     costs = StageCosts(
         blocks=question.kinds[0].costs[way.microbatches],
         counts=proposal.counts,
         seconds={},
+        cores={host: kind.cores for host, kind in kinds.items() if kind.cores is not None},
         tied=question.tied,
         recompute=settings.recompute,
         input_bytes=question.input_bytes // way.microbatches,

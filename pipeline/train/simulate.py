@@ -199,6 +199,7 @@ def job_of(
         seed=settings.seed,
         seconds=costs.seconds,
         recompute=costs.recompute,
+        cores=costs.cores,
         hosts=hosts,
         activation_bytes=costs.output_bytes,
         weight_bytes=_of_workers(costs.parameter_bytes, workers),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 
@@ -15,7 +15,7 @@ from pipeline.models.catalogue import stem_for
 from pipeline.models.costs import tied_size
 from pipeline.models.layered import LayeredModel
 from pipeline.models.partition import cut_points, stage_ranges
-from pipeline.models.profile_file import BlockCost, Profile, TiedSize
+from pipeline.models.profile_file import BlockCost, Profile, SharedCores, TiedSize
 from pipeline.placement import Placement
 from pipeline.settings import Settings
 from pipeline.simulation.emulation import parse_emulate
@@ -34,7 +34,7 @@ class StageCosts:
 
     blocks: of the whole model. counts: blocks per stage. seconds: by host, of each stage. input_bytes: as the first
     stage gets it. tied: a parameter that two blocks share.
-    recompute: forwards are run again, which `seconds` do not include.
+    recompute: forwards are run again, which `seconds` do not include. cores: of hosts whose workers share them.
     """
 
     blocks: Sequence[BlockCost]
@@ -43,6 +43,7 @@ class StageCosts:
     input_bytes: int
     tied: TiedSize | None = None
     recompute: bool = False
+    cores: Mapping[str, SharedCores] = field(default_factory=dict)
 
     @property
     def output_bytes(self) -> tuple[int, ...]:
@@ -93,13 +94,14 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     counts = cut_points(
         model, settings.partition, rows, profile.costs, bandwidth_bytes_per_s=bandwidth, stages_per_worker=several
     )
-    measured = {device.host: device.costs for device in reversed(profile.everywhere)}
-    of_host = {host: measured.get(kind_of(host), profile.costs) for host in placement.hosts}
+    measured = {device.host: device for device in reversed(profile.everywhere)}
+    of_host = {host: measured.get(kind_of(host), profile.everywhere[0]) for host in placement.hosts}
     ranges = stage_ranges(counts)
     return StageCosts(
         blocks=profile.costs,
         counts=counts,
-        seconds={host: tuple(seconds_of(costs[first:end]) for first, end in ranges) for host, costs in of_host.items()},
+        seconds={host: tuple(seconds_of(on.costs[first:end]) for first, end in ranges) for host, on in of_host.items()},
+        cores={host: on.cores for host, on in of_host.items() if on.cores is not None},
         input_bytes=input_bytes(settings, profile.conditions.inputs) // settings.num_microbatches,
         tied=tied_size(model),
         recompute=settings.recompute,
