@@ -11,13 +11,12 @@ it changes little that they share a few cores. Speeds are those from the first f
 Settings with --bandwidth run as processes of two hosts (network namespaces, each with its own sshd; root and Linux)
 whose cables carry so much; where there can be none, they are left out.
 
-With --real a ResNet-18 and a BERT of four layers compute, with two workers on two cores. Their speed follows from the
-median time between two updates, so that a moment in which the machine has other work counts little. Where
-the speed of its cores moves for longer than that, take several --rounds.
+With --real a ResNet-18 and a BERT of four layers compute, with two workers on two cores. In every round heturun profile
+measures each model and micro-batch anew; prediction and run both go by that file, so that they cut alike. The speed of
+a run follows from the median time between two updates, so that a moment in which the machine has other work counts
+little. Where the speed of its cores moves for longer than that, take several --rounds.
 
-    error     of the predicted samples per second, of those measured; medians of the rounds
-    at best   with --real: each block as fast as in any profile of its model and micro-batch, beside the fastest update
-              of all rounds. Others only ever slow a machine down, so that with many rounds they have less part in this
+    error     of the predicted samples per second, of those measured; medians of the rounds, with their ranges
 """
 
 from __future__ import annotations
@@ -34,7 +33,6 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,10 +43,10 @@ from netns import NAMES, two_hosts, why_not  # noqa: E402
 
 from bench.trace import step_s  # noqa: E402
 from heturun.launch.agent import die_with_parent  # noqa: E402
-from pipeline.models.profile_file import Profile, read_costs, save_profile  # noqa: E402
 from pipeline.placement import Placement, load_placement  # noqa: E402
 from pipeline.timelines.tell import read_account  # noqa: E402
 from pipeline.timelines.waits import as_done  # noqa: E402
+from pipeline.train.plan import samples_at_once  # noqa: E402
 from pipeline.train.simulate import predict, settings_of  # noqa: E402
 
 HETURUN = [sys.executable, "-m", "heturun"]
@@ -91,9 +89,9 @@ REAL: tuple[str, ...] = tuple(
     for way in (
         "--placement 2x1 --pipeline 1f1b",
         "--placement 2x1 --pipeline gpipe",
+        "--placement 2x1 --pipeline gpipe --recompute",
         "--placement 2x1 --pipeline pipedream",
         "--placement 1x2 --pipeline dp",
-        "--placement 2x1 --pipeline gpipe --recompute",
     )
 )
 
@@ -123,29 +121,15 @@ def placement_of(words: Sequence[str]) -> Placement:
     return load_placement(words[words.index("--placement") + 1], directory=ROOT)
 
 
-def profiled(words: Sequence[str]) -> Profile:
-    """What heturun profile measures now."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "profile.json")
-        command = [*HETURUN, "profile", "-w", str(len(placement_of(words).workers())), "--out", str(path), "--"]
-        carry_out([*command, *training(words)], Path(folder))
-        return read_costs(path)
+def profile_to(path: Path, words: Sequence[str]) -> None:
+    """Writes what heturun profile measures now."""
+    command = [*HETURUN, "profile", "-w", str(len(placement_of(words).workers())), "--out", str(path), "--"]
+    carry_out([*command, *training(words)], path.parent)
 
 
-def predicted(words: Sequence[str], profile: Profile | None = None) -> float:
+def predicted(words: Sequence[str], profile: Path | None = None) -> float:
     """Samples per second, as simulate says."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = None
-        if profile is not None:
-            save_profile(path := Path(folder, "profile.json"), profile)
-        return predict(settings_of(words[0], words[1:]), placement_of(words), profile=path).samples_per_s
-
-
-def at_best(profiles: Sequence[Profile]) -> Profile:
-    """Every block from the profile in which it was fastest."""
-    blocks = zip(*(profile.costs for profile in profiles), strict=True)
-    costs = tuple(min(each, key=lambda cost: cost.forward_s + cost.backward_s) for each in blocks)
-    return replace(profiles[0], costs=costs)
+    return predict(settings_of(words[0], words[1:]), placement_of(words), profile=profile).samples_per_s
 
 
 def training(words: Sequence[str]) -> list[str]:
@@ -202,22 +186,36 @@ def measured(words: Sequence[str]) -> float:
     return sum(rank["samples"] for rank in ranks if rank["stage"] == 0) / seconds
 
 
-def paces(words: Sequence[str]) -> tuple[float, float]:
-    """Samples per second of a real run by its median update, and by its fastest."""
+def steady(words: Sequence[str]) -> float:
+    """Samples per second of a real run by its median update."""
     with tempfile.TemporaryDirectory() as name, command_of(words, folder := Path(name)) as command:
         carry_out(command, folder)
         spans = as_done(read_account(folder / TRACE).past)
-    samples = int(words[words.index("--batch-size") + 1]) * placement_of(words).num_pipelines
-    return samples / step_s(spans), samples / step_s(spans, by=min)
+    return int(words[words.index("--batch-size") + 1]) * placement_of(words).num_pipelines / step_s(spans)
 
 
 def markdown(pairs: Sequence[Pair]) -> str:
-    """The table of the documentation, and what the errors come to."""
-    rows = [f"| `{pair.setting}` | {pair.predicted:.1f} | {pair.measured:.1f} | {pair.error:+.1%} |" for pair in pairs]
+    """The table of the documentation, a row for all rounds of a setting, and what the errors come to."""
+    rounds = defaultdict(list)
+    for setting, *both in pairs:
+        rounds[setting].append(both)
+    rows, usual = ["| setting | predicted | measured | error |", "|---|---:|---:|---:|"], []
+    for setting, each in rounds.items():
+        speeds = list(zip(*each, strict=True))
+        usual.append(Pair(setting, *map(statistics.median, speeds)))
+        rows.append(f"| `{setting}` | {' | '.join(map(with_range, speeds))} | {usual[-1].error:+.1%} |")
+    single = [f"single runs: {summed_up(pairs)}"] if len(pairs) > len(usual) else []
+    return "\n".join([*rows, "", summed_up(usual), *single])
+
+
+def with_range(speeds: Sequence[float]) -> str:
+    return f"{statistics.median(speeds):.1f}" + (f" ({min(speeds):.1f} to {max(speeds):.1f})" if speeds[1:] else "")
+
+
+def summed_up(pairs: Sequence[Pair]) -> str:
     errors = sorted(abs(pair.error) for pair in pairs)
     ninth = errors[max(0, -(-9 * len(errors) // 10) - 1)]
-    summary = f"mean error {statistics.mean(errors):.1%}, nine of ten below {ninth:.1%}, worst {errors[-1]:.1%}"
-    return "\n".join(["| setting | predicted | measured | error |", "|---|---:|---:|---:|", *rows, "", summary])
+    return f"mean error {statistics.mean(errors):.1%}, nine of ten below {ninth:.1%}, worst {errors[-1]:.1%}"
 
 
 def emulated(turns: Sequence[str], steps: int) -> str:
@@ -229,37 +227,29 @@ def emulated(turns: Sequence[str], steps: int) -> str:
             continue
         words = words_of(setting, steps)
         pairs.append(told(Pair(setting, predicted(words), measured(words))))
-    return markdown(medians(pairs))
+    return markdown(pairs)
 
 
 def computing(turns: Sequence[str], steps: int) -> str:
-    """The same of models that compute, and a second one of them at their best."""
-    pairs, fastest, conditions, profiles = [], dict.fromkeys(turns, 0.0), {}, defaultdict(list)
-    for setting in turns:
-        words = words_of(setting, steps)
-        profile = profiled(words)
-        usual, best = paces(words)
-        pairs.append(told(Pair(setting, predicted(words_of(setting, STEADY), profile), usual)))
-        fastest[setting], conditions[setting] = max(fastest[setting], best), profile.conditions
-        profiles[profile.conditions].append(profile)
-    left_alone = [
-        Pair(setting, predicted(words_of(setting, STEADY), at_best(profiles[conditions[setting]])), best)
-        for setting, best in fastest.items()
-    ]
-    return f"{markdown(medians(pairs))}\n\nat best:\n\n{markdown(left_alone)}"
+    """The same of models that compute; settings that follow each other share a profile where one suits them."""
+    pairs, served, profiled = [], set[str](), None
+    with tempfile.TemporaryDirectory() as folder:
+        profile = Path(folder, "profile.json")
+        for setting in turns:
+            words = words_of(setting, steps)
+            wanted = words[0], samples_at_once(settings_of(words[0], words[1:]))
+            if wanted != profiled or setting in served:
+                profile_to(profile, words)
+                profiled, served = wanted, set()
+            served.add(setting)
+            speeds = predicted(words_of(setting, STEADY), profile), steady([*words, "--profile", str(profile)])
+            pairs.append(told(Pair(setting, *speeds)))
+    return markdown(pairs)
 
 
 def told(pair: Pair) -> Pair:
     print(f"{pair.error:+.1%} {pair.setting}: {pair.predicted:.2f} predicted, {pair.measured:.2f}", file=sys.stderr)
     return pair
-
-
-def medians(pairs: Sequence[Pair]) -> list[Pair]:
-    """One of each setting."""
-    speeds = defaultdict(list)
-    for setting, *both in pairs:
-        speeds[setting].append(both)
-    return [Pair(setting, *map(statistics.median, zip(*each, strict=True))) for setting, each in speeds.items()]
 
 
 def main() -> None:

@@ -25,7 +25,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from time import perf_counter
@@ -63,13 +63,13 @@ def run(folder: Path, layout: str, *more: str, slow: str = "0", scale: float = 1
     return read_account(folder / "trace")
 
 
-def step_s(spans: Sequence[Span], by: Callable[[Iterable[float]], float] = statistics.median) -> float:
-    """The seconds from one update of a worker to its next, their median as a rule; of the slowest worker."""
+def step_s(spans: Sequence[Span]) -> float:
+    """The seconds from one update of a worker to its next, their median; of the slowest worker."""
     ends: dict[tuple[int, int], list[float]] = {}
     for span in spans:
         if kind(span.action) == "U":
             ends.setdefault(span[:2], []).append(span.end)
-    return max(by(b - a for a, b in pairwise(each[WARMUP:])) for each in ends.values())
+    return max(statistics.median(b - a for a, b in pairwise(each[WARMUP:])) for each in ends.values())
 
 
 def foretold(where: str, factor: float, steps: int) -> tuple[float, float, float]:

@@ -18,7 +18,7 @@ from heturun.__main__ import main
 from pipeline.core.actions import Op
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, TiedSize, save_profile
+from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, SharedCores, TiedSize, save_profile
 from pipeline.placement import Placement, grid, rcpu
 from pipeline.report.pictures import draw_growth
 from pipeline.settings import Settings
@@ -208,6 +208,30 @@ def test_updates_and_forwards_that_are_run_again_take_their_time(
     assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
 
 
+@pytest.mark.parametrize(
+    ("words", "pipelines", "slower"),
+    [("", 1, 1.0), ("", 2, 1 + 0.1 * 0.564), ("", 8, 1 + 0.1 * 1.424), ("--sync adpsgd", 8, 1.0)],
+)
+def test_who_waits_for_unsteady_cores_goes_at_the_pace_of_the_slowest(
+    tmp_path: Path, words: str, pipelines: int, slower: float
+) -> None:
+    """The largest of 2 normal numbers is 0.564 standard deviations above the mean, of 8 it is 1.424."""
+
+    def speed(spread: float) -> float:
+        profile = written(tmp_path, cores=SharedCores(spread, 1e15))
+        return predicted(f"{words} --batch-size 8 --max-steps 200", grid(1, pipelines), profile=profile).samples_per_s
+
+    assert speed(0.0) / speed(0.1) == pytest.approx(slower, abs=0.012)
+
+
+@pytest.mark.parametrize(("pipelines", "reducing_ms"), [(1, 0), (2, 10), (4, 15)])
+def test_cores_that_add_up_gradients_do_not_compute_meanwhile(tmp_path: Path, pipelines: int, reducing_ms: int) -> None:
+    """Of 40 kB each of n replicas sends 2 (n - 1) / n, at 4 MB/s."""
+    profile = written(tmp_path, cores=SharedCores(0.0, 4e6))
+    found = predicted("--batch-size 8 --max-steps 5", grid(1, pipelines), profile=profile)
+    assert found.seconds / 5 == pytest.approx((30 + reducing_ms) / 1e3, rel=0.01)
+
+
 def test_replicas_exchange_a_tied_parameter_once() -> None:
     blocks = [BlockCost(name, 1.0, 1.0, 8, 1000) for name in ("embeddings", "head")]
     costs = StageCosts(
@@ -336,3 +360,6 @@ def test_errors_against_real_runs_are_summed_up() -> None:
     table = bench.markdown([bench.Pair("a", 102.0, 100.0), bench.Pair("b", 96.0, 100.0)])
     assert "| `b` | 96.0 | 100.0 | -4.0% |" in table
     assert table.endswith("mean error 3.0%, nine of ten below 4.0%, worst 4.0%")
+    rounds = bench.markdown([bench.Pair("a", *both) for both in ((100.0, 80.0), (90.0, 100.0), (102.0, 110.0))])
+    assert "| `a` | 100.0 (90.0 to 102.0) | 100.0 (80.0 to 110.0) | +0.0% |" in rounds
+    assert rounds.endswith("single runs: mean error 14.1%, nine of ten below 25.0%, worst 25.0%")
