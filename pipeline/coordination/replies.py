@@ -87,10 +87,11 @@ class Replies:
         """The worker has the answers to all questions with smaller numbers but these: they need not be remembered."""
         if before <= member.acked:
             return
-        for number in [number for number in member.answers if number < before and number not in waits]:
-            del member.answers[number]
+        for number in [*member.answers]:
+            if number < before and number not in waits:
+                del member.answers[number]
         if not waits:
-            member.acked = max(member.acked, before)
+            member.acked = before
 
     def expired(self, asking: Iterable[tuple[Asker, Ask]], now: float) -> list[tuple[Asker, Ask]]:
         """Those, of all questions that wait, that have waited for too long."""

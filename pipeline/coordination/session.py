@@ -306,10 +306,10 @@ class Session:
     def _meaning(self, waiting: OpenQuestion, answer: Message) -> Any:
         """What an answer is for who asked."""
         match answer:
+            case GroupFormed():
+                return Group(answer.round, answer.members, answer.reason, self._generations_of(answer.members))
             case Welcomed():
                 return self._welcomed(answer)
-            case GroupFormed(number, members, reason):
-                return Group(number, members, reason, self._generations_of(members))
             case Granted(ticket, more):
                 self._keep(waiting, more)
                 return ticket

@@ -167,6 +167,9 @@ class Contacts:
             PeerLost: a partner did not answer before the deadline.
         """
         match request:
+            case Average(group, x, part):
+                self._check_live()
+                return self.wires.average(x, group.members, group.round, part=part, generations=group.generations)
             case Locate():
                 return self.standing
             case Join(step):
@@ -181,12 +184,7 @@ class Contacts:
                 return arriving.x
             case AskServers():
                 return self._ask_servers(request, None)
-        if self.groups.fenced:  # its weights are out of date, and no member of its groups waits for it any more
-            raise Fenced("this pipeline was declared lost")
-        if isinstance(request, Average):
-            group = request.group
-            members, generations = group.members, group.generations
-            return self.wires.average(request.x, members, group.round, part=request.part, generations=generations)
+        self._check_live()
         if isinstance(request, Broadcast):
             group = request.group
             members, generations = group.members, group.generations
@@ -198,6 +196,11 @@ class Contacts:
             if came:
                 self.stats.met(1 + len(came), [self.pipeline, *came])
         return theirs
+
+    def _check_live(self) -> None:
+        """Else its weights are out of date, and no member of its groups waits for it any more."""
+        if self.groups.fenced:
+            raise Fenced("this pipeline was declared lost")
 
     def _ask_servers(self, request: AskServers, arriving: Arriving | None) -> list[Payload]:
         """Asks until there are answers: a connection may have broken, a link be down for a while, or a server lost."""
@@ -211,8 +214,7 @@ class Contacts:
 
         patience = Patience("reaching the servers", limit_s=self.wires.timeout_s, began=self.wires.now())
         while True:
-            if self.groups.fenced:
-                raise Fenced("this pipeline was declared lost")
+            self._check_live()
             questions, first = to_all(request.questions, self.ring)
             if arriving is not None:
                 arriving.begin()

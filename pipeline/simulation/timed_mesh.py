@@ -17,7 +17,6 @@ from torch import Tensor
 from pipeline.core.peers import Peer
 from pipeline.errors import GroupBroken
 from pipeline.placement import Place
-from pipeline.replicas.mesh.frames import Sent
 from pipeline.simulation.engine import Engine, Machine
 from pipeline.simulation.mesh import VirtualMesh
 from pipeline.simulation.timed_job import FOR_EVER_S
@@ -54,11 +53,12 @@ class Meetings:
             GroupBroken: a member has left.
         """
         key = (me.stage, name)
-        if key in self._broken:
-            raise GroupBroken(self._broken[key])
-        if key not in self._open:
-            self._open[key] = (self._engine.future(), {}, members)
-        known, words, _ = self._open[key]
+        meeting = self._open.get(key)
+        if meeting is None:
+            if key in self._broken:
+                raise GroupBroken(self._broken[key])
+            meeting = self._open[key] = (self._engine.future(), {}, members)
+        known, words, _ = meeting
         words[me.pipeline] = said
         if len(words) == len(members):
             del self._open[key]
@@ -147,7 +147,7 @@ class Others(Mapping[Peer, Payload]):
 
 
 class AveragingMesh(VirtualMesh):
-    """One replica's end, where others may leave."""
+    """One replica's end, where others may leave. What it sends is counted by the links between hosts."""
 
     def __init__(self, run: TimedRun, machine: Machine, place: Place) -> None:
         super().__init__(run.wires, machine, place.pipeline, machine.name, timeout_s=FOR_EVER_S)
@@ -164,13 +164,9 @@ class AveragingMesh(VirtualMesh):
     ) -> Tensor:
         if len(members) > 1:
             nbytes = x.nbytes * self._stands_for
-            self._count(nbytes)
             due = partial(self._run.network.mean_due, nbytes=nbytes)
             self._run.meetings.meet(self._place, (round, part), members, due)
-        return x.clone()
-
-    def _count(self, nbytes: float) -> None:
-        self.sent = self.sent.and_then(Sent(int(nbytes), int(nbytes)))
+        return x  # as in a group of one
 
 
 class TimedMesh(AveragingMesh):
@@ -194,14 +190,12 @@ class TimedMesh(AveragingMesh):
         if not self._run.gossips and len(payloads) == len(self._run.job.hosts[self._place.stage]) - 1:
             return self._gather(payloads, stream, number)
         nbytes = {peer: self._nbytes(payload) for peer, payload in payloads.items()}
-        self._count(sum(nbytes.values()))
         return self._run.exchanges.meet(self._place, stream, number, payloads, nbytes)
 
     def _gather(self, payloads: Mapping[Peer, Payload], stream: str, number: int) -> Mapping[Peer, Payload | None]:
         """Everybody tells everybody else the same."""
         payload, everybody = next(iter(payloads.values())), range(len(payloads) + 1)
         nbytes = self._nbytes(payload)
-        self._count(nbytes * len(payloads))
         due = partial(self._run.network.gather_due, nbytes=nbytes)
         return Others(self.pipeline, self._run.meetings.meet(self._place, (stream, number), everybody, due, payload))
 

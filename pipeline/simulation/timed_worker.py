@@ -14,6 +14,7 @@ from torch import Tensor
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.data.work import Work
+from pipeline.placement import Place
 from pipeline.schedules.orders import Program
 from pipeline.schedules.own import schedule_of
 from pipeline.schedules.program import worth_recomputing
@@ -21,6 +22,7 @@ from pipeline.schedules.shape import Shape
 from pipeline.simulation.alike import Alike
 from pipeline.simulation.numbers import FewNumbers
 from pipeline.simulation.paces import paces
+from pipeline.simulation.pipe import Pipe
 from pipeline.simulation.profile import SLOWED
 from pipeline.simulation.shared_program import SharedProgram
 from pipeline.simulation.straggler import Straggler, slowed
@@ -118,9 +120,11 @@ class TimedWorker(VirtualWorker):
     run: TimedRun
     job: TimedJob
     pipe: TimedPipe
-    began = stopped = first = last = busy_s = 0.0
-    batches = 0
-    waited_before_s = 0.0
+
+    def __init__(self, run: TimedRun, place: Place, pipe: Pipe, incarnation: int) -> None:
+        self.began = self.stopped = self.first = self.last = self.busy_s = self.waited_before_s = 0.0
+        self.batches, self._engine = 0, run.engine
+        super().__init__(run, place, pipe, incarnation)
 
     def go_on_from(self, earlier: TimedWorker) -> None:
         """What its machine did until it was taken away."""
@@ -135,11 +139,11 @@ class TimedWorker(VirtualWorker):
         return Alike(sync, self.place.stage, self.run.said) if self.job.alike else sync
 
     def now(self) -> float:
-        return self.run.engine.now
+        return self._engine.now
 
     def wait(self, seconds: float) -> None:
         """Its device is busy for so long."""
-        engine = self.run.engine
+        engine = self._engine
         began = engine.now
         if not self.busy_s:
             self.first = began
@@ -208,7 +212,7 @@ class TimedWorker(VirtualWorker):
         return programs[key].play(feed, ahead=look_ahead_of(self.job.stages))
 
     def execute(self, work: Work) -> None:
-        self.began = self.began or self.run.engine.now
+        self.began = self.began or self._engine.now
         self.run.begin()
         super().execute(work)
 
@@ -218,7 +222,7 @@ class TimedWorker(VirtualWorker):
         self.batches, self.counted = self.batches + made - self.counted, made
 
     def stop(self, segment: int) -> None:
-        self.stopped = self.run.engine.now
+        self.stopped = self._engine.now
         self.replicas.shares()
 
     @property
