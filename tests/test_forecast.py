@@ -22,7 +22,7 @@ from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profil
 from pipeline.placement import Placement, grid, rcpu
 from pipeline.report.pictures import draw_growth
 from pipeline.settings import Settings
-from pipeline.simulation.coordinator import VirtualCoordinator
+from pipeline.simulation.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.forecast import Forecast, forecast
 from pipeline.simulation.timed import TimedRun
 from pipeline.simulation.timed_job import TimedJob
@@ -314,9 +314,9 @@ def test_what_one_replica_works_out_for_all_takes_as_long_as_if_each_did(sync: s
 
 
 class OneByOne(TimedRun):
-    """Every question and every answer is an event, as in the jobs that are searched for faults."""
+    """Every question and every answer is an event and goes through a session, as in the search for faults."""
 
-    coordinator_class = VirtualCoordinator
+    coordinator_class, client_class = VirtualCoordinator, VirtualClient
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.003])

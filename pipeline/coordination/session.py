@@ -207,6 +207,12 @@ class Session:
         self._asked = number
         return number
 
+    def once(self, name: str) -> Heading:
+        """The heading of a question that is not kept here: its line never breaks, its asker takes the answer."""
+        number = self._asked = self._asked + 1
+        done, self._done = self._done, None
+        return Heading(name, number, self.generation, next(iter(self._waiting), number), None, done)
+
     def done(self, k: int) -> None:
         """This pipeline's batches up to `k` are through: said with the next question."""
         self._done = k
@@ -307,7 +313,7 @@ class Session:
         """What an answer is for who asked."""
         match answer:
             case GroupFormed():
-                return Group(answer.round, answer.members, answer.reason, self._generations_of(answer.members))
+                return self.group_of(answer)
             case Welcomed():
                 return self._welcomed(answer)
             case Granted(ticket, more):
@@ -325,9 +331,11 @@ class Session:
                 return None
         return answer
 
-    def _generations_of(self, members: tuple[int, ...]) -> Mapping[int, int]:
-        known = self.generations
-        return known if len(members) == len(known) else {member: known.get(member, 0) for member in members}
+    def group_of(self, formed: GroupFormed) -> Group:
+        """With how often each member has been lost, as far as is known here."""
+        (number, members, reason), known = formed, self.generations
+        lives = known if len(members) == len(known) else {member: known.get(member, 0) for member in members}
+        return Group(number, members, reason, lives)
 
     def _welcomed(self, answer: Welcomed) -> Welcome:
         self.generation, self.fenced = answer.generation, answer.late

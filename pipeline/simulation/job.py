@@ -28,7 +28,7 @@ from pipeline.data.epochs import Calendar, Segments
 from pipeline.data.plan import Plan
 from pipeline.placement import Place
 from pipeline.schedules.shape import Shape
-from pipeline.simulation.coordinator import VirtualCoordinator
+from pipeline.simulation.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.engine import Engine, Machine
 from pipeline.simulation.group_laws import CheckedScheduler
 from pipeline.simulation.mesh import VirtualMesh, Wires
@@ -115,7 +115,7 @@ class JobRun:
     """
 
     speech: Speech = AS_TEXT  # how workers and the coordinator talk
-    coordinator_class = VirtualCoordinator
+    coordinator_class, client_class = VirtualCoordinator, VirtualClient
 
     def __init__(
         self,

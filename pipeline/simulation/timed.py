@@ -16,7 +16,7 @@ from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.placement import Place
 from pipeline.schedules.shape import Shape
 from pipeline.simulation.alike import Talk
-from pipeline.simulation.coordinator import AsTheyAre
+from pipeline.simulation.coordinator import AsTheyAre, VirtualClient
 from pipeline.simulation.engine import Machine
 from pipeline.simulation.host_links import HostLinks
 from pipeline.simulation.job import Fate, JobRun, Watched
@@ -25,7 +25,7 @@ from pipeline.simulation.pipe import Pipe
 from pipeline.simulation.servers import machine_of
 from pipeline.simulation.shared_program import SharedProgram
 from pipeline.simulation.sharing import GradientSums, SharingWorker
-from pipeline.simulation.timed_coordinator import TimedCoordinator
+from pipeline.simulation.timed_coordinator import TimedClient, TimedCoordinator
 from pipeline.simulation.timed_job import TimedJob
 from pipeline.simulation.timed_mesh import AveragingMesh, Exchanges, Meetings, TimedMesh
 from pipeline.simulation.timed_pipe import TimedPipe
@@ -41,12 +41,15 @@ class TimedRun(JobRun):
     network: HostLinks
     speech = AsTheyAre()
     coordinator_class = TimedCoordinator
+    client_class: type[VirtualClient] = TimedClient
 
     def __init__(self, job: TimedJob, watched: Watched = lambda place, handlers: handlers) -> None:
         self._left, self._training = job.stages * job.pipelines, False
         self.gossips = isinstance(job.sync(), Gossip)  # whoever has all for neighbours may be the only one
         self.programs: dict[tuple[int, int, Shape], SharedProgram] = {}  # of workers who do the same
         self.said: dict[Talk, int] = {}  # of dialogues that are the same for all members of a group
+        if job.hetero.leaving:
+            self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
 
     def _make_wires(self) -> Wires:

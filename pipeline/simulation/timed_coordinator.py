@@ -5,11 +5,18 @@ questions of one moment ── delay ──► the Director, one after another �
 
 from __future__ import annotations
 
+from concurrent.futures import Future
 from functools import partial
+from typing import Any
 
+from pipeline.coordination.messages import GroupFormed, JoinGroup, name_of
+from pipeline.coordination.questions import error_of
 from pipeline.coordination.replies import Outgoing
-from pipeline.coordination.speech import Payload
+from pipeline.coordination.speech import Answered, Payload
+from pipeline.core.group import Group
 from pipeline.simulation.coordinator import VirtualClient, VirtualCoordinator, VirtualLine
+
+READY = name_of(JoinGroup)
 
 
 class TimedLine(VirtualLine):
@@ -19,6 +26,29 @@ class TimedLine(VirtualLine):
 
     def send(self, payload: Payload) -> None:
         self._coordinator.post(self.name, payload)
+
+
+class TimedClient(VirtualClient):
+    """Of a job in which nobody is lost. The question of every update, for a group, goes past the session's books."""
+
+    def __init__(self, *given: Any, **more: Any) -> None:
+        super().__init__(*given, **more)
+        self._groups: dict[int, Future[Group]] = {}
+
+    def ready(self, step: int, scope: str = "") -> Future[Group]:
+        heading = self._session.once(READY)
+        future = self._groups[heading.number] = self._engine.future()
+        self.line.send((heading, JoinGroup(step, scope)))
+        return future
+
+    def take(self, payload: Payload) -> None:
+        future = self._groups.pop(payload.number, None) if isinstance(payload, Answered) else None
+        if future is None:
+            super().take(payload)
+        elif isinstance(payload.answer, GroupFormed):
+            future.set_result(self._session.group_of(payload.answer))
+        else:
+            future.set_exception(error_of(JoinGroup(0, ""), payload.answer))
 
 
 class TimedCoordinator(VirtualCoordinator):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -26,7 +26,7 @@ class TimedEdge:
 
     def __init__(self, engine: Engine, due: Callable[[], float]) -> None:
         self._engine, self._due = engine, due
-        self._sent: deque[tuple[float, Parcel]] = deque()
+        self._sent: list[tuple[float, Parcel]] = []  # a few at most
         self._waiting: VirtualTask | None = None
 
     def put(self, action: Action | None = None, message: Parcel = NOTHING) -> None:
@@ -43,7 +43,7 @@ class TimedEdge:
         if not self._sent:
             self._waiting = current_task()
             engine.pause()
-        due, message = self._sent.popleft()
+        due, message = self._sent.pop(0)
         if due > engine.now:
             engine.sleep(due - engine.now)
         return message

@@ -13,8 +13,10 @@ import torch
 from torch import Tensor
 
 from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.peers import Peer
 from pipeline.data.work import Work
 from pipeline.placement import Place
+from pipeline.replicas.conversation import MixStats
 from pipeline.schedules.orders import Program
 from pipeline.schedules.own import schedule_of
 from pipeline.schedules.program import worth_recomputing
@@ -95,6 +97,17 @@ def _by_stage(handlers: Mapping[int | None, Act]) -> Act:
     return handlers.get(None) or (lambda action: handlers[action.stage](action))
 
 
+class TimeSpent(MixStats):
+    """Counts seconds alone, for tasks, which need no lock."""
+
+    def met(self, size: int, company: Iterable[Peer] = ()) -> None:
+        return None
+
+    def spent(self, *, waiting_s: float = 0.0, mixing_s: float = 0.0) -> None:
+        self._waited_s += waiting_s
+        self._mixed_s += mixing_s
+
+
 class TimedExecutor(Executor):
     """Without what only a real process needs: the time of day, a logbook, and receives that are posted ahead."""
 
@@ -133,6 +146,10 @@ class TimedWorker(VirtualWorker):
 
     def _make_numbers(self) -> FewNumbers:
         return StillNumbers(self.job.vectors)
+
+    def _find_others(self) -> None:
+        super()._find_others()
+        self.assembly.stats = TimeSpent()
 
     def _make_sync(self) -> Synchroniser:
         sync = super()._make_sync()

@@ -32,7 +32,6 @@ from pipeline.schedules.orders import Program
 from pipeline.schedules.own import schedule_of
 from pipeline.schedules.program import program
 from pipeline.schedules.shape import Shape
-from pipeline.simulation.coordinator import VirtualClient
 from pipeline.simulation.device import EmulatedDevice
 from pipeline.simulation.engine import Engine, Machine
 from pipeline.simulation.numbers import FewNumbers
@@ -139,7 +138,7 @@ class VirtualWorker:
             diary=Diary(None),
         )
         hello = Hello(place.stage, place.pipeline, self.incarnation, mesh.address, job.timeout_s, run.rules)
-        self.client = VirtualClient(
+        self.client = run.client_class(
             run.coordinator,
             self.machine,
             hello,
