@@ -210,6 +210,14 @@ def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> 
     assert [path.name for path in tmp_path.iterdir()] == ["p.json"]  # nothing was trained
 
 
+def test_a_profile_by_workers_that_are_threads_is_refused_at_once(tmp_path: Path) -> None:
+    """The one process waited for five minutes for the others, and ended in a traceback."""
+    train = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "1x2"]
+    done = heturun("profile", "-w", "2", "--launcher", "threads", "--out", "p.json", "--", *train, cwd=tmp_path)
+    said = done.stdout + done.stderr
+    assert done.returncode == 2 and "give --launcher local" in said and "Traceback" not in said
+
+
 def test_a_dry_run_says_what_is_needed_and_trains_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run_here(tmp_path, dry_run=True)
     said = capsys.readouterr().out

@@ -78,11 +78,12 @@ def train(settings: Settings, task: Task, world: World) -> None:
         if world.rank == 0:
             look_ahead(settings, task, world, elastic=elastic)
         return
+    if world.identity.threads and (settings.evaluate or settings.measure):
+        asked = "--evaluate" if settings.evaluate else "heturun profile"
+        raise UserError(f"{asked} with --launcher threads: workers there only train; give --launcher local")
     if settings.evaluate:
         from pipeline.train.evaluate import evaluate  # which builds on this module
 
-        if world.identity.threads:
-            raise UserError("--evaluate with --launcher threads: workers there only train; give --launcher local")
         evaluate(settings, task, world)
         return
     if settings.measure:
