@@ -72,6 +72,24 @@ def test_a_condition_wakes_all_or_lets_the_time_pass() -> None:
     assert engine.now == 3.0
 
 
+def test_a_task_that_runs_ahead_causes_things_at_its_own_time_and_never_goes_back() -> None:
+    engine, seen = Engine(), list[tuple[str, float]]()
+    engine.lets_run_ahead, answer = True, engine.future()
+
+    def busy() -> None:
+        engine.busy_until(5.0)
+        engine.at(engine.now + 1.0, lambda: seen.append(("its message", engine.now)))
+        seen.append((answer.result(), engine.now))
+        engine.catch_up()
+        seen.append(("caught up", engine.now))
+
+    engine.spawn(Machine("m"), busy)
+    engine.at(2.0, lambda: answer.set_result("an early answer"))
+    engine.at(3.0, lambda: seen.append(("another", engine.now)))
+    engine.run()
+    assert seen == [("an early answer", 5.0), ("another", 3.0), ("caught up", 5.0), ("its message", 6.0)]
+
+
 def test_an_error_in_a_task_ends_the_run() -> None:
     engine = Engine()
 

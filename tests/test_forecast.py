@@ -330,6 +330,37 @@ def test_questions_that_travel_together_take_as_long_as_one_by_one(sync: str, de
     assert together.engine.now == pytest.approx(alone.engine.now, rel=1e-9)
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--sync allreduce --pipeline 1f1b --clip-grad-norm 1",
+        "--sync preduce",
+        "--sync preduce --pipeline interleaved --hetero link:stage=0,bandwidth=100Mbit",
+        "--sync local_sgd --local-steps 3",
+        "--sync ef_sgd",
+    ],
+)
+def test_workers_that_run_ahead_do_everything_at_the_time_at_which_they_else_would(words: str) -> None:
+    """On two hosts whose link all pipelines share, and at paces with which no two things happen at once."""
+    settings = settings_of("train_resnet.py", f"{OF_BOTH} 12 --bandwidth 1Gbit {words}".split())
+    layout = Placement(
+        "across", tuple(tuple(rcpu(f"w{stage % 2}", 5 * stage + n) for n in range(5)) for stage in range(3))
+    )
+    job = job_of(settings, layout, emulated_costs(settings, layout), pace=partial(pace_of, settings, None))
+    cores = dict.fromkeys(layout.hosts, SharedCores(0.2, 1e9))
+    job = replace(job, cores=cores, activation_bytes=(200_000,) * len(job.activation_bytes))
+
+    def lived(*, ahead: bool) -> tuple[int, list[float]]:
+        run = TimedRun(job)
+        assert run.engine.lets_run_ahead
+        run.engine.lets_run_ahead = ahead
+        assert not run.run().unfinished()
+        return run.engine.count, [each for one in run.timed_workers for each in (one.last, one.waited_s, one.batches)]
+
+    (fewer, times), (events, expected) = lived(ahead=True), lived(ahead=False)
+    assert times == pytest.approx(expected, rel=1e-9) and fewer < events
+
+
 def test_more_machines_like_these_are_faster_as_far_as_their_links_allow(tmp_path: Path) -> None:
     settings = settings_of("train_resnet.py", ["--emulate", "10,20,1", "--batch-size", "8"])
     said: list[str] = []

@@ -6,6 +6,9 @@
 
 Everything happens in one thread, in an order that depends on the events alone: the same again in every run. A task is a
 greenlet, so code that waits in the middle of a call needs no other form here than in a process of its own.
+
+A task that is busy need not give way, as long as it touches nothing but what is its own: it may run ahead of the others
+on a time of its own, which all events have that it causes, until it waits or catches up.
 """
 
 from __future__ import annotations
@@ -48,10 +51,15 @@ current_task: Callable[[], VirtualTask] = getcurrent  # the task that calls this
 
 
 class Engine:
-    """The clock, the events to come, and the tasks. `now` is in seconds."""
+    """The clock, the events to come, and the tasks.
+
+    Attributes:
+        now: in seconds; of a task that runs ahead, its own. lets_run_ahead: whether `busy_until` does.
+    """
 
     def __init__(self) -> None:
-        self.now = 0.0
+        self.now = self._of_all = 0.0
+        self.lets_run_ahead = False
         self.count = 0  # events so far
         self._moments: list[float] = []  # a heap; replicas that are alike do many things at each
         self._later: dict[float, Events] = {}
@@ -70,7 +78,9 @@ class Engine:
 
     def _tell(self, time: float, event: Happening) -> None:
         self.count += 1
-        events = self._later.get(time) if time > self.now else self._soon
+        if time < self.now:
+            time = self.now
+        events = self._later.get(time) if time > self._of_all else self._soon
         if events is None:
             events = self._later[time] = deque()
             heappush(self._moments, time)
@@ -84,7 +94,7 @@ class Engine:
             if not soon:
                 if not moments or moments[0] > until:
                     break
-                self.now = heappop(moments)
+                self.now = self._of_all = heappop(moments)
                 soon = self._soon = self._later.pop(self.now)
             machine, act = soon.popleft()
             if machine is None or (machine.alive and not machine.frozen):
@@ -108,7 +118,19 @@ class Engine:
     def sleep(self, seconds: float) -> None:
         """The task that calls this goes on so much later."""
         self._tell(self.now + seconds, current_task().goes_on)
+        self.now = self._of_all
         self._hub.switch()
+
+    def busy_until(self, moment: float) -> None:
+        """The task that calls this goes on then, which is not before now; ahead of all others, if it may."""
+        self.now = moment
+        if not self.lets_run_ahead:
+            self.catch_up()
+
+    def catch_up(self) -> None:
+        """Returns when all others have come to the time of who calls this: before it looks at what they share."""
+        if self.now > self._of_all:
+            self.sleep(0.0)
 
     def wait_for(self, wake: Callable[[Callable[..., object]], object]) -> None:
         """The task that calls this goes on when somebody calls what `wake` is given; later calls do nothing."""
@@ -121,11 +143,14 @@ class Engine:
                 self.wake(task)
 
         wake(go_on)
-        self._hub.switch()
+        self.pause()
 
     def pause(self) -> None:
         """The task that calls this goes on when somebody wakes it; quicker than `wait_for`."""
+        own, self.now = self.now, self._of_all
         self._hub.switch()
+        if own > self.now:
+            self.now = own
 
     def wake(self, task: VirtualTask, at: float = 0.0) -> None:
         """Ends the `pause` of a task, then or now, unless it was killed meanwhile; to be called once only."""

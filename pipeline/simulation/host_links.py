@@ -56,6 +56,7 @@ class HostLinks:
         self.sent[link] += nbytes
         if source == to or nbytes < SMALL_BYTES:
             return now + latency_s + nbytes / rate
+        self._engine.catch_up()  # others may have something to send before
         self._free_at[link] = sent = max(now, self._free_at.get(link, 0.0)) + nbytes / rate
         return sent + latency_s
 

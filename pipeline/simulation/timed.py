@@ -45,12 +45,15 @@ class TimedRun(JobRun):
 
     def __init__(self, job: TimedJob, watched: Watched = lambda place, handlers: handlers) -> None:
         self._left, self._training = job.stages * job.pipelines, False
-        self.gossips = isinstance(job.sync(), Gossip)  # whoever has all for neighbours may be the only one
+        sync = job.sync()
+        self.gossips = isinstance(sync, Gossip)  # whoever has all for neighbours may be the only one
         self.programs: dict[tuple[int, int, Shape], SharedProgram] = {}  # of workers who do the same
         self.said: dict[Talk, int] = {}  # of dialogues that are the same for all members of a group
         if job.hetero.leaving:
             self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
+        disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
+        self.engine.lets_run_ahead = not disturbed  # nothing happens to a worker, or beside it, while it computes
 
     def _make_wires(self) -> Wires:
         job = self.job

@@ -54,25 +54,24 @@ class TimedClient(VirtualClient):
 class TimedCoordinator(VirtualCoordinator):
     """The same director and the same timer; `delay_s` is always the same."""
 
-    _posted_at = -1.0
-    _posted: Outgoing
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
+        self._under_way: dict[float, Outgoing] = {}  # to the director, by their arrival
 
     def _make_line(self, client: VirtualClient) -> VirtualLine:
         return TimedLine(self, client)
 
     def post(self, name: bytes, payload: Payload) -> None:
         """What a worker says now."""
-        now = self.engine.now
-        if now != self._posted_at:
-            self._posted_at, self._posted = now, []
-            self.engine.at(now + self.delay_s(), partial(self._hear_all, self._posted))
-        self._posted.append((name, payload))
+        due = self.engine.now + self.delay_s()
+        if due not in self._under_way:
+            self._under_way[due] = []
+            self.engine.at(due, self._hear_all)
+        self._under_way[due].append((name, payload))
 
-    def _hear_all(self, said: Outgoing) -> None:
-        if said is self._posted:  # without any delay, more may be said at this moment
-            self._posted_at = -1.0
+    def _hear_all(self) -> None:
         handle, now, outgoing = self.director.handle, self.engine.now, Outgoing()
-        for name, payload in said:
+        for name, payload in self._under_way.pop(now):
             outgoing += handle(name, payload, now)
         self._send(outgoing)
 

@@ -45,7 +45,7 @@ class TimedEdge:
             engine.pause()
         due, message = self._sent.pop(0)
         if due > engine.now:
-            engine.sleep(due - engine.now)
+            engine.busy_until(due)
         return message
 
 

@@ -39,6 +39,15 @@ if TYPE_CHECKING:
     from pipeline.simulation.timed import TimedRun
 
 Act = Callable[[Action], object]
+OWN = frozenset(  # operations that know of others by messages and answers alone, which have their times
+    {
+        Op.LOAD,
+        Op.NORM,
+        Op.JOIN,
+        Op.WAIT,
+        *(op for op in Op if op.traits.computes or op.traits.sends or op.traits.receives),
+    }
+)
 
 
 class StillNumbers(FewNumbers):
@@ -164,15 +173,20 @@ class TimedWorker(VirtualWorker):
         began = engine.now
         if not self.busy_s:
             self.first = began
-        engine.sleep(seconds)
+        engine.busy_until(began + seconds)
         self.last = engine.now
         self.busy_s += self.last - began
 
     def _timed(self, handlers: Handlers) -> Handlers:
-        timed = handlers | {Op.LOAD: lambda action: None} | self._computing(handlers) | self._messages()
+        timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in OWN}
+        timed |= {Op.LOAD: lambda action: None} | self._computing(handlers) | self._messages()
         if self.job.hetero.slows(self.place):
             timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self))
         return self.run.watched(self.place, timed)
+
+    def _in_time(self, handler: Act) -> Act:
+        """For what has to do with other pipelines."""
+        return lambda action: (self._engine.catch_up(), handler(action))
 
     def _computing(self, handlers: Handlers) -> Handlers:
         """Of the operations that take time."""
@@ -232,6 +246,7 @@ class TimedWorker(VirtualWorker):
         self.began = self.began or self._engine.now
         self.run.begin()
         super().execute(work)
+        self._engine.catch_up()
 
     def _updated(self, microbatch: int) -> None:
         self.replicas.updated(self.work, microbatch)
