@@ -115,7 +115,8 @@ class JobRun:
     """
 
     speech: Speech = AS_TEXT  # how workers and the coordinator talk
-    coordinator_class, client_class = VirtualCoordinator, VirtualClient
+    coordinator_class = VirtualCoordinator
+    client_class = VirtualClient
 
     def __init__(
         self,

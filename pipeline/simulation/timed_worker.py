@@ -186,7 +186,12 @@ class TimedWorker(VirtualWorker):
 
     def _in_time(self, handler: Act) -> Act:
         """For what has to do with other pipelines."""
-        return lambda action: (self._engine.catch_up(), handler(action))
+
+        def act(action: Action) -> None:
+            self._engine.catch_up()
+            handler(action)
+
+        return act
 
     def _computing(self, handlers: Handlers) -> Handlers:
         """Of the operations that take time."""
