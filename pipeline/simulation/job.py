@@ -115,8 +115,8 @@ class JobRun:
     """
 
     speech: Speech = AS_TEXT  # how workers and the coordinator talk
-    coordinator_class = VirtualCoordinator
-    client_class = VirtualClient
+    coordinator_class: type[VirtualCoordinator] = VirtualCoordinator
+    client_class: type[VirtualClient] = VirtualClient
 
     def __init__(
         self,
