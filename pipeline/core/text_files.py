@@ -1,0 +1,131 @@
+"""Read users' text files: `read_text` for configuration, `open_text` for data.
+
+Both take UTF-8 with or without a byte-order mark, and UTF-16 or UTF-32 as Windows writes them. Both turn CRLF and CR
+into LF. Every failure is a `UserError` of one line that starts with the option and the path.
+"""
+
+from __future__ import annotations
+
+import codecs
+import io
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from pipeline.core.limits import MAX_CONFIG_BYTES, shorten
+from pipeline.errors import UserError
+
+_MARKS = (  # the little-endian mark of UTF-32 starts with that of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_BOM = "\ufeff"
+_SAVE_AS_UTF8 = "give a text file saved as UTF-8"
+
+
+def read_text(path: str | Path, *, option: str = "", remedy: str = "", limit: int = MAX_CONFIG_BYTES) -> str:
+    """Return the text of a configuration file. It may be a pipe.
+
+    Args:
+        path: the file.
+        option: how the user gave it, such as "--hetero"; it starts every error message.
+        remedy: what to do if the file cannot be opened.
+        limit: the largest size in bytes; no more is read.
+
+    Raises:
+        UserError: the file cannot be read, is too large, or is not text.
+    """
+    name = _name(path, option)
+    with _open(path, name, remedy) as file:
+        try:
+            data = file.read(limit + 1)
+        except OSError as error:
+            raise _unreadable(name, error, remedy) from error
+    if len(data) > limit:
+        raise UserError(f"{name}: larger than the limit of {limit / 1e6:g} MB; is it the right file?")
+    encoding = encoding_of(data)
+    try:
+        text = _with_lf(data.decode(encoding))
+    except UnicodeDecodeError as error:
+        line = _with_lf(error.object[: error.start].decode(encoding, "replace")).count("\n") + 1
+        raise UserError(f"{name}: line {line} is not {_spelled(encoding)} text; {_SAVE_AS_UTF8}") from None
+    if "\0" in text:
+        raise UserError(f"{name}: not a text file; {_SAVE_AS_UTF8}")
+    return text.replace("\n" + _BOM, "\n")  # files joined with `cat` keep their marks
+
+
+@contextmanager
+def open_text(
+    path: str | Path, *, option: str = "", remedy: str = "", errors: str = "strict"
+) -> Iterator[Iterator[str]]:
+    """Open a data file of any size, and give an iterator over its lines, each with its LF as in a file object.
+
+    Only LF, CRLF and CR end a line; the other separators of `str.splitlines` do not.
+
+    Args:
+        path: the file.
+        option: how the user gave it, such as "--data"; it starts every error message.
+        remedy: what to do if the file cannot be opened.
+        errors: as for `open`: "replace" and "surrogateescape" let undecodable bytes pass.
+
+    Raises:
+        UserError: the file cannot be opened; or, from the iterator, it cannot be read or decoded.
+    """
+    name = _name(path, option)
+    with _open(path, name, remedy) as file:
+        yield _lines(file, name, errors)
+
+
+def encoding_of(start: bytes) -> str:
+    """Return the codec for a file that starts with these bytes. It drops the byte-order mark.
+
+    >>> encoding_of("a".encode("utf-16")), encoding_of("ab".encode("utf-16-le")), encoding_of(b"abcd")
+    ('utf-16', 'utf-16-le', 'utf-8-sig')
+    """
+    for mark, encoding in _MARKS:
+        if start.startswith(mark):
+            return encoding
+    zeros = tuple(byte == 0 for byte in start[:4])  # UTF-16 without a mark: ASCII letters alternate with zeros
+    unmarked: dict[tuple[bool, ...], str] = {(False, True) * 2: "utf-16-le", (True, False) * 2: "utf-16-be"}
+    return unmarked.get(zeros, "utf-8-sig")
+
+
+def _lines(file: io.BufferedReader, name: str, errors: str) -> Iterator[str]:
+    encoding, done = "utf-8", 0
+    try:
+        encoding = encoding_of(file.peek(4))
+        with io.TextIOWrapper(file, encoding=encoding, errors=errors) as text:
+            for line in text:
+                done += 1
+                yield line.removeprefix(_BOM)
+    except UnicodeDecodeError as error:  # raised for a whole chunk, which starts within the next line
+        number = done + 1 + _with_lf(error.object[: error.start].decode(encoding, "replace")).count("\n")
+        raise UserError(f"{name}: line {number} is not {_spelled(encoding)} text; {_SAVE_AS_UTF8}") from None
+    except OSError as error:
+        raise _unreadable(name, error, "") from error
+
+
+def _open(path: str | Path, name: str, remedy: str) -> io.BufferedReader:
+    try:
+        return open(path, "rb")
+    except OSError as error:
+        raise _unreadable(name, error, remedy) from error
+
+
+def _unreadable(name: str, error: OSError, remedy: str) -> UserError:
+    why = "no such file" if isinstance(error, FileNotFoundError) else f"cannot be read ({error.strerror})"
+    return UserError(f"{name}: {why}; {remedy or 'give the path of a text file'}")
+
+
+def _name(path: str | Path, option: str) -> str:
+    return f"{option} {shorten(str(path), 300)}".lstrip()
+
+
+def _with_lf(text: str) -> str:
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _spelled(encoding: str) -> str:
+    return encoding.upper().removesuffix("-SIG")
