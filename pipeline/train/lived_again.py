@@ -16,7 +16,6 @@ from pathlib import Path
 from statistics import median
 
 from pipeline.core.actions import Op
-from pipeline.core.flags import from_values
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost
 from pipeline.placement import Device, Placement
@@ -28,6 +27,7 @@ from pipeline.timelines import tell as telling
 from pipeline.timelines.tell import RunAccount
 from pipeline.timelines.waits import Deed, Deeds
 from pipeline.timelines.what_if import Decide, Mend, mended_costs
+from pipeline.train.migrations import restore_settings
 from pipeline.train.simulate import job_of, pace_of
 from pipeline.train.stage_costs import StageCosts
 
@@ -47,7 +47,7 @@ def deciding(account: RunAccount) -> Decide | None:
     if account.settings is None or len({pipeline for pipeline, _ in past}) < 2:
         return None
     try:
-        settings = from_values(Settings, account.settings)
+        settings = restore_settings(account.settings)
         if not settings.elastic:
             return None
         again = partial(speed_again, settings, past, account.hosts)

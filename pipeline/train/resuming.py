@@ -21,6 +21,7 @@ from pipeline.data.plan import Plan
 from pipeline.errors import UserError
 from pipeline.models.bert_config import read_shape, shape_of
 from pipeline.settings import Settings, default_settings, option
+from pipeline.train.migrations import migrate_settings
 
 WEIGHTS = "its weights"
 SAME: Mapping[str, str] = MappingProxyType(  # field of Settings -> what would mean something else
@@ -72,13 +73,19 @@ class Begun:
     folder: str
     position: Position
     updates: int
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # the stored ones, migrated
 
     def to_values(self) -> dict[str, Any]:
-        return {"folder": self.folder, "position": list(self.position), "updates": self.updates}
+        return {
+            "folder": self.folder,
+            "position": list(self.position),
+            "updates": self.updates,
+            "settings": dict(self.settings),
+        }
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> Begun:
-        return cls(values["folder"], Position(*values["position"]), values["updates"])
+        return cls(values["folder"], Position(*values["position"]), values["updates"], values.get("settings", {}))
 
 
 def find_begun(directory: str, settings: Settings, *, samples: int | None) -> Begun:
@@ -94,7 +101,18 @@ def find_begun(directory: str, settings: Settings, *, samples: int | None) -> Be
     folder = checkpoint.latest(directory)
     values = modern(checkpoint.read_values(folder))
     check_same(values, settings, samples=samples, folder=str(folder))
-    return Begun(str(folder), Position(**values["position"]), values["updates"])
+    return Begun(str(folder), Position(**values["position"]), values["updates"], values["settings"])
+
+
+def checkpoint_settings(directory: str) -> dict[str, Any]:
+    """Return the settings of the newest checkpoint in `directory`, migrated to today's fields.
+
+    Raises:
+        UserError: there is no readable checkpoint.
+    """
+    from pipeline.train import checkpoint
+
+    return migrate_settings(checkpoint.read_values(checkpoint.latest(directory))["settings"])
 
 
 def what_must_stay(settings: Settings) -> dict[str, Any]:
@@ -135,34 +153,31 @@ def default_shape() -> dict[str, Any]:
 
 
 def modern(values: Mapping[str, Any]) -> dict[str, Any]:
-    """A checkpoint's values as they are written today; the first form counted batches and knew no list of states."""
-    if "position" in values:
-        states = {name: state for name, state in values["states"].items() if name != "mixing"}  # steps, which it tells
-        return {**values, "states": states}
-    settings, data = values["settings"], values["data"]
-    fields = {field.name for field in dataclasses.fields(Settings)}
-    was = Settings(**{name: _back(value) for name, value in settings.items() if name in fields})
-    plan = Plan(
-        size=data["samples"],
-        batch_size=was.batch_size,
-        pipelines=data["pipelines"],
-        microbatches=was.num_microbatches,
-    )
+    """Return the values of a checkpoint of any release in today's form, with its settings migrated."""
+    settings = migrate_settings(values["settings"])
+    if "position" not in values:
+        values = _from_first_form(values, settings)
+    states = {name: state for name, state in values["states"].items() if name != "mixing"}  # follows from the position
+    same = {name: settings[name] for name in SAME if name != "bert_config"} | values["same"]
+    return {**values, "settings": settings, "states": states, "same": same}
+
+
+def _from_first_form(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the values of release caf1492, which counted batches instead of samples and had no named states."""
+    data, batch_size = values["data"], settings["batch_size"]
+    microbatches = settings["microbatches"] or (min(4, batch_size) if settings["pipeline"] in ("gpipe", "1f1b") else 1)
+    plan = Plan(size=data["samples"], batch_size=batch_size, pipelines=data["pipelines"], microbatches=microbatches)
     skipped = values.get("skipped", 0)
     states = {"updates": {"made": values["updates"] - skipped, "skipped": skipped}}
-    if was.amp == "fp16" and "scaler" in values:
+    if settings["amp"] == "fp16" and "scaler" in values:
         states["loss scale"] = dict(zip(("scale", "good_steps"), values["scaler"], strict=True))
     return {
         "states": states,
         **values,
         "position": plan.position(values["batches"])._asdict(),
         "samples": data["samples"],
-        "same": {name: settings[name] for name in SAME if name != "bert_config"},
+        "same": {},
     }
-
-
-def _back(value: Any) -> Any:
-    return tuple(value) if isinstance(value, list) else value
 
 
 def table_as_markdown() -> str:
