@@ -18,6 +18,8 @@ from pipeline.placement import cpu, grid
 from pipeline.replicas.mesh.mesh import Mesh
 from pipeline.replicas.servers.shelf import Store, serve
 from pipeline.report import summary
+from pipeline.settings import Settings
+from pipeline.train.plan import Task
 from pipeline.train.run import train
 
 WAIT_S = 60.0
@@ -39,8 +41,13 @@ class Launcher:
 
 def train_here(folder: Path, *, pipelines: int, task: dict[str, Any], stages: int = 1, **values: Any) -> None:
     """Trains replicas of so many stages to the end."""
-    torch.set_num_threads(1)
     settings = tiny_settings(folder, **{"pipeline": "dp", "microbatches": None, **values})
+    train_in_threads(settings, tiny_task(**task), pipelines=pipelines, stages=stages)
+
+
+def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: int = 1) -> None:
+    """Trains any task with the given settings, as `heturun --launcher threads` would."""
+    torch.set_num_threads(1)
     layout = grid(stages, pipelines, cpu)
     size = stages * pipelines
     keeper = Mesh(server(0), KEY, timeout_s=WAIT_S)
@@ -56,5 +63,5 @@ def train_here(folder: Path, *, pipelines: int, task: dict[str, Any], stages: in
         mock.patch.multiple(summary, **no_picture),
     ):
         line = Launcher({"coordinator": serving.address, SERVER: keeper.address})
-        train(settings, tiny_task(**task), World(me, layout, timeout_s=WAIT_S, control=cast(ControlLine, line)))
+        train(settings, task, World(me, layout, timeout_s=WAIT_S, control=cast(ControlLine, line)))
     keeper.close()

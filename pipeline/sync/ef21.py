@@ -88,6 +88,11 @@ class Ef21(Plain):
             return v.clone()
         return self._mean.clone()
 
+    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+        # Replicas without a batch for the last update cannot tell that the others restarted without them.
+        self._known = None
+        return super().settle(x, group)
+
     def _begun(self, v: Tensor, seed: int) -> ByParameter:
         coder = ByParameter(SentDifferences(self._compressor), v, self._parts, seed=seed)
         for part, (h, *_) in zip(coder.parts, coder.memories, strict=True):

@@ -208,7 +208,7 @@ class Gossip(Plain, ABC):
         said = x.new_tensor([self._fewer or not self._whole])
         mean = yield from average(group, torch.cat([x, said]))
         if mean[-1] > 0:
-            self._named = None
+            self._named, self._resumed = None, 0
         self._fewer = False
         return mean[:-1]
 
@@ -245,7 +245,8 @@ class Gossip(Plain, ABC):
         if (members, lives) != self._named:
             if self._named is not None or len(members) != self._resumed or any(lives.values()):
                 self._steps = 0  # not all of them know what they knew
-            self._fewer = self._fewer or (self._named is not None and len(members) < len(self._named[0]))
+            before = self._resumed if self._named is None else len(self._named[0])
+            self._fewer = self._fewer or len(members) < before
             self._named, self._matrices = (members, lives), self._topology.among(members)
             self._resumed, self._whole, self._pipeline = 0, True, pipeline
         age, self._steps = self._steps, self._steps + 1
