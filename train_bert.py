@@ -85,7 +85,7 @@ def main() -> None:
             batch_size=settings.batch_size,
             pipelines=world.num_pipelines,
             seed=settings.seed,
-            validation=settings.validate_every > 0,
+            validation=settings.validate_every > 0 or settings.evaluate,
             warn=say_on_rank_zero(world),
         )
         if settings.test_io:

@@ -36,7 +36,7 @@ def main() -> None:
             data_dir=settings.data,
             image_size=settings.image_size,
             seed=settings.seed,
-            validation=settings.validate_every > 0,
+            validation=settings.validate_every > 0 or settings.evaluate,
             warn=say_on_rank_zero(world),
         )
         if settings.test_io:

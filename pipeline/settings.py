@@ -75,6 +75,7 @@ class Settings:
     memory_efficient: bool = flag(
         False, "a densenet keeps less: it joins and normalises again at the backward", tasks=("resnet",)
     )
+    pooling: str | None = flag(None, "mxnet-googlenet's rounding (default: as trained)", choices=("floor", "ceil"))
     untied: bool = flag(False, "give the decoder weights of its own (the reference's form)", tasks=("bert",))
     vocab: str | None = flag(
         None, "vocab.txt that the shards were made with: checked against the model", metavar="FILE", tasks=("bert",)
@@ -126,7 +127,7 @@ class Settings:
         None, "train nothing: measure blocks on all devices, links between hosts, and write a --profile", metavar="FILE"
     )
     dry_run: bool = flag(False, "train nothing: say what every stage needs of memory")
-    evaluate: bool = flag(False, "train nothing: validate what --resume names, or the weights that a run begins with")
+    evaluate: bool = flag(False, "train nothing: validate the weights of --resume, else of --init")
     bandwidth: float | None = flag(  # bytes per second
         None, "between stages, for the balance: 12.3GB or 10Gbit", convert=parse_bandwidth, metavar="RATE", above=0
     )
@@ -165,7 +166,7 @@ class Settings:
         choices=("sgd", "adamw", "lars", "lamb", "lbsgd", "adam", "rmsprop", "adagrad", "signum"),
         instead={"bert": "adamw"},
     )
-    learning_rate: float = flag(0.1, "after the warm-up", above=0, instead={"bert": 1e-4})
+    learning_rate: float = flag(0.1, "after the warm-up", least=0, instead={"bert": 1e-4})
     scale_lr: str = flag(
         "none",
         "multiply the rate with the batches of an update, or with their root",

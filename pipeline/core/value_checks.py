@@ -17,6 +17,8 @@ def check_values(settings: Any, flags: Iterable[Flag], *, tasks: Sequence[str]) 
         each.check(getattr(settings, each.field), settings.task)
     if settings.test_io not in (0, 1):
         raise UserError(f"--test-io {settings.test_io}: give 0 (train) or 1 (only read, and print samples/s)")
+    if settings.pooling is not None and settings.model != "mxnet-googlenet":
+        raise UserError(f"--pooling with --model {settings.model}: only mxnet-googlenet has it; leave it out")
     for name, share in (("momentum", settings.momentum), ("dropout", settings.dropout)):
         if share >= 1:
             raise UserError(f"{option(name)} {share:g}: expected a number from 0 to below 1")

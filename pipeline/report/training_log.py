@@ -329,7 +329,7 @@ class TrainingLog:
     def validated(self, batches: int, sums: dict[str, float]) -> None:
         """A validation is over; `sums` are those of this pipeline's share."""
         total = self._listeners.total(sums)
-        epoch = (batches - 1) // self._calendar.batches_per_epoch
+        epoch = max(0, batches - 1) // self._calendar.batches_per_epoch  # --evaluate may come before any batch
         self.log.validation(epoch=epoch, update=self._calendar.updates_after(batches), sums=total)
 
     def _show_progress(self, batches: int) -> None:

@@ -72,6 +72,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "trace": None,
         "checkpoint_errors": "stop",
         # Absent from release 1cac1df as well.
+        "pooling": lambda stored: "ceil" if stored.get("model") == "mxnet-googlenet" else None,
     }
 )
 
