@@ -11,6 +11,7 @@ import dataclasses
 from typing import Any
 
 from pipeline.core.catalogue import Chosen
+from pipeline.core.default import Default
 from pipeline.core.flags import NAMES, flag, flags_of, to_values
 from pipeline.core.flags import option as option
 from pipeline.core.option_values import (
@@ -38,10 +39,10 @@ from pipeline.sync.catalogue import (
     LOCAL,
     MIXING,
     SERVED,
-    SYNCHRONISERS,
     USUAL_TREE,
     chosen,
-    spelt,
+    sync_choices,
+    sync_option,
 )
 from pipeline.sync.checks import check_replicas
 from pipeline.sync.compression.catalogue import COMPRESSORS
@@ -166,7 +167,7 @@ class Settings:
         choices=("sgd", "adamw", "lars", "lamb", "lbsgd", "adam", "rmsprop", "adagrad", "signum"),
         instead={"bert": "adamw"},
     )
-    learning_rate: float = flag(0.1, "after the warm-up", least=0, instead={"bert": 1e-4})
+    learning_rate: float = flag(Default(0.1), "after the warm-up", least=0, instead={"bert": Default(1e-4)})
     scale_lr: str = flag(
         "none",
         "multiply the rate with the batches of an update, or with their root",
@@ -181,7 +182,7 @@ class Settings:
         choices=("linear", "power2", "sqrt", "lars"),
         rules=("lbsgd",),
     )
-    momentum: float = flag(0.9, "of sgd, lars, lbsgd and signum", least=0)
+    momentum: float = flag(Default(0.9), "of sgd, lars, lbsgd and signum; some synchronisers default to less", least=0)
     nesterov: bool = flag(False, "Nesterov's momentum")
     adam_betas: tuple[float, float] = flag(
         (0.9, 0.999),
@@ -220,12 +221,7 @@ class Settings:
     lr_power: float | None = flag(None, "of what is left of the run, by which poly falls (default: 2)", above=0)
 
     sync: str | None = flag(
-        None,
-        f"what keeps them together: {NAMES} (default: allreduce)",
-        group="replicas",
-        choices=SYNCHRONISERS,
-        own=True,
-        convert=spelt,
+        None, f"{NAMES} (default: allreduce)", group="replicas", choices=sync_choices, own=True, convert=sync_option
     )
     team: int = flag(
         1,
@@ -292,6 +288,10 @@ class Settings:
         convert=parse_stepsize,
         above=0,
         of=("parallel_choco", "parallel_choco_v", "deep_squeeze", "motef", "beer"),
+    )
+    motef_lambda: float = flag(0.1, "weight of the newest gradient in MoTEF's momentum", above=0, of=("motef",))
+    momentum_order: str | None = flag(
+        None, "relative to compression (default: after)", choices=("before", "after"), of=("ef_sgd",), rules=("sgd",)
     )
     compress_together: int = flag(
         0,

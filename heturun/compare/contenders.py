@@ -17,7 +17,7 @@ from pipeline.core.catalogue import meant
 from pipeline.core.flags import option
 from pipeline.core.shipped import NEEDS, PROFILES
 from pipeline.errors import UserError
-from pipeline.sync.catalogue import STORE_OPTIONS, SWITCHES, SYNCHRONISERS, spelt
+from pipeline.sync.catalogue import STORE_OPTIONS, SWITCHES, SYNCHRONISERS, spelt, sync_option
 
 EVEN = "0"  # the --hetero that slows nobody
 ALL = "all"
@@ -91,7 +91,7 @@ def read_contender(text: str) -> Contender:
             f"--run {text}: choose from {', '.join(SYNCHRONISERS)}, or write 'LABEL: --any --flags'"
             f"{meant(spelt(name), SYNCHRONISERS)}"
         )
-    words = ["--sync", spelt(name)]
+    words = ["--sync", sync_option(name)]
     for part in re.split(r",(?=[a-z])", rest) if rest else ():  # a comma inside a value stands before a number
         field, equals, value = part.partition("=")
         words += [option(field), value] if equals else [option(field)]

@@ -7,17 +7,20 @@
 The last is Lin, Karimireddy, Stich, Jaggi, "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
 Heterogeneous Data", ICML 2021, algorithm 1: x_before are the weights before the update, x_after those after the
 mixing, b is the optimiser's momentum. It costs no message. (`average` mixes momenta like weights, as a part of them.)
+
+`DecayFirstReducer` serves synchronisers that apply the momentum themselves, before they compress.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from pipeline.replicas.flat_state import StageVector
+from pipeline.stage.executor import Reducer
 from pipeline.stage.stage import Stage
 
 BUFFER = "momentum_buffer"  # SGD's, which becomes b m + gradient in an update
@@ -71,3 +74,20 @@ class QuasiGlobalMomentum:
                 state[BUFFER].copy_(way[slot.name]).mul_(1 - self._b)
                 if m is not None:
                     state[BUFFER].add_(m, alpha=self._b)
+
+
+class DecayFirstReducer:
+    """Adds L2 weight decay to this replica's gradients before `reducer` combines them; otherwise it is `reducer`."""
+
+    def __init__(self, reducer: Reducer, stage: Stage, *, weight_decay: float) -> None:
+        self._reducer, self._stage, self._weight_decay = reducer, stage, weight_decay
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reducer, name)
+
+    def finish(self) -> None:
+        gradients, everywhere = self._stage.weights.gradients, self._stage.options.decay_norm_and_bias
+        for index, (gradient, leaf) in enumerate(zip(gradients, self._stage.weights.newest.leaves, strict=True)):
+            if gradient is not None and (everywhere or leaf.dim() > 1):
+                gradients[index] = gradient.add(leaf.detach(), alpha=self._weight_decay)
+        self._reducer.finish()

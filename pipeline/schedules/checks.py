@@ -7,6 +7,10 @@ from typing import Any
 from pipeline.core.own_file import is_own
 from pipeline.errors import UserError
 
+STALE_SCHEDULES = ("pipedream", "hetpipe")
+RISKY_STALENESS = 3  # updates between a forward and its backward on the first stage
+SAFE_MOMENTUM, SAFE_LEARNING_RATE = 0.5, 0.01
+
 
 def check_schedule(settings: Any, *, splits_batches: bool) -> None:
     """Raises `UserError`; `splits_batches` is the schedule's, and one of the user's own may do either."""
@@ -31,3 +35,19 @@ def check_schedule(settings: Any, *, splits_batches: bool) -> None:
             f"--batchnorm deferred with --pipeline {settings.pipeline}: it gathers the statistics of "
             "a batch's micro-batches; choose gpipe or 1f1b"
         )
+
+
+def staleness_warning(settings: Any, *, stages: int) -> str:
+    """Return a warning if SGD's momentum and learning rate are too high for PipeDream's stale gradients, else ""."""
+    staleness = (stages - 1) // settings.accumulate
+    if settings.pipeline not in STALE_SCHEDULES or settings.optimizer != "sgd" or staleness < RISKY_STALENESS:
+        return ""
+    if settings.momentum <= SAFE_MOMENTUM or settings.learning_rate <= SAFE_LEARNING_RATE:
+        return ""
+    synchronous = ", or use --pipeline 1f1b" if settings.pipeline == "pipedream" else ""
+    return (
+        f"warning: --pipeline {settings.pipeline} with {stages} stages applies gradients up to {staleness} updates "
+        f"late, which can cost much accuracy at momentum {settings.momentum:g} and learning rate "
+        f"{settings.learning_rate:g}; give --momentum {SAFE_MOMENTUM:g} or --learning-rate {SAFE_LEARNING_RATE:g}"
+        f"{synchronous}"
+    )

@@ -30,6 +30,7 @@ class Sync(CatalogueEntry):
     buckets: it compresses parameter by parameter, or several as one by `--compress-together`.
     local: replicas may exchange after several `--local-steps` only.
     schedule: `--pipeline` of this name asks for it. beside: options that it cannot do without, or does badly.
+    momentum, learning_rate: its defaults under SGD, where those of the options do not train; None: theirs.
     footprint: its memory with the usual compressor, and two neighbours, as `bench/footprint.py` measures it.
     neighbour: what each further one adds, where it gossips; whole_mean: but on the complete graph it takes the mean of
     all, in chunks. varying: what it adds where there are so many replicas that its groups are of several sizes.
@@ -45,6 +46,8 @@ class Sync(CatalogueEntry):
     local: bool = False
     schedule: str = ""
     beside: tuple[str, ...] = ()
+    momentum: float | None = None
+    learning_rate: float | None = None
     footprint: Footprint = AVERAGING
     neighbour: Footprint = ONE_VECTOR
     whole_mean: bool = False
@@ -95,7 +98,8 @@ SYNCHRONISERS: dict[str, Sync] = {
     "ef_sgd": Sync(
         home="pipeline.sync.from_settings:ef_sgd",
         help="error-feedback SGD: gradients, all with all, before every update, made small by `--compressor`; what "
-        "that leaves out is added to the next ones",
+        "that leaves out is added to the next ones. `ef_sign_sgd` is the same with `--momentum-order before`, as in "
+        "ChocoSGD",
         mixes=False,
         compresses=True,
         buckets=True,
@@ -106,6 +110,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         help="EF21 with momentum: replicas tell all others, made small by `--compressor`, how their gradients have "
         "changed, so that nothing is left out in the end; for replicas whose data differ",
         beside=("--momentum", "0"),
+        momentum=0.0,
         mixes=False,
         compresses=True,
         buckets=True,
@@ -114,8 +119,10 @@ SYNCHRONISERS: dict[str, Sync] = {
     "signum": Sync(
         home="pipeline.sync.signum:signum",
         help="Signum: replicas vote with one bit per weight, by the sign of their momentum, and all follow the "
-        "majority by `--learning-rate`, which has to be small; with `--momentum 0`",
+        "majority by `--learning-rate`, which has to be small",
         beside=("--momentum", "0"),
+        momentum=0.0,
+        learning_rate=0.003,
         mixes=False,
         footprint=Footprint(1.1, 3.2, 4.2),
     ),
@@ -123,6 +130,8 @@ SYNCHRONISERS: dict[str, Sync] = {
         home="pipeline.sync.signum:sign_sgd",
         help="signSGD: the same, but a weight goes by the mean of the votes, the farther the more agree",
         beside=("--momentum", "0"),
+        momentum=0.0,
+        learning_rate=0.003,
         mixes=False,
         footprint=Footprint(1.1, 3.2, 4.2),
     ),
@@ -139,6 +148,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         help="Deep Gradient Compression: the largest numbers of everybody's momentum, all with all, before every "
         "update; `--compressor top-k:0.001` of them, and the rest when it has become large. With `--optimizer sgd`; "
         "`--compress-warmup`, `--clip-local-norm`, `--unmasked-momentum`",
+        learning_rate=0.05,
         mixes=False,
         compresses=True,
         buckets=True,
@@ -165,6 +175,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         home="pipeline.sync.from_settings:dist_async",
         help="parameter server, as `--kvstore dist_async`: servers make an update with every gradient at once, and "
         "nobody waits; `--async-rule` for old gradients",
+        momentum=0.0,
         mixes=False,
         servers=True,
         footprint=Footprint(6.2, 7.2, 11.1),
@@ -235,8 +246,9 @@ SYNCHRONISERS: dict[str, Sync] = {
     "motef": Sync(
         home="pipeline.sync.motef:motef",
         help="MoTEF, for replicas whose data differ: neighbours tell each other, made small by `--compressor`, how "
-        "their weights and the gradients that they follow go on; with `--momentum 0`",
+        "their weights and the gradients that they follow go on; `--motef-lambda`",
         beside=("--momentum", "0"),
+        momentum=0.0,
         gossips=True,
         compresses=True,
         buckets=True,
@@ -247,6 +259,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         home="pipeline.sync.motef:beer",
         help="BEER: the same without MoTEF's own momentum",
         beside=("--momentum", "0"),
+        momentum=0.0,
         gossips=True,
         compresses=True,
         buckets=True,
@@ -277,7 +290,8 @@ SYNCHRONISERS: dict[str, Sync] = {
         footprint=Footprint(4.2, 6.2, 7.9),
     ),
 }
-ALSO = {"sgd": "d_psgd", "ef_sign_sgd": "ef_sgd"}  # names that ChocoSGD has for them
+EF_SIGN_SGD = "ef_sign_sgd"  # ef_sgd with momentum before compression
+ALSO = {"sgd": "d_psgd", EF_SIGN_SGD: "ef_sgd"}  # names that ChocoSGD has for them
 SHORTER = {"choco": "parallel_choco"}
 SWITCHES = Chosen(SYNCHRONISERS, lambda sync: sync.short)
 ELASTIC = Chosen(SYNCHRONISERS, lambda sync: sync.elastic)
@@ -302,6 +316,26 @@ def spelt(given: str) -> str:
         return given
     name = given.replace("-", "_")
     return {**ALSO, **SHORTER}.get(name, name)
+
+
+def sync_option(given: str) -> str:
+    """The value of `--sync` for a name: like `spelt`, but `ef_sign_sgd` stays, since it also sets the momentum order.
+
+    >>> sync_option("local-sgd"), sync_option("ef-sign-sgd")
+    ('local_sgd', 'ef_sign_sgd')
+    """
+    return EF_SIGN_SGD if given.replace("-", "_") == EF_SIGN_SGD else spelt(given)
+
+
+def sync_choices(task: str) -> tuple[str, ...]:
+    """The values of `--sync`, which are the same for every task."""
+    return (*SYNCHRONISERS, EF_SIGN_SGD)
+
+
+def momentum_order(given: Given) -> str:
+    """Whether SGD's momentum is applied "before" or "after" compression."""
+    usual = "before" if given("sync") == EF_SIGN_SGD and given("optimizer") == "sgd" else "after"
+    return str(given("momentum_order") or usual)
 
 
 def local_steps_of(name: str, given: int | None = None) -> int:

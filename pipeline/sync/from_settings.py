@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from pipeline.sync.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.allreduce import AllReduce
-from pipeline.sync.catalogue import local_steps_of
+from pipeline.sync.catalogue import local_steps_of, momentum_order
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.dist_async import SQUARES, DistAsync
 from pipeline.sync.dist_sync import DistSync
@@ -43,6 +43,12 @@ class SyncSettings(Protocol):
 
     @property
     def synchroniser(self) -> str: ...
+    @property
+    def sync(self) -> str | None: ...
+    @property
+    def momentum_order(self) -> str | None: ...
+    @property
+    def motef_lambda(self) -> float: ...
     @property
     def seed(self) -> int: ...
     @property
@@ -150,7 +156,15 @@ def local_sgd(settings: SyncSettings) -> Synchroniser:
 
 def ef_sgd(settings: SyncSettings) -> Synchroniser:
     compressor = make_compressor(_compressor(settings) or "sign", settings)
-    return EfSgd(compressor, unit=1 / _of_sums(settings), seed=settings.seed)
+    momentum = settings.momentum if momentum_comes_first(settings) else 0.0
+    return EfSgd(
+        compressor, unit=1 / _of_sums(settings), seed=settings.seed, momentum=momentum, nesterov=settings.nesterov
+    )
+
+
+def momentum_comes_first(settings: SyncSettings) -> bool:
+    """Whether weight decay and momentum are applied before compression, and so not by the optimiser."""
+    return momentum_order(lambda field: getattr(settings, field)) == "before"
 
 
 def hetpipe(settings: SyncSettings) -> Synchroniser:

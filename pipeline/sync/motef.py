@@ -20,6 +20,7 @@ from torch import Tensor
 from pipeline.core.group import Group
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
+from pipeline.errors import UserError
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.dialogue import Dialogue, Standing
 from pipeline.sync.gossip import Gossip, Neighbours, topology_of
@@ -121,11 +122,14 @@ class Motef(Gossip):
         return x
 
 
-def motef(settings: SyncSettings, *, follow: float = 0.1) -> Motef:
+def motef(settings: SyncSettings, *, follow: float | None = None) -> Motef:
+    """Raises `UserError` for a lambda above 1."""
+    if settings.motef_lambda > 1:
+        raise UserError(f"--motef-lambda {settings.motef_lambda:g}: expected a number above 0 and up to 1, as 0.1")
     return Motef(
         topology_of(settings),
         compressor_of_copies(settings),
-        follow=follow,
+        follow=settings.motef_lambda if follow is None else follow,
         stepsize=fixed_stepsize(settings),
         afterwards=settings.momentum if settings.optimizer == "sgd" else 0.0,
     )

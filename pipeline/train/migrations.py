@@ -72,6 +72,8 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "trace": None,
         "checkpoint_errors": "stop",
         # Absent from release 1cac1df as well.
+        "motef_lambda": 0.1,
+        "momentum_order": None,  # "after": `sync` was stored as ef_sgd for ef_sign_sgd, too
         "pooling": lambda stored: "ceil" if stored.get("model") == "mxnet-googlenet" else None,
     }
 )

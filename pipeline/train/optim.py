@@ -21,6 +21,7 @@ from pipeline.stage.kept_gradients import KeptGradients
 from pipeline.stage.optimizers import make_optimizer
 from pipeline.stage.stage import OptimizerFactory
 from pipeline.sync import make_synchroniser
+from pipeline.sync.from_settings import momentum_comes_first
 from pipeline.train.large_batch import multipliers
 
 LearningRate = Callable[[int], float]  # the number of an update, from 0 -> its rate
@@ -34,6 +35,10 @@ def optimizer_of(settings: Settings) -> OptimizerFactory:
     """The update rule that the settings ask for; where servers update, only their gradients are kept here."""
     if make_synchroniser(settings).updates_elsewhere:
         return KeptGradients
+    if momentum_comes_first(settings):
+        return make_optimizer(
+            "sgd", learning_rate=settings.learning_rate, momentum=0.0, weight_decay=settings.weight_decay
+        )
     return make_optimizer(
         settings.optimizer,
         learning_rate=settings.learning_rate,

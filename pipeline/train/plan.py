@@ -23,6 +23,7 @@ from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
 from pipeline.models.smallest import least_samples
 from pipeline.report.writers import ScalarWriter
+from pipeline.schedules.checks import staleness_warning
 from pipeline.schedules.orders import Schedule
 from pipeline.schedules.own import schedule_of
 from pipeline.schedules.shape import Shape
@@ -35,6 +36,7 @@ from pipeline.stage.seeding import GENERATOR_LOCK
 from pipeline.stage.tied import Tie
 from pipeline.sync import make_synchroniser
 from pipeline.train.resuming import Begun
+from pipeline.train.sgd_defaults import with_sgd_defaults
 
 EVEN = Slowdowns()  # nobody is slowed down
 AMP = {"off": None, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -137,6 +139,11 @@ def plan_run(
         DeadlockError: programs that would wait for each other for ever.
     """
     position = BEGINNING if begun is None else begun.position
+    if not settings.evaluate:
+        stored = {} if begun is None else begun.settings
+        settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored, say=say)
+        if warning := staleness_warning(settings, stages=len(counts)):
+            say(warning)
     with GENERATOR_LOCK:  # blocks are built for a look at them
         tie = tie_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
         least = least_in_microbatch(settings, task, position, pipelines=pipelines)

@@ -17,7 +17,7 @@ from pipeline.core.catalogue import meant
 from pipeline.core.topologies.catalogue import spelt_as_here
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS as OURS
-from pipeline.sync.catalogue import ALLREDUCE, ALSO, LOCAL, SYNCHRONISERS, spelt
+from pipeline.sync.catalogue import ALLREDUCE, ALSO, EF_SIGN_SGD, LOCAL, SYNCHRONISERS, spelt, sync_option
 
 COMPRESSORS: Mapping[str, str] = {
     "sign": "sign",
@@ -71,7 +71,7 @@ def together_words(asked: Asked) -> Iterator[str]:
     if asked["n_mpi_process"] == 1:
         return
     sync = SYNCHRONISERS[name]
-    yield from ("--sync", name)
+    yield from ("--sync", EF_SIGN_SGD if sync_option(asked["optimizer"]) == EF_SIGN_SGD else name)
     if name in LOCAL and (asked["local_step"] > 1 or not sync.gossips):
         yield from ("--local-steps", str(asked["local_step"]))
     if asked["n_sub_process"] > 1 and name != ALLREDUCE:

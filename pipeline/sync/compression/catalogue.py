@@ -16,10 +16,12 @@ class Compression(CatalogueEntry):
     """`home` makes one: of nothing, or of a number where it has one: NAME:NUMBER; `number` is that of NAME alone.
 
     of_matrices: it needs the shapes of parameters, which servers do not keep.
+    coarse: a message leaves out much of its input, which error feedback then delivers several updates late.
     """
 
     number: float | None = None
     of_matrices: bool = False
+    coarse: bool = False
 
 
 COMPRESSORS: dict[str, Compression] = {
@@ -42,12 +44,14 @@ COMPRESSORS: dict[str, Compression] = {
     ),
     "top-k": Compression(
         home="pipeline.sync.compression.top_k:TopK",
+        coarse=True,
         help="the largest numbers of each parameter and where they stand; `top-k:0.01`, one in a hundred, is a 50th of "
         "the bytes, and what `top-k` means",
         number=0.01,
     ),
     "random-k": Compression(
         home="pipeline.sync.compression.random_k:RandomK",
+        coarse=True,
         help="numbers that chance chooses, from a seed that is sent with them: `random-k:0.01` is a 100th of the bytes",
         number=0.01,
     ),
@@ -78,21 +82,25 @@ COMPRESSORS: dict[str, Compression] = {
     ),
     "2bit": Compression(
         home="pipeline.sync.compression.two_bit:TwoBit",
+        coarse=True,
         help="MXNet's: two bits per number, the threshold T with its sign or nothing: a 16th of the bytes. `2bit:0.5` "
         "is what `2bit` means; T is compared with gradients added up over a batch",
         number=0.5,
     ),
     "ternary": Compression(
         home="pipeline.sync.compression.ternary:Ternary",
+        coarse=True,
         help="two bits per number, too: the mean size of the larger ones of a parameter with a sign, or nothing. There "
         "is no threshold to choose",
     ),
     "sign": Compression(
         home="pipeline.sync.compression.sign:ScaledSign",
+        coarse=True,
         help="one bit per number, its sign, and their mean size per parameter: a 32nd of the bytes",
     ),
     "onebit": Compression(
         home="pipeline.sync.compression.onebit:OneBit",
+        coarse=True,
         help="1-bit SGD: the sign, and the mean of the positive and of the negative numbers of each parameter",
     ),
     "low-rank": Compression(

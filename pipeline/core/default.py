@@ -1,0 +1,5 @@
+"""Tells an option's default from the same number given by the user."""
+
+
+class Default(float):
+    """The default of an option. It acts as the number, but a run may replace it with one that suits it better."""

@@ -1,0 +1,116 @@
+"""Momentum, learning rate and momentum order of a run whose user did not set them.
+
+Each comes from the first of these that has it:
+
+    1. the command line, or a value passed to `Settings`
+    2. the checkpoint that is resumed, unless the run changes to a synchroniser with another default
+    3. the synchroniser's defaults, under `--optimizer sgd`
+    4. the default of the option
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from pipeline.core.default import Default
+from pipeline.core.flags import option
+from pipeline.settings import Settings
+from pipeline.sync.catalogue import SYNCHRONISERS, chosen, momentum_order
+from pipeline.sync.compression.catalogue import COMPRESSORS
+
+FIELDS = ("momentum", "learning_rate")
+REDUCED_MOMENTUM = 0.5
+# Error feedback delivers part of each gradient late, which acts like additional momentum.
+DELAYED_BY_COMPRESSION = ("ef_sgd", "dist_sync", "hetpipe")
+
+
+def with_sgd_defaults(
+    settings: Settings, *, pipelines: int, synchronised: bool, stored: Mapping[str, Any], say: Callable[[str], None]
+) -> Settings:
+    """Return the settings with final values for momentum, learning rate and momentum order.
+
+    Args:
+        synchronised: whether the synchroniser runs at all; a single pipeline usually trains without it.
+        stored: the settings of the checkpoint that is resumed; empty for a new run.
+        say: gets one line if a value differs from the default of its option.
+    """
+    settings = _with_order(settings, synchronised=synchronised, stored=stored, say=say)
+    defaults = synchroniser_defaults(settings.to_values(), pipelines=pipelines)
+    defaults_before = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
+    final: dict[str, Any] = {}
+    kept, lowered = {}, {}
+    for name, usual in _unset(settings).items():
+        fresh = min(usual, defaults.get(name, usual)) if synchronised else usual
+        inherits = name in stored and defaults_before.get(name) == defaults.get(name)
+        value = float(stored[name]) if inherits else fresh
+        if name == "momentum" and not value and (settings.nesterov or settings.sync_momentum == "quasi-global"):
+            value = fresh = fresh or REDUCED_MOMENTUM  # these options need a momentum
+        final[name] = value
+        if value != fresh:
+            kept[name] = value
+        elif value != usual:
+            lowered[name] = value
+    if kept:
+        say(f"keeping {_as_options(kept)} from the checkpoint; set {_names(kept)} to override")
+    if lowered:
+        say(f"using {_as_options(lowered)} by default for {_described(settings)}; set {_names(lowered)} to override")
+    return replace(settings, **final)
+
+
+def synchroniser_defaults(values: Mapping[str, Any], *, pipelines: int) -> dict[str, float]:
+    """Return the SGD defaults of the synchroniser that `values`, as from `Settings.to_values`, select.
+
+    >>> synchroniser_defaults({"optimizer": "sgd", "sync": "signum"}, pipelines=4)
+    {'momentum': 0.0, 'learning_rate': 0.003}
+    """
+    name = chosen(values.get)
+    entry = SYNCHRONISERS.get(name)
+    if entry is None or values["optimizer"] != "sgd":
+        return {}
+    if name == "dist_async" and pipelines == 1:  # no gradient is stale
+        return {"momentum": REDUCED_MOMENTUM} if _is_coarse(name, values) else {}
+    found = {field: value for field in FIELDS if (value := getattr(entry, field)) is not None}
+    if name in DELAYED_BY_COMPRESSION and _is_coarse(name, values) and momentum_order(values.get) == "after":
+        found["momentum"] = REDUCED_MOMENTUM
+    return found
+
+
+def _is_coarse(name: str, values: Mapping[str, Any]) -> bool:
+    usual = "sign" if name == "ef_sgd" else "none"
+    given = "2bit" if values.get("gc_type") == "2bit" else values.get("compressor") or usual
+    compressor = COMPRESSORS.get(given.partition(":")[0])
+    return compressor is not None and compressor.coarse
+
+
+def _with_order(
+    settings: Settings, *, synchronised: bool, stored: Mapping[str, Any], say: Callable[[str], None]
+) -> Settings:
+    """Make ef_sgd's momentum order explicit, so that checkpoints record it."""
+    if settings.synchroniser != "ef_sgd" or settings.optimizer != "sgd":
+        return settings
+    if not synchronised:  # nothing is compressed, and the optimiser applies the momentum
+        return replace(settings, momentum_order="after")
+    order = momentum_order(lambda field: getattr(settings, field))
+    if settings.momentum_order is None and chosen(stored.get) == "ef_sgd" and momentum_order(stored.get) != order:
+        order = momentum_order(stored.get)
+        say(f"keeping --momentum-order {order} from the checkpoint; set --momentum-order to override")
+    return replace(settings, momentum_order=order)
+
+
+def _unset(settings: Settings) -> dict[str, float]:
+    return {name: float(value) for name in FIELDS if isinstance(value := getattr(settings, name), Default)}
+
+
+def _as_options(values: Mapping[str, float]) -> str:
+    return " ".join(f"{option(name)} {value:g}" for name, value in values.items())
+
+
+def _names(values: Mapping[str, float]) -> str:
+    return " or ".join(map(option, values))
+
+
+def _described(settings: Settings) -> str:
+    compressor = settings.compressor if settings.gc_type == "none" else settings.gc_type
+    return settings.synchroniser + (f" with the {compressor} compressor" if compressor else "")
