@@ -60,6 +60,12 @@ class Collectives(Protocol):
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         """Every rank's `value` in the order of ranks, on rank 0 (if that is lost, on the next); None on the others."""
 
+    def reference_value(self, mine: Any) -> Any:
+        """The value of one rank, the same for all; for use at the start. Ranks that join later get it, too."""
+
+    def first_problem(self, mine: str | None) -> str | None:
+        """The message of the lowest rank that has one; for use at the start. A rank that joins later gets its own."""
+
     def any_of(self, mine: bool) -> bool:
         """Whether any rank says so, when all have come."""
 
@@ -154,6 +160,14 @@ class FixedCollectives:
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         with self.world.waiting("gathering results", range(self.world.size)):
             return gather_values_at(value, self._everyone(), receiver=0)
+
+    def reference_value(self, mine: Any) -> Any:
+        return self.broadcast_from_zero(mine)
+
+    def first_problem(self, mine: str | None) -> str | None:
+        with self.world.waiting("the checks at the start", range(self.world.size)):
+            problems: list[str | None] = gather_values(mine, self._everyone())
+        return next((problem for problem in problems if problem is not None), None)
 
     def _everyone(self) -> dist.ProcessGroup | None:
         return None if self.world.size == 1 else dist.group.WORLD

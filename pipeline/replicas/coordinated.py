@@ -291,6 +291,19 @@ class CoordinatedCollectives:
         rows: dict[int, Any] | None = self.assembly.gather("to zero", mine, scope="all", fold="rows to first")
         return None if rows is None else [rows[rank] for rank in sorted(rows)]
 
+    def reference_value(self, mine: Any) -> Any:
+        """The value that reached the coordinator first, so that no particular rank has to be alive."""
+        with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
+            return self.assembly.agree("reference", mine)
+        return mine
+
+    def first_problem(self, mine: str | None) -> str | None:
+        if not self.late:
+            with suppress(Fenced):
+                problem: str | None = self.assembly.gather("problem", mine, scope="all", fold="given")
+                return problem or mine
+        return mine
+
     def any_of(self, mine: bool) -> bool:
         """Whether any rank says so, when all who are live have come."""
         return bool(self.assembly.gather("any of", mine, scope="all", fold="any"))

@@ -5,16 +5,56 @@ Dropout of micro-batch 5 in block 3 is then the same in one process, in four sta
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Sequence
-from threading import Lock
+from threading import Lock, get_ident
 from typing import Any, Protocol, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
 T = TypeVar("T")
 WATCHED = 2  # forwards of a part, before it is believed to draw nothing
-GENERATOR_LOCK = Lock()  # torch's generators belong to the process; stages may be threads of one
+
+
+class OwnedLock:
+    """A non-reentrant lock that can tell whether the calling thread holds it."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._owner: int | None = None
+
+    def acquire(self, blocking: bool = True) -> bool:
+        acquired = self._lock.acquire(blocking)
+        if acquired:
+            self._owner = get_ident()
+        return acquired
+
+    def release(self) -> None:
+        self._owner = None
+        self._lock.release()
+
+    def locked(self) -> bool:
+        return self._lock.locked()
+
+    def held_by_this_thread(self) -> bool:
+        return self._owner == get_ident()
+
+    def __enter__(self) -> None:
+        self.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+GENERATOR_LOCK = OwnedLock()  # the global generators belong to the process; stages may be threads of one
+
+
+def python_and_numpy_states() -> tuple[object, ...]:
+    """Return the states of the global generators of `random` and NumPy, in a form that `==` can compare."""
+    numpy_state = np.random.get_bit_generator().state["state"]
+    return random.getstate(), [np.asarray(value).tolist() for value in numpy_state.values()]
 
 
 class Generator(Protocol):
@@ -61,9 +101,10 @@ class Draws:
             self._sow(seed)
             if part in self._drawing:
                 return function(*arguments)
-            before = self._states()
+            before, others = self._states(), python_and_numpy_states()  # samples are read under seeds of those, too
             result = function(*arguments)
-            self._note(part, drew=not all(map(torch.equal, before, self._states())))
+            unchanged = all(map(torch.equal, before, self._states())) and others == python_and_numpy_states()
+            self._note(part, drew=not unchanged)
         return result
 
     def _sow(self, seed: int) -> None:

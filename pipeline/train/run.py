@@ -39,6 +39,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.catalogue import SERVED, is_elastic
 from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.archive import check_empty
+from pipeline.train.data_check import check_same_data
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.measuring import costs_to_cut_by, device_costs, measure
@@ -47,6 +48,7 @@ from pipeline.train.optim import scaled
 from pipeline.train.outputs import Output, outputs_of, rescue_weights, try_outputs
 from pipeline.train.plan import EVEN, RunPlan, Task, plan_run
 from pipeline.train.resuming import Begun, find_begun
+from pipeline.train.seeded_samples import with_seeded_samples
 from pipeline.train.threads import run_threads
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport
@@ -78,6 +80,7 @@ def train(settings: Settings, task: Task, world: World) -> None:
         if world.rank == 0:
             look_ahead(settings, task, world, elastic=elastic)
         return
+    task = with_seeded_samples(task, settings.seed)
     if world.identity.threads and (settings.evaluate or settings.measure):
         asked = "--evaluate" if settings.evaluate else "heturun profile"
         raise UserError(f"{asked} with --launcher threads: workers there only train; give --launcher local")
@@ -126,6 +129,7 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     say(describe_run(plan, world))
     check_memory(plan, task, world, print_line, profile=profile)
     others.connect()
+    check_same_data(task, others)
     if not others.late:  # else the others are training already, and what they need is there
         outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
         try_outputs(outputs, rank=world.rank, host=world.host)

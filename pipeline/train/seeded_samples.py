@@ -1,0 +1,133 @@
+"""Seed the global random generators around a user's data code.
+
+The first stage reads a sample's input and the last stage its label, often in different processes. Both get the same
+sample only if whatever the user's code draws from `torch`, `numpy.random` and `random` follows from the same seed.
+Built-in data sets draw from generators of their own, and are not wrapped.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+from torch.utils.data import get_worker_info
+
+from pipeline.core.draw import draw
+from pipeline.data.loader import Batch, Key, Placed, Samples
+from pipeline.errors import UserError
+from pipeline.stage.seeding import GENERATOR_LOCK, python_and_numpy_states
+from pipeline.train.plan import Split, Task
+
+TRAIN, VALIDATION = 0, 1  # samples of the two splits draw different numbers
+_thread = threading.local()  # `spare`: a NumPy generator that is not in use
+
+
+def generator_lock() -> AbstractContextManager[None]:
+    """Return the lock under which stages seed the global generators, which workers that are threads share.
+
+    It may be taken again by the thread that holds it. A loader process takes no lock: it has one thread, and may have
+    been forked while another thread held the lock.
+    """
+    if GENERATOR_LOCK.held_by_this_thread() or get_worker_info() is not None:
+        return nullcontext()
+    return GENERATOR_LOCK
+
+
+@contextmanager
+def borrowed_generators() -> Iterator[None]:
+    """Give this thread the global generators of torch (CPU), NumPy and `random`, and restore them afterwards."""
+    with generator_lock():
+        torch_state, python_state = torch.default_generator.get_state(), random.getstate()
+        # Swapping NumPy's generator is much faster than copying its state.
+        numpy_generator = np.random.get_bit_generator()
+        spare = getattr(_thread, "spare", None) or np.random.MT19937(0)
+        np.random.set_bit_generator(spare)
+        _thread.spare = None  # a nested call needs another
+        try:
+            yield
+        finally:
+            _thread.spare = spare
+            np.random.set_bit_generator(numpy_generator)
+            random.setstate(python_state)
+            torch.default_generator.set_state(torch_state)
+
+
+@contextmanager
+def seeded_for_loading(seed: int) -> Iterator[None]:
+    """Run the body as after `torch.manual_seed(seed)`, `numpy.random.seed(seed)` and `random.seed(seed)`."""
+    with borrowed_generators():
+        torch.default_generator.manual_seed(seed % 2**64)
+        np.random.seed(seed % 2**32)
+        random.seed(seed)
+        yield
+
+
+@contextmanager
+def seeded_for_sample(seed: int, split: int, key: Key) -> Iterator[None]:
+    """Run the body with global generators that depend on the seed, the split, the epoch and the index alone."""
+    epoch, index = key if isinstance(key, tuple) else (0, key)
+    bits = draw(seed, split, int(epoch), int(index))
+    with borrowed_generators():
+        # All three are Mersenne Twisters: with one seed, torch and NumPy would draw the same numbers.
+        torch.default_generator.manual_seed(bits)  # uses the low 32 bits
+        np.random.seed(bits >> 31)
+        random.seed(bits)
+        yield
+
+
+@dataclass(frozen=True, eq=False)
+class SeededSamples:
+    """Inputs or targets that are read under `seeded_for_sample`."""
+
+    samples: Samples
+    seed: int
+    split: int
+
+    def __len__(self) -> int:
+        return len(self.samples)
+
+    def __getitem__(self, key: Key) -> Batch:
+        with seeded_for_sample(self.seed, self.split, key):
+            return self.samples[key]
+
+    def place(self, index: int) -> str:
+        return self.samples.place(index) if isinstance(self.samples, Placed) else f"sample {index}"
+
+
+@dataclass(frozen=True)
+class _SeededSplit:
+    inputs: Samples
+    targets: Samples
+    size: int
+
+
+def with_seeded_samples(task: Task, seed: int) -> Task:
+    """Return `task` with seeded samples in each split whose first sample draws from a global generator.
+
+    This covers scripts that build their own `Task`. What `--dataset FILE.py:NAME` gives is seeded already.
+    """
+    train = _seeded_if_random(task.train, seed, TRAIN)
+    val = None if task.val is None else _seeded_if_random(task.val, seed, VALIDATION)
+    return task if train is task.train and val is task.val else replace(task, train=train, val=val)
+
+
+def _seeded_if_random(data: Split, seed: int, split: int) -> Split:
+    if not data.size:
+        return data
+    with seeded_for_sample(seed, split, 0):
+        before = _generator_states()
+        with suppress(UserError):  # a damaged sample is reported by the stage that needs it
+            data.inputs[0, 0]
+            data.targets[0, 0]
+        if _generator_states() == before:
+            return data
+    return _SeededSplit(SeededSamples(data.inputs, seed, split), SeededSamples(data.targets, seed, split), data.size)
+
+
+def _generator_states() -> tuple[object, ...]:
+    return torch.default_generator.get_state().tolist(), python_and_numpy_states()
