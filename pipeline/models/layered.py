@@ -10,23 +10,40 @@ model, so weights move to and from torchvision and transformers with `strict=Tru
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any
+from functools import cached_property
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from pipeline.errors import UserError
+from pipeline.models.boundary import caller, from_inputs
+from pipeline.models.module_copies import private_copy, tensors_of, without_data
 
 Tensors = tuple[Tensor, ...]
 
 
 @dataclass(frozen=True)
 class Block:
-    """One indivisible piece of a model: `build()` gives a module, forward(*tensors) -> Tensor or tuple."""
+    """One indivisible piece of a model: `build()` gives a module, forward(*tensors) -> Tensor or tuple.
+
+    sequential: it is a child of an `nn.Sequential`, and is called like one (`boundary.caller`).
+    """
 
     name: str
     prefix: str
     build: Callable[[], nn.Module]
+    sequential: bool = False
+
+
+class _Outline(NamedTuple):
+    skeletons: tuple[nn.Module, ...]
+    prebuilt: bool  # whether `build` may return modules that exist already
 
 
 @dataclass(frozen=True)
@@ -35,9 +52,12 @@ class LayeredModel:
 
     reference_cut: counts of body blocks for four stages, as the reference system cuts this model, or None.
     ties: full name of a borrowed parameter -> full name of its owner. The borrower is built with a parameter
-        of its own of the same shape; whoever holds both ends replaces it (`tie`), or keeps the two equal.
+        of its own of the same shape; whoever holds both ends replaces it (`tie`), or keeps the two equal. Blocks
+        that hold the same Parameter object need no entry.
     sample: batch size -> inputs of the first block, on the CPU, the same at every call.
     config: what a config.json of transformers says of the same model.
+    instance: seed -> a context in which the blocks are those of one new instance of the model, for a model whose
+        blocks are made together.
     """
 
     name: str
@@ -48,6 +68,7 @@ class LayeredModel:
     reference_cut: tuple[int, ...] | None = None
     ties: Mapping[str, str] = field(default_factory=dict)
     config: Mapping[str, Any] = field(default_factory=dict)
+    instance: Callable[[int], AbstractContextManager[object]] | None = None
 
     def __post_init__(self) -> None:
         if self.stem < 0 or self.head < 0 or self.num_body <= 0:
@@ -62,18 +83,54 @@ class LayeredModel:
         """Blocks that are neither stem nor head."""
         return len(self.blocks) - self.stem - self.head
 
+    @property
+    def skeletons(self) -> tuple[nn.Module, ...]:
+        """Every block with meta tensors, for its names and shapes; not to be run or changed."""
+        return self._outline.skeletons
+
+    @cached_property
+    def _outline(self) -> _Outline:
+        twins: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        skeletons, prebuilt = [], self.instance is not None
+        with torch.random.fork_rng(devices=()):
+            for block in self.blocks:
+                module = _build_cheaply(block)
+                module.train()  # which may freeze parameters
+                prebuilt |= not all(tensor.is_meta for tensor in tensors_of(module))
+                skeletons.append(without_data(module, twins))
+                del module  # before the next one is built
+        return _Outline(tuple(skeletons), prebuilt)
+
+
+def _build_cheaply(block: Block) -> nn.Module:
+    """Builds on the meta device where that works, else for real."""
+    try:
+        with torch.device("meta"), warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # of weights that are loaded into meta tensors
+            return block.build()
+    except Exception:  # it reads numbers, most likely; a real error is raised again below
+        pass
+    with torch.device("cpu"):
+        return block.build()
+
+
+def skeleton(model: LayeredModel, index: int) -> nn.Module:
+    """Block `index` with meta tensors, for its names and shapes; not to be run or changed."""
+    return model.skeletons[index]
+
 
 class Chain(nn.Module):
     """Neighbouring blocks as one module; it returns what the last one returns."""
 
-    def __init__(self, modules: Iterable[nn.Module]) -> None:
+    def __init__(self, modules: Iterable[nn.Module], *, sequential: bool = False) -> None:
         super().__init__()
         self.links = nn.ModuleList(modules)
+        self._sequential = sequential
 
     def forward(self, *tensors: Tensor) -> Tensor | Tensors:
-        result: Tensor | Tensors = tensors
+        result: Tensor | Tensors = from_inputs(tensors)
         for link in self.links:
-            result = link(*as_tuple(result))
+            result = caller(link, sequential=self._sequential)(result)
         return result
 
 
@@ -95,23 +152,46 @@ def build_blocks(model: LayeredModel, start: int, stop: int, seed: int) -> list[
     """
     if not 0 <= start < stop <= len(model.blocks):
         raise ValueError(f"{model.name} has blocks 0..{len(model.blocks) - 1}; asked for {start}..{stop - 1}")
+    return list(build_selected(model, range(start, stop), seed).values())
+
+
+def build_selected(model: LayeredModel, indices: Iterable[int], seed: int) -> dict[int, nn.Module]:
+    """The blocks of these numbers, as `build_blocks` builds them, all of one instance of the model."""
+    with nullcontext() if model.instance is None else model.instance(seed):
+        return {index: _build_seeded(model, index, seed) for index in indices}
+
+
+def _build_seeded(model: LayeredModel, index: int, seed: int) -> nn.Module:
     before = torch.get_rng_state()
+    torch.default_generator.manual_seed(block_seed(seed, index))  # torch.manual_seed would reseed the GPUs as well
     try:
-        return [_build_seeded(model.blocks[index], block_seed(seed, index)) for index in range(start, stop)]
+        return model.blocks[index].build()
     finally:
         torch.set_rng_state(before)
 
 
-def _build_seeded(block: Block, seed: int) -> nn.Module:
-    torch.default_generator.manual_seed(seed)  # torch.manual_seed would reseed the GPUs as well
-    return block.build()
+def scratch_blocks(model: LayeredModel) -> Iterator[nn.Module]:
+    """The blocks one by one, to be run for a measurement: nothing that is done to them reaches the training."""
+    prebuilt = model._outline.prebuilt
+
+    def blocks() -> Iterator[nn.Module]:
+        for index in range(len(model.blocks)):
+            built = _build_seeded(model, index, 0)
+            module = private_copy(built) if prebuilt else built
+            del built
+            if module is None:  # it cannot be copied, so an instance of the model is used up
+                yield from build_selected(model, range(index, len(model.blocks)), 0).values()
+                return
+            yield module
+
+    return blocks()
 
 
 def build_whole(model: LayeredModel, seed: int) -> Chain:
     """The unsplit model, its ties made: the reference that every pipeline has to equal."""
     modules = build_blocks(model, 0, len(model.blocks), seed)
     tie(model, modules)
-    return Chain(modules)
+    return Chain(modules, sequential=model.blocks[0].sequential)
 
 
 def named_parameters(
@@ -156,18 +236,31 @@ def locate(
     for block, module in zip(model.blocks[start:], modules, strict=False):
         if name.startswith(block.prefix):
             path, _, attribute = name[len(block.prefix) :].rpartition(".")
-            holder = dict(module.named_modules()).get(path)
+            holder = dict(module.named_modules(remove_duplicate=False)).get(path)
             if holder is not None and attribute in holder._parameters:
                 return holder, attribute
     return None
 
 
+def owner_of(model: LayeredModel, name: str) -> str:
+    """The name at the end of the chain of ties that begins with `name`.
+
+    Raises:
+        UserError: the ties form a circle.
+    """
+    for _ in range(len(model.ties) + 1):
+        if name not in model.ties:
+            return name
+        name = model.ties[name]
+    raise UserError(f"the `ties` of {model.name} go round in a circle at {name}; map every other name to one owner")
+
+
 def tie(model: LayeredModel, modules: Sequence[nn.Module], *, start: int = 0) -> tuple[str, ...]:
     """Replace each borrowed parameter by its owner where both are here; returns the borrowers replaced."""
     done = []
-    for borrower, owner in model.ties.items():
+    for borrower in model.ties:
         here = locate(model, modules, borrower, start=start)
-        there = locate(model, modules, owner, start=start)
+        there = locate(model, modules, owner_of(model, borrower), start=start)
         if here is not None and there is not None:
             setattr(here[0], here[1], getattr(there[0], there[1]))
             done.append(borrower)

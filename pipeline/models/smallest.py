@@ -8,18 +8,24 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from pipeline.models.layered import LayeredModel, build_whole
+from pipeline.models.boundary import caller, from_inputs
+from pipeline.models.layered import LayeredModel
+from pipeline.models.module_copies import private_copy
 
 
 def least_samples(model: LayeredModel) -> int:
     """Found by a forward of one sample without numbers; 2 where that cannot be tried and there is a BatchNorm."""
-    with torch.device("meta"):
-        whole = build_whole(model, 0)
-    if not any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in whole.modules()):
+    parts = (part for module in model.skeletons for part in module.modules())
+    if not any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in parts):
         return 1
+    value = from_inputs(tuple(tensor.to("meta") for tensor in model.sample(1)))
     try:
-        with torch.no_grad():
-            whole.to("meta").train()(*(tensor.to("meta") for tensor in model.sample(1)))
-    except (ValueError, NotImplementedError, RuntimeError):  # too few values, or a block that needs numbers
+        with torch.no_grad(), torch.random.fork_rng(devices=()):
+            for block, skeleton in zip(model.blocks, model.skeletons, strict=True):
+                module = private_copy(skeleton)
+                if module is None:
+                    return 2
+                value = caller(module, sequential=block.sequential)(value)
+    except (ValueError, NotImplementedError, RuntimeError, TypeError):  # too few values, or a block that needs numbers
         return 2
     return 1

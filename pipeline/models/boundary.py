@@ -1,0 +1,152 @@
+"""What goes from one block to the next: how it is passed as arguments, and how it crosses a cut as flat tensors.
+
+A tensor, or a flat tuple of tensors, crosses as it is. Any other nest of tuples, lists and dicts is followed by one
+more tensor, the bytes of a JSON description of the nest:
+
+    (out, (h, c))   ->   out, h, c, b'heturun:["tuple", [["tensor"], ["tuple", [["tensor"], ["tensor"]]]]]'
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import math
+from collections import OrderedDict, namedtuple
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from pipeline.errors import UserError
+
+Tensors = tuple[Tensor, ...]
+Call = Callable[[Any], Any]  # what the block before returned -> what this one returns
+_MARK = b"heturun:"
+
+
+def caller(module: nn.Module, *, sequential: bool = False, function: Callable[..., Any] | None = None) -> Call:
+    """Calls a block with the result of the block before it.
+
+    A tuple is spread over the arguments if the block's forward takes that many; otherwise it is one argument, as in
+    `nn.Sequential`.
+
+    Args:
+        sequential: the block is a child of an `nn.Sequential`, where a tuple of one is a tuple too. Elsewhere, and for
+            a forward that asks for a Tensor, it stands for its only item.
+        function: what to call in place of `module`, such as its compiled form.
+    """
+    call = module if function is None else function
+    most, wants_tensor = _signature(module)
+    keeps_single = sequential and most == 1 and not wants_tensor
+
+    def run(value: Any) -> Any:
+        spread = isinstance(value, tuple) and len(value) <= most and not keeps_single
+        result = call(*value) if spread else call(value)
+        return result[0] if not sequential and type(result) is tuple and len(result) == 1 else result
+
+    return run
+
+
+def _signature(module: nn.Module) -> tuple[float, bool]:
+    """The most positional arguments that the forward takes, and whether the first is annotated as a Tensor."""
+    try:
+        parameters = list(inspect.signature(module.forward).parameters.values())
+    except ValueError:  # TorchScript
+        return math.inf, False
+    if any(each.kind is each.VAR_POSITIONAL for each in parameters):
+        return math.inf, False
+    positional = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    annotated = bool(positional) and positional[0].annotation in (Tensor, "Tensor", "torch.Tensor")
+    return len(positional), annotated and not isinstance(module, nn.Identity)
+
+
+def from_inputs(tensors: Tensors) -> Any:
+    """The value that the first block is called with."""
+    return tensors[0] if len(tensors) == 1 else tensors
+
+
+def to_outputs(value: Any) -> Tensors:
+    """What the last block returned, as the criterion gets it."""
+    return value if isinstance(value, tuple) else (value,)
+
+
+def pack(value: Any, block: str) -> Tensors:
+    """The tensors in which the result of `block` crosses a cut.
+
+    Raises:
+        UserError: it holds an object that cannot cross one.
+    """
+    if isinstance(value, Tensor):
+        return (value,)
+    if type(value) is tuple and len(value) != 1 and all(isinstance(each, Tensor) for each in value):
+        return value
+    leaves: list[Tensor] = []
+    text = _MARK + json.dumps(_describe(value, leaves, block)).encode()
+    return (*leaves, torch.tensor(list(text), dtype=torch.uint8, device=leaves[0].device if leaves else None))
+
+
+def unpack(tensors: Tensors) -> Any:
+    """The inverse of `pack`."""
+    if tensors and tensors[-1].dtype is torch.uint8 and tensors[-1].dim() == 1:
+        text = bytes(tensors[-1].tolist())
+        if text.startswith(_MARK):
+            return _rebuild(json.loads(text.removeprefix(_MARK)), iter(tensors))
+    return from_inputs(tensors)
+
+
+def _describe(value: Any, leaves: list[Tensor], block: str) -> list[Any]:
+    if isinstance(value, Tensor):
+        leaves.append(value)
+        return ["tensor"]
+    if isinstance(value, bool | int | float | str | None):
+        return ["constant", value]
+    if type(value) in (dict, OrderedDict):
+        return ["dict", [_describe(item, leaves, block) for item in value.items()]]
+    if isinstance(value, tuple) or type(value) is list:
+        items = [_describe(each, leaves, block) for each in value]
+        if hasattr(value, "_fields"):
+            return ["namedtuple", items, type(value).__name__, value._fields]
+        return ["list" if type(value) is list else "tuple", items]
+    raise UserError(
+        f"block {block} returns a {type(value).__name__}, which cannot go to another stage; return tensors, numbers or "
+        "None, in tuples, lists or dicts, or give a --partition that keeps this block and the next together"
+    )
+
+
+def _rebuild(description: list[Any], leaves: Iterator[Tensor]) -> Any:
+    kind, *details = description
+    if kind == "tensor":
+        return next(leaves)
+    if kind == "constant":
+        return details[0]
+    items = [_rebuild(each, leaves) for each in details[0]]
+    if kind == "namedtuple":
+        return _namedtuple(details[1], tuple(details[2]))(*items)
+    return {"dict": dict, "list": list, "tuple": tuple}[kind](items)
+
+
+@lru_cache(maxsize=64)
+def _namedtuple(name: str, fields: tuple[str, ...]) -> Callable[..., Any]:
+    return namedtuple(name, fields)
+
+
+def is_differentiable(tensor: Tensor) -> bool:
+    """Whether a tensor of this dtype can have a gradient."""
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
+class _Writable(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, leaf: Tensor) -> Tensor:
+        return leaf.detach()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> Tensor:
+        return gradient
+
+
+def writable(tensor: Tensor) -> Tensor:
+    """The same memory as a non-leaf, since autograd forbids in-place operations on a leaf that needs a gradient."""
+    return _Writable.apply(tensor) if tensor.requires_grad else tensor  # type: ignore[no-any-return, no-untyped-call]

@@ -1,0 +1,82 @@
+"""What a block's forward may do that the engine has to prepare for, read from the names in its bytecode.
+
+The answers err on the safe side: a wrong "yes" costs some memory or overlap, never correctness.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from types import CodeType
+from typing import Any
+
+from torch import nn
+
+# Their forwards neither unfreeze parameters nor recompute without an attribute that says so.
+LIBRARIES = frozenset({"torch", "transformers", "peft", "timm", "pipeline"})
+
+
+def may_unfreeze(block: nn.Module) -> bool:
+    """Whether the block's own code may set `requires_grad` while it trains."""
+    return not _names(block).isdisjoint({"requires_grad", "requires_grad_"})
+
+
+def may_recompute(block: nn.Module) -> bool:
+    """Whether the block may use `torch.utils.checkpoint`, which runs its forward again during the backward."""
+    switches = ("gradient_checkpointing", "grad_checkpointing")
+    if any(vars(part).get(name) for part in block.modules() for name in switches):
+        return True
+    wrapped = any("Checkpoint" in type(part).__name__ for part in block.modules())
+    return wrapped or any("checkpoint" in name.lower() for name in _names(block))
+
+
+def may_be_sparse(block: nn.Module) -> bool:
+    """Whether the block may call a function with `sparse=True`, such as `F.embedding`."""
+    return not _names(block).isdisjoint({"sparse", "sparse_grad"})
+
+
+def _names(block: nn.Module) -> set[str]:
+    found: set[str] = set()
+    for part in block.modules():
+        found |= _names_of_class(type(part))
+        for hook in (*part._forward_pre_hooks.values(), *part._forward_hooks.values()):
+            found.update(_names_of_function(hook))
+    return found
+
+
+@lru_cache(maxsize=1024)
+def _names_of_class(kind: type) -> frozenset[str]:
+    """The names in `forward` and `train`, and in the methods that these mention."""
+    found, pending = set[str](), ["forward", "train"]
+    while pending:
+        method = pending.pop()
+        for base in kind.__mro__:
+            new = set(_names_of_function(vars(base).get(method))) - found
+            found |= new
+            pending += [name for name in new if name != "__init__"]
+    return frozenset(found)
+
+
+def _names_of_function(function: Callable[..., Any] | None, *, follow: bool = True) -> Iterator[str]:
+    """Its names, and those of the global functions that it calls, under their own names too."""
+    function = inspect.unwrap(function) if inspect.isroutine(function) else None
+    code = getattr(function, "__code__", None)
+    if code is None or str(function.__module__).partition(".")[0] in LIBRARIES:
+        return
+    for name in _names_in(code):
+        yield name
+        called = getattr(function, "__globals__", {}).get(name)
+        if follow and inspect.isfunction(called):
+            yield called.__name__
+            yield from _names_of_function(called, follow=False)
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Attributes, globals and keywords, those of nested functions included."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)
+        elif isinstance(constant, tuple):
+            yield from (each for each in constant if isinstance(each, str))

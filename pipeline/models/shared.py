@@ -1,0 +1,109 @@
+"""Parameters that several blocks use: those that `LayeredModel.ties` declares, and those that are the same object."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from pipeline.errors import UserError
+from pipeline.models.forward_code import may_unfreeze
+from pipeline.models.layered import LayeredModel, owner_of
+
+
+class Use(NamedTuple):
+    """One name of a parameter: the number of the block, and the full name."""
+
+    block: int
+    name: str
+
+
+@dataclass(frozen=True)
+class SharedParameter:
+    """A parameter with several names.
+
+    Attributes:
+        owner: the use whose name stands in checkpoints, and whose initial value counts.
+        uses: all of them, in the order of the blocks.
+        frozen: whether it is never trained.
+    """
+
+    owner: Use
+    uses: tuple[Use, ...]
+    nbytes: int
+    frozen: bool
+
+
+def shared_parameters(model: LayeredModel) -> list[SharedParameter]:
+    """Every parameter that is tied or that more than one block holds, in the order of first use.
+
+    Raises:
+        UserError: `ties` names a parameter that does not exist, or two of different shapes.
+    """
+    parameters = {
+        Use(index, block.prefix + local): parameter
+        for index, (block, module) in enumerate(zip(model.blocks, model.skeletons, strict=True))
+        for local, parameter in module.named_parameters(remove_duplicate=False)
+    }
+    by_name = {use.name: parameter for use, parameter in parameters.items()}
+    _check_declared(model, by_name)
+    groups = {id(parameter): id(parameter) for parameter in parameters.values()}  # union-find
+
+    def group(parameter: nn.Parameter) -> int:
+        key = id(parameter)
+        while groups[key] != key:
+            key = groups[key]
+        return key
+
+    for borrower, owner in model.ties.items():
+        groups[group(by_name[borrower])] = group(by_name[owner])
+    found: dict[int, list[Use]] = {}
+    for use, parameter in parameters.items():
+        found.setdefault(group(parameter), []).append(use)
+    shared = []
+    for uses in found.values():
+        declared = [owner_of(model, use.name) for use in uses if use.name in model.ties]
+        if declared or uses[0].block != uses[-1].block:
+            first = next((use for use in uses if use.name in declared), uses[0])
+            parameter = parameters[first]
+            frozen = not parameter.requires_grad and not any(may_unfreeze(model.skeletons[use.block]) for use in uses)
+            shared.append(SharedParameter(first, tuple(uses), parameter.nbytes, frozen))
+    return shared
+
+
+def _check_declared(model: LayeredModel, parameters: dict[str, nn.Parameter]) -> None:
+    for names in model.ties.items():
+        for name in names:
+            if name not in parameters:
+                raise UserError(f"{model.name} has no parameter {name!r}, which its `ties` name; give its full name")
+        one, other = (tuple(parameters[name].shape) for name in names)
+        if one != other:
+            raise UserError(f"{model.name} ties {names[0]} of shape {one} to {names[1]} of {other}; tie equal shapes")
+
+
+def with_all_ties(model: LayeredModel) -> LayeredModel:
+    """The model with complete `ties`: every other name of a shared parameter -> its owner's."""
+    ties = {use.name: each.owner.name for each in shared_parameters(model) for use in each.uses if use != each.owner}
+    return model if ties == model.ties else replace(model, ties=ties)
+
+
+def check_statistics_stay_together(model: LayeredModel, workers: Sequence[int]) -> None:
+    """Refuses a cut between two uses of one norm layer, whose running statistics would part.
+
+    Args:
+        workers: the worker of each block.
+    """
+    first: dict[int, int] = {}
+    for index, module in enumerate(model.skeletons):
+        for part in module.modules():
+            if isinstance(part, _NormBase) and part.running_mean is not None:
+                other = first.setdefault(id(part.running_mean), index)
+                if workers[other] != workers[index]:
+                    raise UserError(
+                        f"blocks {model.blocks[other].name} and {model.blocks[index].name} share a "
+                        f"{type(part).__name__}, whose running statistics cannot be on two stages; give a --partition "
+                        "that keeps both blocks on one stage, or give each a norm of its own"
+                    )
