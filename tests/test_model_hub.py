@@ -112,3 +112,15 @@ def test_googles_bert_knows_what_our_shards_ask_it(tmp_path: Path) -> None:
         _, sums = criterion(logits(stages, *inputs), tuple(targets), criterion.count(tuple(targets)))
     means = criterion.means({name: float(value) for name, value in sums.items()})
     assert means["lm"] < 3.5 and means["ns_acc"] > 0.9, means
+
+
+@thorough  # a download of 100 MB
+def test_microsofts_resnet_gives_the_logits_that_transformers_computes() -> None:
+    from transformers import ResNetForImageClassification
+
+    name = "microsoft/resnet-50"
+    source = ResNetForImageClassification.from_pretrained(here(name, ["config.json", "model*.safetensors*"])).eval()
+    stages, _ = start(make_model("resnet50", num_classes=1000, stem="imagenet"), (9, 9), Path(name))
+    images = torch.randn(2, 3, 224, 224, generator=torch.Generator().manual_seed(1))
+    with torch.no_grad():
+        torch.testing.assert_close(logits(stages, images)[0], source(images).logits, rtol=1e-4, atol=1e-4)

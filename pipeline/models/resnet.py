@@ -68,7 +68,10 @@ def resnet(
         *in_layers(build, shape.layers, widths, channels=64),
         Block("head", "", partial(average_and_classify, widths[-1], num_classes)),
     )
-    return LayeredModel(name, blocks, 1, 1, partial(made_up_images, side), shape.reference_cut)
+    config: dict[str, Any] = {"hidden_act": "relu", "downsample_in_first_stage": False}  # in transformers' terms
+    if shape.kind is Bottleneck:
+        config["downsample_in_bottleneck"] = False
+    return LayeredModel(name, blocks, 1, 1, partial(made_up_images, side), shape.reference_cut, config=config)
 
 
 def in_layers(

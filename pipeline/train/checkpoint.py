@@ -44,6 +44,7 @@ from pipeline.train.checkpoint_folder import (
 )
 from pipeline.train.checkpoint_folder import find_latest as find_latest
 from pipeline.train.description import Description, from_text, to_text
+from pipeline.train.pooling import export_metadata
 
 METADATA_FILE = ".metadata"
 _TOLD: Mapping[str, type[Exception]] = {
@@ -143,6 +144,22 @@ def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
         )
 
 
+def read_weights(checkpoint: str | Path, *, prefix: str = "model.") -> dict[str, Tensor]:
+    """Return the weights of all stages of a checkpoint under the model's own names; tied ones may come only once.
+
+    Raises:
+        UserError: the checkpoint is damaged.
+    """
+    stored = _read_list(Path(checkpoint)).state_dict_metadata
+    tensors = {
+        name: torch.empty(item.size, dtype=item.properties.dtype)
+        for name, item in stored.items()
+        if name.startswith(prefix) and isinstance(item, TensorStorageMetadata)
+    }
+    load(checkpoint, tensors)
+    return {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
+
+
 def export(
     checkpoint: str | Path,
     path: str | Path,
@@ -152,25 +169,19 @@ def export(
 ) -> None:
     """Write the weights of a checkpoint, from whatever stages, as one safetensors file with the model's own names.
 
-    `ties` maps a borrower's name to its owner's, for tied weights that were saved once: both are written.
+    `ties` maps each further name of a tied weight to the name under which it was saved: all are written. The default
+    is what the checkpoint's values say under "ties".
 
     Raises:
         UserError: the checkpoint is damaged, or the file cannot be written.
     """
     from safetensors.torch import save_file
 
-    stored = _read_list(Path(checkpoint)).state_dict_metadata
-    tensors = {
-        name: torch.empty(item.size, dtype=item.properties.dtype)
-        for name, item in stored.items()
-        if name.startswith(prefix) and isinstance(item, TensorStorageMetadata)
-    }
-    load(checkpoint, tensors)
-    named = {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
-    for borrower, owner in (ties or {}).items():
+    named, values = read_weights(checkpoint, prefix=prefix), read_values(checkpoint)
+    for borrower, owner in (values.get("ties", {}) if ties is None else ties).items():
         named[borrower] = named[owner].clone()
     with replacing(f"--export {path}", Path(path)) as unfinished:
-        save_file(named, unfinished, metadata={"format": "pt"})
+        save_file(named, unfinished, metadata=export_metadata(values.get("settings", {})))
 
 
 class _Ranks:

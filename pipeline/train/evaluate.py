@@ -1,4 +1,4 @@
-"""Validates weights and trains nothing."""
+"""--evaluate: validate given weights without training."""
 
 from __future__ import annotations
 
@@ -10,19 +10,21 @@ from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.train.given_profile import GivenProfile
+from pipeline.train.outputs import outputs_of, try_outputs
 from pipeline.train.plan import Task, plan_run
-from pipeline.train.run import choose_cut, find_begun_for_all, say_on_rank_zero
+from pipeline.train.pooling import with_trained_pooling
+from pipeline.train.run import choose_cut, export, find_begun_for_all, say_on_rank_zero, start_from
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport
 
 
 def evaluate(settings: Settings, task: Task, world: World) -> None:
-    """Validates what --resume names, or without it the weights that the model begins with, as this rank of `world`.
+    """Validate the weights of --resume, else those of --init, else the model's own, as this rank of `world`.
 
-    Every pipeline has its share of the samples.
+    Every pipeline takes its share of the samples. With --export the weights are also written there.
 
     Raises:
-        UserError: there is no such checkpoint, it is another model's, or there is nothing to validate on.
+        UserError: the weights cannot be read or are another model's, or there is nothing to validate on.
     """
     if task.val is None:
         raise UserError("to validate takes samples: give data with a part for validation")
@@ -30,14 +32,23 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
     others, say = FixedCollectives(world), say_on_rank_zero(world)
     counts = choose_cut(settings, task, others, say, profile=GivenProfile(settings, task, world.device))
     begun = find_begun_for_all(settings, others, samples=None)
+    settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=say, begun=begun)
     others.connect()
+    outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+    try_outputs([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     shape = plan.shape
     transport = choose_transport(settings.backend, world, edges(plan.schedule, shape), laps=shape.stages_per_worker)
     trainer = Trainer(plan, task, others, transport)
     if begun is not None:
         trainer.resume(begun)
+    elif settings.init is not None:
+        say(start_from(trainer, settings.init))
+    elif settings.evaluate:  # other systems' scripts call this with a model that they have loaded themselves
+        say("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
     trainer.evaluate()
+    export(trainer)
     transport.close()
     trainer.progress.close()
     others.close()
+    trainer.archive.complain()

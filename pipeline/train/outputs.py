@@ -95,12 +95,14 @@ def rescue_weights(
     stages: int,
     host: str,
     folder: Path | None = None,
+    metadata: Mapping[str, str] | None = None,
 ) -> str:
     """Writes a stage's part of the weights into a fresh temporary folder, as safetensors; says where, or why not.
 
     Args:
         state: 'model.NAME' -> tensor. ties: a borrower's name -> its owner's; whoever holds the owner writes both.
         folder: where to make it, if not in the system's place for temporary files.
+        metadata: of the safetensors file.
     """
     from safetensors.torch import save_file
 
@@ -112,7 +114,7 @@ def rescue_weights(
     part = "model.safetensors" if stages == 1 else f"model-stage-{stage}-of-{stages}.safetensors"
     try:
         path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / part
-        save_file(own, path, metadata={"format": "pt"})
+        save_file(own, path, metadata=dict(metadata or {"format": "pt"}))
     except Exception as error:  # safetensors has an error of its own; training is over, and this was the last resort
         return f"nor could the weights of stage {stage} be put anywhere else on {host} ({error})"
     return f"the weights of stage {stage} are in {path} on {host}"

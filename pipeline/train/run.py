@@ -41,12 +41,15 @@ from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.archive import check_empty
 from pipeline.train.data_check import check_same_data
 from pipeline.train.given_profile import GivenProfile
+from pipeline.train.initial import open_source, take_initial
 from pipeline.train.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.measuring import costs_to_cut_by, device_costs, measure
 from pipeline.train.memory_ahead import check_memory, say_memory
 from pipeline.train.optim import scaled
 from pipeline.train.outputs import Output, outputs_of, rescue_weights, try_outputs
 from pipeline.train.plan import EVEN, RunPlan, Task, plan_run
+from pipeline.train.pooling import export_metadata, with_trained_pooling
+from pipeline.train.preflight import check_weights
 from pipeline.train.resuming import Begun, find_begun
 from pipeline.train.seeded_samples import with_seeded_samples
 from pipeline.train.threads import run_threads
@@ -90,6 +93,7 @@ def train(settings: Settings, task: Task, world: World) -> None:
         evaluate(settings, task, world)
         return
     if settings.measure:
+        check_weights(settings, task, say_on_rank_zero(world))
         measure(settings, task, FixedCollectives(world), say_on_rank_zero(world))
         return
     if world.identity.threads:  # who go together or not at all
@@ -102,6 +106,7 @@ def train(settings: Settings, task: Task, world: World) -> None:
 
 def look_ahead(settings: Settings, task: Task, world: World, *, elastic: bool) -> None:
     """Says what the run will be and need, without the others."""
+    check_weights(settings, task, print_line, elsewhere="HETURUN_ELSEWHERE" in os.environ)
     if settings.profile and not Path(settings.profile).exists():
         settings = replace(settings, profile=None)  # a look leaves nothing behind
     profile = GivenProfile(settings, task, world.device)
@@ -123,6 +128,7 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     profile = GivenProfile(settings, task, world.device)
     counts = choose_cut(settings, task, others, say, profile=profile)
     begun = find_begun_for_all(settings, others, samples=task.train.size)
+    settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(
         settings, task, counts, pipelines=world.num_pipelines, say=say, elastic=others.outlives_this, begun=begun
     )
@@ -314,7 +320,7 @@ def _export(trainer: Trainer, path: str) -> None:
             folder,
             trainer.calendar.updates_after(trainer.batches),
             tensors=tensors,
-            values={},
+            values={"settings": trainer.settings.to_values(), "ties": dict(trainer.task.model.ties)},
             group=world.pipeline_group(),
             writer=trainer.archive.passing_writer,
             ask=trainer.replicas.may_write,
@@ -325,7 +331,7 @@ def _export(trainer: Trainer, path: str) -> None:
         return
     if world.stage == 0:
         try:
-            checkpoint.export(saved, path, ties=dict(trainer.task.model.ties))
+            checkpoint.export(saved, path)
         except UserError as error:
             trainer.archive.export_failure = str(error)
             again = f"from pipeline.train.checkpoint import export; export({str(saved)!r}, {path!r})"
@@ -341,8 +347,6 @@ def start_from(trainer: Trainer, path: str) -> str:
     Raises:
         UserError: it cannot be read, or does not fit.
     """
-    from pipeline.train.initial import open_source, take_initial
-
     model, stage = trainer.task.model, trainer.stage
     live = stage.model_state() | stage.borrowed_state()
     return take_initial(live, model, open_source(path, model.config), partial=trainer.settings.init_partial)
@@ -358,6 +362,7 @@ def rescue(trainer: Trainer) -> None:
             stage=world.stage,
             stages=world.num_stages,
             host=world.host,
+            metadata=export_metadata(trainer.settings.to_values()),
         )
 
 

@@ -1,7 +1,8 @@
 """What MXNet's scripts leave: PREFIX-0001.params after each epoch, and PREFIX-symbol.json, which says of what network.
 
 MXNet reads these weights, and its own are read here. The description is ours; MXNet's is a graph of operators, which
-is taken for what it is: then names and shapes of the weights alone say whether they fit.
+is taken for what it is: then names and shapes of the weights alone say whether they fit. MXNet cannot load a
+checkpoint without its graph, so that file is never replaced.
 """
 
 from __future__ import annotations
@@ -28,6 +29,17 @@ OURS = "heturun"  # what our description stands under
 
 def description(asked: MxAsked) -> dict[str, object]:
     return {name: asked[name] for name in DESCRIBES}
+
+
+def _may_replace(path: Path) -> bool:
+    """Return whether `path` is absent or holds a description of ours, as opposed to MXNet's graph or anything else."""
+    try:
+        found = parse_json(path.read_bytes())
+    except FileNotFoundError:
+        return True
+    except (OSError, ValueError):
+        return False
+    return isinstance(found, dict) and found.keys() == {OURS}
 
 
 def check_description(asked: MxAsked) -> None:
@@ -63,8 +75,11 @@ class ParamsFiles:
     def __init__(self, asked: MxAsked, *, first_epoch: int, say: Callable[[str], None]) -> None:
         self._prefix, self._period = asked["model_prefix"], asked["save_period"]
         self._description, self._first_epoch, self._say = description(asked), first_epoch, say
+        if asked["network"] == "googlenet":
+            self._description["pooling"] = "floor"  # read by `pipeline.train.pooling`
+        self._symbol = Path(f"{self._prefix}-symbol.json")
         self._failure = ""  # why the newest are missing
-        try_outputs([Output("model_prefix", Path(f"{self._prefix}-symbol.json"), "whole file")])
+        try_outputs([Output("model_prefix", self._symbol, "whole file")])
 
     def keep(self, epochs: int, state: Mapping[str, Tensor]) -> None:
         """After so many epochs of this run; names in `state` begin with "model."."""
@@ -73,10 +88,13 @@ class ParamsFiles:
             return
         weights = named_as_mxnet({name.removeprefix("model."): tensor for name, tensor in state.items()})
         path = weights_file(self._prefix, epoch)
-        described = json.dumps({OURS: self._description}, indent=1).encode()
+        files = {Path(path): to_bytes(weights)}
+        continued = self._first_epoch > 0 and self._symbol.exists()
+        if not continued and _may_replace(self._symbol):
+            files = {self._symbol: json.dumps({OURS: self._description}, indent=1).encode(), **files}
         try:
-            for name, data in ((f"{self._prefix}-symbol.json", described), (path, to_bytes(weights))):
-                with replacing(f"--model-prefix {self._prefix}", Path(name)) as unfinished:
+            for name, data in files.items():
+                with replacing(f"--model-prefix {self._prefix}", name) as unfinished:
                     unfinished.write_bytes(data)
         except UserError as error:
             self._failure = str(error)

@@ -7,6 +7,7 @@ inception-v3    Szegedy et al. 2015, arXiv:1512.00567, of torchvision's blocks, 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -18,7 +19,8 @@ from pipeline.models.mxnet.initial import network
 from pipeline.models.mxnet.resnet import made_up_pictures
 from pipeline.models.resnet import sequence
 
-POOL = partial(nn.MaxPool2d, 3, stride=2, ceil_mode=True)
+POOL = partial(nn.MaxPool2d, 3, stride=2)  # rounds down, as MXNet's does
+SMALLEST_SIDE = 61  # pixels; of a smaller image nothing is left for googlenet's last pooling if each rounds down
 INCEPTIONS: Mapping[str, tuple[int, ...]] = {  # 1x1; 3x3 after so many 1x1; 5x5 after so many 1x1; 1x1 after pooling
     "in3a": (64, 96, 128, 16, 32, 32),
     "in3b": (128, 128, 192, 32, 96, 64),
@@ -36,14 +38,33 @@ POOLED_FIRST = ("in3a", "in4a", "in5a")
 def googlenet(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """Images (batch, channels, side, side) -> scores (batch, num_classes)."""
+    """Images (batch, channels, side, side) -> scores (batch, num_classes).
+
+    For images that are too small for MXNet's network, max pooling rounds up.
+    """
     inputs, blocks = 192, [Block("stem", "", partial(_googles_stem, channels))]
     for unit, widths in INCEPTIONS.items():
         build = partial(InceptionUnit, inputs, widths, pools=unit in POOLED_FIRST)
         blocks.append(Block(unit, f"conv_{unit}_", build))
         inputs = widths[0] + widths[2] + widths[4] + widths[5]
     head = Block("head", "", partial(_average_and_score, "fullyconnected0", inputs, num_classes))
-    return network(name, [*blocks, head], sample=partial(made_up_pictures, channels, image_size or 224))
+    side = image_size or 224
+    model = network(name, [*blocks, head], sample=partial(made_up_pictures, channels, side))
+    return model if side >= SMALLEST_SIDE else with_ceil_pooling(model)
+
+
+def with_ceil_pooling(model: LayeredModel) -> LayeredModel:
+    """Return the same model with max pooling that rounds its output size up."""
+    blocks = (replace(block, build=partial(_build_with_ceil_pooling, block.build)) for block in model.blocks)
+    return replace(model, blocks=tuple(blocks))
+
+
+def _build_with_ceil_pooling(build: Callable[[], nn.Module]) -> nn.Module:
+    module = build()
+    for part in module.modules():
+        if isinstance(part, nn.MaxPool2d):
+            part.ceil_mode = True
+    return module
 
 
 class InceptionUnit(nn.Module):
