@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import harmonic_mean, mean
 from typing import Any
 
+from pipeline.core.file_format import replica_seconds
+
 Curve = Sequence[tuple[float, float]]
 
 SPEED = re.compile(r"Batch \[\d+\]\s+Speed: ([\d.]+) samples/sec")
@@ -140,7 +142,7 @@ def _of_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         sizes.update({int(name[len(GROUPS) :]): n for name, n in rank["mixing"].items() if name.startswith(GROUPS)})
     met = sum(sizes.values())
     return {
-        "waited": mean(rank["mixing"]["replicas_s"] / rank["seconds"] for rank in ranks) if ranks else None,
+        "waited": mean(replica_seconds(rank["mixing"]) / rank["seconds"] for rank in ranks) if ranks else None,
         "group": sum(size * times for size, times in sizes.items()) / met if met else None,
     }
 

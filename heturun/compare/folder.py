@@ -18,9 +18,10 @@ from heturun.compare.charts import DARK, LIGHT, pictures_of
 from heturun.compare.contenders import Contender
 from heturun.compare.figures import Figures, figures_of
 from heturun.compare.page import Picture, Section, page
-from heturun.compare.results import Comparison, Result, Trial
+from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.table import markdown, scores_of
 from pipeline.core.durable import replacing
+from pipeline.core.file_format import SUMMARY_FORMAT, FormatError, check_format
 from pipeline.core.outside import parse_json
 from pipeline.core.plain import fault, to_json
 from pipeline.errors import UserError
@@ -63,7 +64,10 @@ def read_run(place: Path, *, warmup: int, threads: bool = False) -> Figures:
     log = "\n".join(_text(file) for file in files if file.suffix in LOGS and file.is_file())
     try:
         told = None if summary is None else parse_json(_text(summary))
+        check_format(told, newest=SUMMARY_FORMAT, file=summary)
         return figures_of(events=events, summary=told, log=log, warmup=warmup, peaks=max if threads else sum)
+    except FormatError:
+        raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"{place}: its files are not those of a training run ({fault(error)})") from None
 
@@ -96,7 +100,11 @@ def read_comparison(folder: Path) -> Comparison | None:
     if not file.is_file():
         return None
     try:
-        return Comparison.from_values(parse_json(_text(file)))
+        values = parse_json(_text(file))
+        check_format(values, newest=RESULTS_FORMAT, file=file)
+        return Comparison.from_values(values)
+    except FormatError:
+        raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(
             f"{file}: no results of heturun compare ({fault(error)}); remove it, or name another folder"

@@ -22,6 +22,7 @@ MUST_STAY = {
     "warmup": "--warmup",
     "steps": "--steps",
 }
+RESULTS_FORMAT = 1
 WINDOWS = 25  # speed lines of a run: so fine are the warm-up's end, and the loss over time
 
 
@@ -90,7 +91,7 @@ class Comparison:
              "why": each.why, "folder": each.folder, "idle": each.idle, "figures": vars(each.figures)}
             for each in self.results
         ]  # fmt: skip
-        return {**vars(self), "results": results}
+        return {"format": RESULTS_FORMAT, **vars(self), "results": results}
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> Comparison:

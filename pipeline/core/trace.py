@@ -138,13 +138,17 @@ def shift(spans: Iterable[Span], by_s: float) -> list[Span]:
     return [span._replace(start=span.start + by_s, end=span.end + by_s) for span in spans]
 
 
+CHROME_TRACE_FORMAT = 1  # viewers take keys that they do not know as metadata
+
+
 def chrome_trace(spans: Sequence[Span]) -> dict[str, Any]:
     """The spans as Chrome's trace events: a process per pipeline, a thread per worker, microseconds."""
     first = min((span.start for span in spans), default=0.0)
     held = stages_held(spans)
     names = [_name("process_name", pipeline, 0, f"pipeline {pipeline}") for pipeline in sorted({p for p, _ in held})]
     names += [_name("thread_name", *place, name_of_stages(stages)) for place, stages in held.items()]
-    return {"traceEvents": names + [_event(span, first) for span in spans], "displayTimeUnit": "ms"}
+    events = names + [_event(span, first) for span in spans]
+    return {"format": CHROME_TRACE_FORMAT, "traceEvents": events, "displayTimeUnit": "ms"}
 
 
 def write_chrome_trace(path: str | Path, spans: Sequence[Span]) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from pipeline.core.file_format import SUMMARY_FORMAT, replica_seconds
 from pipeline.core.plain import to_json
 from pipeline.core.trace import (
     Span,
@@ -151,7 +152,7 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     count = sum(sizes.values())
     shares = ", ".join(f"{times / count:.1%} of {size}" for size, times in sorted(sizes.items()))
     mean = sum(size * times for size, times in sizes.items()) / count
-    waited = sum(mixing["replicas_s"] for mixing in mixed) / max(1e-9, sum(report.seconds for report in reports))
+    waited = sum(replica_seconds(mixing) for mixing in mixed) / max(1e-9, sum(report.seconds for report in reports))
     lost = sorted({pipeline for mixing in mixed for pipeline in mixing["lost"]})
     parts = [f"groups of {mean:.2f} on average ({shares})", f"{waited:.1%} of the time spent waiting for them"]
     sent, payload = (sum(mixing.get(name, 0) for mixing in mixed) for name in ("mixed_bytes", "payload_bytes"))
@@ -217,6 +218,7 @@ def _files(
     """What is to be written: the name of a file, and what writes it to a path."""
     spans = [span for report in _ordered(reports) for span in report.spans]
     values = {
+        "format": SUMMARY_FORMAT,
         "totals": totals(reports),
         "ranks": [_without_spans(report) for report in _ordered(reports)],
         "curve": list(curve),

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline.core.durable import replacing, why_not_written
+from pipeline.core.file_format import FormatError, check_format
 from pipeline.core.host_clock import HostClock
 from pipeline.core.outside import parse_json
 from pipeline.core.plain import fault, to_json
@@ -21,6 +22,7 @@ from pipeline.errors import UserError
 from pipeline.report.summary import RankReport
 
 NAMES = "pipeline-*-stage-*.json"
+RECORDING_FORMAT = 1
 
 
 class Recording(NamedTuple):
@@ -48,7 +50,7 @@ def write_recording(folder: str | Path, recording: Recording) -> Path:
         raise UserError(f"--trace {folder}: cannot be written ({why_not_written(error, folder.parent)})") from None
     with replacing("--trace", path) as unfinished:
         values = {"clock": recording.clock._asdict(), "report": report.to_values(), "settings": recording.settings}
-        text = to_json(values)
+        text = to_json({"format": RECORDING_FORMAT, **values})
         unfinished.write_text(text, encoding="utf-8")
     return path
 
@@ -72,12 +74,15 @@ def read_recordings(folder: str | Path) -> list[Recording]:
 def _read(path: Path) -> Recording:
     try:
         values = parse_json(path.read_text(encoding="utf-8"))
+        check_format(values, newest=RECORDING_FORMAT, file=path)
         clock, within_s = values["clock"], values["clock"]["within_s"]
         return Recording(
             RankReport.from_values(values["report"]),
             HostClock(float(clock["behind_s"]), math.inf if within_s is None else float(within_s)),
             values.get("settings"),
         )
+    except FormatError:
+        raise
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise UserError(f"{path}: is not what --trace writes ({fault(error)})") from None
 
