@@ -1,0 +1,176 @@
+"""Run a release of this project and keep the files that it writes, for tests/test_released_files.py.
+
+    python tests/releases/make_fixtures.py caf1492
+    python tests/releases/make_fixtures.py 1cac1df --python ENV/bin/python --only sgd adamw
+
+The release is taken from git and runs in a virtual environment that has its dependencies and no heturun: an editable
+install would supply today's modules to the old checkout. Without --python such an environment is made, which downloads
+PyTorch. Every run leaves a folder RELEASE/NAME beside this script:
+
+    command.json          the words behind `python3`, without those that name outputs
+    checkpoint/           written after `STOP` updates
+    result.safetensors    the weights that the release reached when it resumed from there, after `END` updates
+    out/, metrics.jsonl, trace/, profile.json, results.json      of the runs that ask for them
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+STOP, END = 4, 8
+SHAPE = {
+    "vocab_size": 32,
+    "hidden_size": 8,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "intermediate_size": 8,
+    "max_position_embeddings": 8,
+    "hidden_dropout_prob": 0.0,
+    "attention_probs_dropout_prob": 0.0,
+}
+COMMON = "--batch-size 8 --epochs 1 --validate-every 0 --warmup-steps 2 --disp-batches 1"
+BERT = (
+    "train_bert.py",
+    "--bert-config",
+    json.dumps(SHAPE),
+    *f"--dataset synthetic --sequence-length 8 {COMMON}".split(),
+)
+OWN = ("train_resnet.py", *f"--model examples/own.py:net --dataset examples/own.py:spirals {COMMON}".split())
+SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
+TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
+OUTPUTS = "--out out --metrics metrics.jsonl"
+
+
+@dataclass(frozen=True)
+class Run:
+    """A training on two workers. `outputs`: options that make it write more; `repeatable`: its result is kept."""
+
+    options: str
+    outputs: str = ""
+    repeatable: bool = True
+    script: tuple[str, ...] = BERT
+
+
+TRAININGS = {
+    "caf1492": {
+        "sgd": Run(f"{TWO_STAGES} --pipeline gpipe {SGD}", OUTPUTS),
+        "adamw": Run(f"{TWO_STAGES} --pipeline pipedream --learning-rate 0.01"),
+        "preduce": Run(f"{TWO_REPLICAS} {SGD} --preduce", OUTPUTS, repeatable=False),
+        "local_sgd": Run(f"{TWO_REPLICAS} {SGD} --local-sgd --local-steps 2 --outer slowmo"),
+    },
+    "1cac1df": {
+        "sgd": Run(f"{TWO_STAGES} --pipeline gpipe {SGD}", f"{OUTPUTS} --trace trace"),
+        "adamw": Run(f"{TWO_STAGES} --pipeline pipedream --learning-rate 0.01"),
+        "preduce": Run(f"{TWO_REPLICAS} {SGD} --preduce", f"{OUTPUTS} --trace trace", repeatable=False),
+        "local_sgd": Run(f"{TWO_REPLICAS} {SGD} --local-sgd --local-steps 2 --outer slowmo"),
+        "hetpipe": Run(f"--placement local_1x2 --pipeline hetpipe {SGD}", repeatable=False),
+        "choco": Run(f"{TWO_REPLICAS} {SGD} --sync parallel_choco --compressor sign"),
+        # Momentum and rate are left to that release's defaults, which a resumed run keeps.
+        "ef_sign_sgd": Run(f"{TWO_REPLICAS} --sync ef_sign_sgd", script=OWN),
+        "own_model": Run("--placement local_2x1 --partition 2,3 --pipeline 1f1b", script=OWN),
+    },
+}
+PROFILED = ("python3", *BERT, "--placement", "local_2x1", "--pipeline", "gpipe")
+COMPARED = "python3 train_resnet.py --placement 1x2 --emulate 1,2 --batch-size 8"
+# Name -> (the one file that is kept, the words behind `heturun` that write it).
+OTHERS = {
+    "caf1492": {"profile": ("profile.json", ["-w", "2", *PROFILED, "--max-steps", "1", "--profile", "profile.json"])},
+    "1cac1df": {
+        "profile": ("profile.json", ["profile", "-w", "2", "--out", "profile.json", "--", *PROFILED]),
+        "compare": (
+            "compared/results.json",
+            f"compare -w 2 --launcher threads --run allreduce --run preduce --rounds 1 --warmup 2 --steps 6 "
+            f"--out compared -- {COMPARED}".split(),
+        ),
+    },
+}
+KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
+
+
+def check_out(release: str, folder: Path) -> None:
+    """Write the files of a release into a new folder."""
+    folder.mkdir()
+    archive = subprocess.run(["git", "archive", release], cwd=HERE.parents[1], check=True, stdout=subprocess.PIPE)
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+
+
+def make_environment(checkout: Path, folder: Path) -> Path:
+    """Make a virtual environment with the release's dependencies only, and return its Python."""
+    subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+    python = folder / "bin" / "python"
+    subprocess.run([python, "-m", "pip", "install", checkout], check=True)
+    subprocess.run([python, "-m", "pip", "uninstall", "--yes", "heturun"], check=True)
+    return python
+
+
+class Release:
+    """A checkout, and the environment in which it runs."""
+
+    def __init__(self, checkout: Path, python: Path) -> None:
+        self.checkout, self.python = checkout, python
+        found = subprocess.run([python, "-I", "-c", "import pipeline"], capture_output=True, check=False)
+        if found.returncode == 0:
+            sys.exit(f"{python} has heturun installed; give an environment with only its dependencies")
+
+    def heturun(self, *words: str) -> None:
+        environment = {name: value for name, value in os.environ.items() if name != "VIRTUAL_ENV"} | {
+            "PATH": f"{self.python.parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(self.checkout),
+            "OMP_NUM_THREADS": "1",
+        }
+        subprocess.run([self.python, "-m", "heturun", *words], cwd=self.checkout, env=environment, check=True)
+
+    def train(self, run: Run, target: Path) -> None:
+        command = [*run.script, *run.options.split()]
+        start = ["-w", "2", "--launcher", "local", "python3", *command]
+        outputs = (run.outputs or "--out unused").split()
+        self.heturun(*start, *outputs, "--max-steps", str(STOP), "--checkpoint", "checkpoint")
+        if run.repeatable:
+            resumed = f"--max-steps {END} --resume checkpoint --export result.safetensors --out unused"
+            self.heturun(*start, *resumed.split())
+        (target / "command.json").write_text(json.dumps(command) + "\n", encoding="utf-8")
+        for name in KEPT:
+            if (self.checkout / name).exists():
+                (target / name).parent.mkdir(exist_ok=True)
+                shutil.move(self.checkout / name, target / name)
+        for lock in target.glob("checkpoint/.*"):  # it names the host and the process
+            lock.unlink()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("release", choices=TRAININGS)
+    parser.add_argument("--python", type=Path, help="of an environment with the dependencies and without heturun")
+    parser.add_argument("--only", nargs="+", metavar="NAME", help="the runs to make (default: all)")
+    arguments = parser.parse_args()
+    trainings, others = TRAININGS[arguments.release], OTHERS[arguments.release]
+    if unknown := set(arguments.only or ()) - {*trainings, *others}:
+        parser.error(f"--only {' '.join(sorted(unknown))}: choose from {', '.join([*trainings, *others])}")
+    with tempfile.TemporaryDirectory() as scratch:
+        checkout = Path(scratch, "release")
+        check_out(arguments.release, checkout)
+        python = arguments.python or make_environment(checkout, Path(scratch, "environment"))
+        release = Release(checkout, python.absolute())
+        for name in arguments.only or [*trainings, *others]:
+            target = HERE / arguments.release / name
+            shutil.rmtree(target, ignore_errors=True)
+            target.mkdir(parents=True)
+            if name in trainings:
+                release.train(trainings[name], target)
+            else:
+                file, words = others[name]
+                release.heturun(*words)
+                shutil.move(checkout / file, target)
+
+
+if __name__ == "__main__":
+    main()
