@@ -7,46 +7,65 @@ loop of their own, `pipeline.get_distributed_optimizer` is imported on first use
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
-from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
-from types import ModuleType
 from typing import TYPE_CHECKING
 
 from pipeline.core.lazily import exports
+from pipeline.core.moved_modules import MovedModules
 
 if TYPE_CHECKING:
     from pipeline.compat.local_sgd import get_distributed_optimizer as get_distributed_optimizer
 
 __getattr__ = exports(__name__, {"get_distributed_optimizer": "pipeline.compat.local_sgd"})
-# What training scripts import by an older name, and where it is now: train_resnet.py has been copied.
+# Module paths of release caf1492 -> today's.
 _MOVED = {
-    "pipeline.emulated_task": ("pipeline.train.emulated",),
-    "pipeline.job": ("pipeline.train.run",),
-    "pipeline.training": ("pipeline.train.trainer", "pipeline.train.plan"),
-    "pipeline.world": ("pipeline.cluster.world",),
+    "actions": "core.actions",
+    "arrivals": "coordination.groups.waits",
+    "assemble": "stage.build",
+    "batchnorm": "stage.batchnorm compat.legacy_names",
+    "calendar": "data.epochs",
+    "checkpoint": "train.checkpoint train.checkpoint_folder core.durable",
+    "consensus": "replicas.consensus",
+    "coordinator": "coordination.server",
+    "costs": "models.costs models.profile_file",
+    "curve": "coordination.keys",
+    "diary": "report.event_log",
+    "director": "coordination.director",
+    "draw": "core.draw",
+    "emulated_task": "train.emulated",
+    "emulation": "simulation.emulation",
+    "executor": "stage.executor stage.tied",
+    "failures": "cluster.failures",
+    "feed": "data.loader data.plan",
+    "flows": "sync.dialogue",
+    "gpu_clock": "stage.gpu_clock",
+    "groups": "coordination.groups.scheduler coordination.groups.events coordination.groups.policy",
+    "hetero": "simulation.profile simulation.parse_profile",
+    "identity": "cluster.identity",
+    "job": "train.run",
+    "local_optimizer": "compat.local_sgd",
+    "meeting": "cluster.rendezvous",
+    "metrics": "report.run_log report.lines report.writers",
+    "models.emulated": "simulation.emulated_model",
+    "optim": "train.optim stage.optimizers",
+    "partition": "models.partition",
+    "progress": "report.progress",
+    "reduce": "replicas.gradients stage.executor",
+    "seeding": "compat.legacy_names",
+    "segments": "data.epochs",
+    "shares": "coordination.work_queue",
+    "simulate": "schedules.simulate",
+    "straggler": "simulation.straggler simulation.read_profile simulation.device simulation.clocks",
+    "supply": "data.supply",
+    "team": "compat.collectives",
+    "threads": "train.threads",
+    "topology": "core.topology",
+    "trace": "core.trace",
+    "training": "train.plan train.trainer",
+    "transport.throttled": "simulation.throttled",
+    "units": "core.units",
+    "vector": "replicas.flat_state",
+    "waiting": "simulation.clocks",
+    "weights": "stage.weights",
+    "world": "cluster.world",
 }
-
-
-class _OlderNames(MetaPathFinder, Loader):
-    """Under an older name the very same things are imported as under their own: a module, or what several define."""
-
-    def __init__(self, homes: Mapping[str, Sequence[str]]) -> None:
-        self._homes = homes
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self) if fullname in self._homes else None
-
-    def exec_module(self, module: ModuleType) -> None:
-        homes = [import_module(home) for home in self._homes[module.__name__]]
-        if len(homes) == 1:
-            sys.modules[module.__name__] = homes[0]
-            return
-        for home in homes:
-            vars(module).update({name: value for name, value in vars(home).items() if not name.startswith("__")})
-
-
-sys.meta_path.insert(0, _OlderNames(_MOVED))
+sys.meta_path.insert(0, MovedModules(__name__, _MOVED))

@@ -128,7 +128,7 @@ def test_an_option_that_does_not_exist_is_refused_with_the_nearest_one(capsys: p
         ("--preduce --max-group 1", "--max-group 1: expected 2 or more"),
         ("--preduce --amp fp16", "--amp fp16 with --preduce"),
         ("--adpsgd --sync-momentum average", "add --adpsgd-matching sync"),
-        ("--preduce --overlap-sync --sync-momentum reset", "--sync-momentum reset with --overlap-sync: averages come"),
+        ("--preduce --overlap-sync --sync-momentum quasi-global", "quasi-global with --overlap-sync: averages come"),
         ("--local-sgd --sync-momentum quasi-global", "with --local-steps 4: it needs an average right after every"),
         ("--sync osgp --overlap-steps 2 --sync-momentum quasi-global", "with --overlap-steps 2: it needs an average"),
         ("--hetero lots", "--hetero lots"),

@@ -29,6 +29,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from pipeline.cluster.cores import granted, own_cores
 from pipeline.cluster.failures import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.identity import Identity, identify, import_mpi
+from pipeline.cluster.json_exchange import broadcast_value, gather_values_at
 from pipeline.cluster.rendezvous import (
     ControlLine,
     Meeting,
@@ -347,6 +348,25 @@ class World:
             whole = everyone.Get_size() == self.num_stages and everyone.Get_rank() == self.stage
             self._communicator = everyone if whole else everyone.Split(self.pipeline, self.stage)
         return self._communicator if self._communicator.Get_size() == self.num_stages else None
+
+    def barrier(self) -> None:
+        """Return when all ranks have called it; after `connect`."""
+        if self.size > 1:
+            with self.waiting("a barrier", range(self.size)):
+                dist.monitored_barrier(timeout=timedelta(seconds=self.timeout_s))
+
+    def broadcast_from_zero(self, value: Any) -> Any:
+        """Return rank 0's JSON-able `value`; all ranks call it, after `connect`."""
+        with self.waiting("a value of rank 0", [0]):
+            return broadcast_value(value, self._everyone(), source=0)
+
+    def gather_to_zero(self, value: Any) -> list[Any] | None:
+        """Return every rank's JSON-able `value` on rank 0, and None on the others; all call it, after `connect`."""
+        with self.waiting("gathering results", range(self.size)):
+            return gather_values_at(value, self._everyone(), receiver=0)
+
+    def _everyone(self) -> dist.ProcessGroup | None:
+        return None if self.size == 1 else dist.group.WORLD
 
     @contextmanager
     def waiting(self, what: str, ranks: Sequence[int]) -> Iterator[None]:

@@ -47,7 +47,8 @@ __all__ = [
     "named_parameters",
     "tie",
 ]
-__getattr__ = exports(__name__, dict.fromkeys(__all__, "pipeline.models.layered"))
+_LEGACY = {"draws_random_numbers": "pipeline.compat.legacy_names"}
+__getattr__ = exports(__name__, dict.fromkeys(__all__, "pipeline.models.layered") | _LEGACY)
 
 
 def make_model(name: str, *, example: Tensors | None = None, **options: Any) -> LayeredModel:

@@ -14,6 +14,7 @@ from pipeline.errors import UserError
 from pipeline.sync.catalogue import (
     ALLREDUCE,
     ELASTIC,
+    LOCAL,
     SERVED,
     STORES,
     SWITCHES,
@@ -29,7 +30,10 @@ def check_replicas(settings: Any, flags: Iterable[Flag], *, splits_batches: bool
     """Raises `UserError`; `flags` are all there are, `splits_batches` is the schedule's."""
     sync = settings.synchroniser
     _check_one_way(settings)
+    ignored = ignored_options(settings)
     for each in flags:
+        if each.field in ignored:
+            continue
         if each.of and sync not in each.of and not is_own(sync) and getattr(settings, each.field) != each.default:
             raise UserError(f"{option(each.field)} needs {_any_of(each.of)}")
     _check_local_sgd(settings)
@@ -40,12 +44,26 @@ def check_replicas(settings: Any, flags: Iterable[Flag], *, splits_batches: bool
         read_name(settings.topology)
     if settings.sync_momentum != "keep" and sync == "adpsgd" and settings.adpsgd_matching == "async":
         raise UserError("--sync-momentum with --adpsgd: averaging happens at any time; add --adpsgd-matching sync")
-    if settings.sync_momentum in ("reset", "quasi-global"):
+    if settings.sync_momentum in ("reset", "quasi-global") and "sync_momentum" not in ignored:
         _check_led_momentum(settings)
     if sync == "hetpipe":
         _check_hetpipe(settings, splits_batches=splits_batches)
     if (is_own(sync) or sync in ELASTIC) and settings.amp == "fp16":
         raise UserError(f"--amp fp16 with {_as_given(sync)}: replicas would scale their losses differently; use bf16")
+
+
+def ignored_options(settings: Any) -> dict[str, tuple[Any, str]]:
+    """Return the options that have no effect and are accepted all the same, because release caf1492 accepted them.
+
+    Returns:
+        Field of the settings -> (its default, when it has no effect).
+    """
+    sync, ignored = settings.synchroniser, dict[str, tuple[Any, str]]()
+    if settings.local_steps == 4 and sync not in LOCAL and not is_own(sync):  # 4 was the default in that release
+        ignored["local_steps"] = None, f"with {_as_given(sync)}; add --local-sgd, or leave it out"
+    if settings.sync_momentum == "reset" and settings.overlap_sync and sync == "preduce":
+        ignored["sync_momentum"] = "keep", "with --overlap-sync, which keeps the momentum; leave one of them out"
+    return ignored
 
 
 def _check_led_momentum(settings: Any) -> None:

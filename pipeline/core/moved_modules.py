@@ -1,0 +1,36 @@
+"""An import hook that keeps the module paths of earlier releases working."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+
+class MovedModules(MetaPathFinder, Loader):
+    """Imports a module under its old path.
+
+    Args:
+        package: the top-level package, to which all paths are relative.
+        moves: old path -> today's paths, separated by blanks. With one, the old path gives that very module. With
+            several, it gives the names of all of them, and the first module that has a name supplies it.
+    """
+
+    def __init__(self, package: str, moves: Mapping[str, str]) -> None:
+        self._homes = {f"{package}.{old}": [f"{package}.{new}" for new in now.split()] for old, now in moves.items()}
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        return ModuleSpec(fullname, self) if fullname in self._homes else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        homes = [import_module(home) for home in self._homes[module.__name__]]
+        if len(homes) == 1:
+            sys.modules[module.__name__] = homes[0]
+            return
+        for home in reversed(homes):
+            vars(module).update({name: value for name, value in vars(home).items() if not name.startswith("__")})

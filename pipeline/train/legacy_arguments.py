@@ -1,0 +1,42 @@
+"""Settings and criteria that release caf1492 accepted, converted to what the trainer expects today."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from pipeline.models.criterion import BertPretraining, Classification, Criterion
+from pipeline.settings import Settings, option
+from pipeline.sync.checks import ignored_options
+from pipeline.train.plan import Task
+
+
+def drop_ignored_options(settings: Settings, say: Callable[[str], None]) -> Settings:
+    """Reset the options that are accepted without having an effect, with a warning for each."""
+    for name, (default, reason) in ignored_options(settings).items():
+        say(f"warning: {option(name)} {getattr(settings, name)} has no effect {reason}")
+        settings = replace(settings, **{name: default})
+    return settings
+
+
+def with_log_lines(task: Task, settings: Settings) -> Task:
+    """Give a criterion that has no `wording` the log lines and metrics of the built-in criterion of its script."""
+    if hasattr(task.criterion, "wording"):
+        return task
+    built_in: Criterion = BertPretraining() if settings.task == "bert" else Classification()
+    return replace(task, criterion=_LoggedAs(task.criterion, built_in))
+
+
+class _LoggedAs:
+    """Computes the loss as `criterion` does, and logs its sums as `built_in` does."""
+
+    def __init__(self, criterion: Criterion, built_in: Criterion) -> None:
+        self._criterion = criterion
+        self.wording, self.means = built_in.wording, built_in.means
+
+    def __call__(self, *arguments: Any) -> Any:
+        return self._criterion(*arguments)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._criterion, name)
