@@ -219,16 +219,16 @@ RESNET = (
 )
 CLOTHES, HALF, FEWER = (f"--dataset bench/learning.py:{name}" for name in ("clothes", "half", "fewer"))
 UNLIKE = "--partition-data dirichlet:0.1 --norm group"
-WAYS = {  # name: options, and the rates that study `rates` tries; the first of them served best
+WAYS = {  # name: options, and the rates that study `rates` tries; the other studies use the first
     "all-reduce": ("", (0.05, 0.2)),
     "partial reduce": ("--sync preduce", (0.05, 0.2)),
     "AD-PSGD": ("--sync adpsgd", (0.05, 0.2)),
     "local SGD, H = 4": ("--sync local_sgd", (0.05, 0.2)),
-    "EF-SGD, sign": ("--sync ef_sgd --compressor sign --compress-together 20000", (0.05, 0.2)),
+    "EF-SGD, sign, momentum before compression": ("--sync ef_sign_sgd --compressor sign", (0.05, 0.2)),
     "CHOCO, sign, ring": (f"{ON_RING} sign", (0.05, 0.2)),
     "CHOCO, sign, unlike data": (f"{ON_RING} sign {UNLIKE}", (0.05, 0.2)),
-    # no momentum makes steps longer
-    "MoTEF, sign, unlike data": (f"--sync motef --momentum 0 --compressor sign {UNLIKE}", (0.3, 0.1)),
+    # Without the optimiser's momentum of 0.9, ten times CHOCO's rates give steps of the same length.
+    "MoTEF, sign, unlike data": (f"--sync motef --momentum 0 --compressor sign {UNLIKE}", (0.5, 2.0)),
 }
 
 

@@ -36,7 +36,7 @@ TRAINING = (
 )
 WAYS = (
     "",
-    "--sync ef_sgd --compressor sign",
+    "--sync ef_sgd --compressor sign --momentum 0.9",
     "--sync parallel_choco --compressor sign",
     "--local-sgd --local-steps 16",
 )

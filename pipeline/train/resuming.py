@@ -52,7 +52,8 @@ NOTABLE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> what fol
             "lr_schedule",
             "momentum",
             "weight_decay",
-        ): "they and all else of the optimiser act from there on; without momentum, the old one is left out",
+        ): "they and all else of the optimiser act from there on; without momentum, the old one is left out. A "
+        "`--learning-rate`, `--momentum` or `--momentum-order` that is not given stays the checkpoint's",
         ("amp",): "a loss scale belongs to fp16: it is left out elsewhere, and begun anew where there was none",
         (
             "sync",
