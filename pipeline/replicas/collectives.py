@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Collection, Mapping
-from datetime import timedelta
 from typing import Any, Protocol
 
 import torch.distributed as dist
 
-from pipeline.cluster.json_exchange import broadcast_value, gather_values, gather_values_at
+from pipeline.cluster.json_exchange import broadcast_value, gather_values
 from pipeline.cluster.world import World
 from pipeline.report.training_log import InStep, Listeners
 
@@ -154,12 +153,10 @@ class FixedCollectives:
             return broadcast_value(value, world.pipeline_group(), source=last)
 
     def broadcast_from_zero(self, value: Any) -> Any:
-        with self.world.waiting("a value of rank 0", [0]):
-            return broadcast_value(value, self._everyone(), source=0)
+        return self.world.broadcast_from_zero(value)
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
-        with self.world.waiting("gathering results", range(self.world.size)):
-            return gather_values_at(value, self._everyone(), receiver=0)
+        return self.world.gather_to_zero(value)
 
     def reference_value(self, mine: Any) -> Any:
         return self.broadcast_from_zero(mine)
@@ -178,9 +175,7 @@ class FixedCollectives:
         return True
 
     def barrier(self) -> None:
-        if self.world.size > 1:
-            with self.world.waiting("a barrier", range(self.world.size)):
-                dist.monitored_barrier(timeout=timedelta(seconds=self.world.timeout_s))
+        self.world.barrier()
 
     def close(self) -> None:
         self.world.close()

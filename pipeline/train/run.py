@@ -43,6 +43,7 @@ from pipeline.train.data_check import check_same_data
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.initial import open_source, take_initial
 from pipeline.train.large_batch import describe_large_batch, with_macrobatch
+from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.measuring import costs_to_cut_by, device_costs, measure
 from pipeline.train.memory_ahead import check_memory, say_memory
 from pipeline.train.optim import scaled
@@ -77,6 +78,7 @@ def train(settings: Settings, task: Task, world: World) -> None:
         raise UserError(
             f"--min-replicas {settings.min_replicas}: expected 1 to {world.num_pipelines}, the pipelines of this job"
         )
+    settings, task = drop_ignored_options(settings, say_on_rank_zero(world)), with_log_lines(task, settings)
     settings = with_macrobatch(settings, pipelines=world.num_pipelines, say=say_on_rank_zero(world))
     elastic = settings.elastic and (world.num_pipelines > 1 or settings.synchroniser in SERVED)
     if settings.dry_run:
