@@ -86,7 +86,7 @@ class Records:
     """The records of some files, one file after the other; `records[n]` gives the bytes of one.
 
     Raises, when a record is read:
-        UserError: it is damaged; the message names file and record.
+        UserError: it is damaged, or of another layout; the message names file and record.
     """
 
     files: tuple[RecordFile, ...]
@@ -104,11 +104,19 @@ class Records:
     def _read(self, index: int, understand: Callable[[bytes], T]) -> T:
         file, start, stop = self.spans[index].tolist()
         try:
-            return understand(unframe(self.files[file].read(start, stop - start)))
+            record = unframe(self.files[file].read(start, stop - start))
         except ValueError as error:
             raise UserError(f"{self.place(index)}: {error}; make the file again, and its .idx") from error
         except OSError as error:
             raise UserError(f"{self.place(index)}: cannot be read ({os.strerror(error.errno or 0)})") from error
+        try:
+            return understand(record)
+        except ValueError as error:
+            raise UserError(
+                f"{self.place(index)}: {error}; the file is valid RecordIO of another layout (such as detection, "
+                "multi-label or non-image data): give records of one image and one class each, as im2rec.py packs "
+                "them without --pack-label"
+            ) from error
 
     def place(self, index: int) -> str:
         """Where record `index` lies."""
@@ -136,19 +144,44 @@ class Records:
         Raises:
             UserError: no image, or one with several labels.
         """
+        return self.labelled_images(faces=False)[1]
+
+    def labelled_images(self, *, faces: bool = True) -> tuple[Records, NDArray[np.float32]]:
+        """Return the records that hold an image, and the label of each, (images,); the images are not read.
+
+        Args:
+            faces: accept InsightFace's layout. Records with two numbers and no image, which say where each person's
+                images are, are left out, and in a file that has them an image's first label is its class.
+
+        Raises:
+            UserError: a record that is damaged, or of another layout.
+        """
         with ThreadPoolExecutor(READERS) as pool:
             starts = np.frombuffer(b"".join(pool.map(self._starts, np.array_split(self.spans, READERS))), START)
         magic, word, count, label, _, _, listed = (starts[name] for name in START.names or ())
         whole = (magic == MAGIC) & (word >> 29 == WHOLE) & (np.diff(self.spans)[:, 1] == 8 + word + -word % 4)
-        usual = whole & (word >= HEADER.size + 4 * count) & (count <= 1)
-        labels = np.where(count == 1, listed, label)
+        ranges = whole & (count == 2) & (word == HEADER.size + 8)
+        if not faces or ranges.all():
+            ranges[:] = False
+        of_faces = np.isin(self.spans[:, 0], self.spans[ranges, 0])
+        usual = whole & (word >= HEADER.size + 4 * count.astype(np.int64)) & ((count <= 1) | of_faces)
+        labels = np.where(count >= 1, listed, label)
         for index in np.flatnonzero(~usual).tolist():  # cut in its header, or damaged, which reading it will say
-            labels[index] = self._read(index, lambda data: unpack(data).only_label())
-        return labels
+            labels[index] = self._read(index, _first_label if of_faces[index] else _only_label)
+        return replace(self, spans=self.spans[~ranges]), labels[~ranges]
 
     def _starts(self, spans: NDArray[np.int64]) -> bytes:
         size = START.itemsize
         return b"".join([self.files[file].read(at, size).ljust(size, b"\0") for file, at, _ in spans.tolist()])
+
+
+def _only_label(record: bytes) -> float:
+    return unpack(record).only_label()
+
+
+def _first_label(record: bytes) -> float:
+    label = unpack(record).label
+    return label[0] if isinstance(label, tuple) else label
 
 
 def open_records(paths: Sequence[Path]) -> Records:

@@ -67,10 +67,10 @@ def record_split(records: Records, transform: Step, *, seed: int, num_classes: i
     `num_classes` None: one more than the largest label.
 
     Raises:
-        UserError: a record that holds no image or several labels, or a label that is no class.
+        UserError: a record that is damaged or of another layout, or a label that is no class.
     """
-    labels = records.labels()
-    most = int(labels.max()) + 1 if num_classes is None else num_classes
+    records, labels = records.labelled_images()
+    most = int(labels.max(initial=0, where=np.isfinite(labels))) + 1 if num_classes is None else num_classes
     wrong = np.flatnonzero((labels < 0) | (labels >= most) | (labels != np.floor(labels)))
     if len(wrong):
         raise UserError(

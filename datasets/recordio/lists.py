@@ -6,12 +6,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+
+from pipeline.core.limits import quoted
+
+LARGEST_LABEL = float(np.finfo(np.float32).max)
 
 
 class Listed(NamedTuple):
@@ -32,7 +37,10 @@ def read_offsets(index: Path) -> NDArray[np.int64]:
     Raises:
         ValueError: it is no index.
     """
-    offsets = np.array(index.read_bytes().split()[1::2], dtype=np.int64)
+    try:
+        offsets = np.array(index.read_bytes().split()[1::2], dtype=np.int64)
+    except OverflowError as error:
+        raise ValueError(f"{index} holds a number that is no offset") from error
     offsets.sort()
     return offsets
 
@@ -42,12 +50,32 @@ def list_line(listed: Listed) -> str:
 
 
 def read_list(lines: Iterable[str], say: Callable[[str], None]) -> Iterator[Listed]:
-    """The images of a .lst; a line that is none is passed over, and `say` says so."""
+    """Yield the images of a .lst, and report each malformed line through `say`.
+
+    As in MXNet, only tabs separate fields, and white space around a line or a field is dropped.
+    """
     for place, line in enumerate(lines, start=1):
-        number, *labels = line.rstrip("\r\n").split("\t")
+        if not line.strip():
+            continue
         try:
-            if len(labels) < 2:
-                raise ValueError("expected a number, a label and a path with tabs between them")
-            yield Listed(int(number), tuple(map(float, labels[:-1])), labels[-1])
+            yield _listed([field.strip() for field in line.strip().split("\t")])
         except ValueError as error:
             say(f"line {place} passed over: {error}")
+
+
+def _listed(fields: list[str]) -> Listed:
+    if len(fields) < 3:
+        raise ValueError("expected a number, a label and a path with tabs between them")
+    try:
+        number, labels = int(fields[0]), tuple(map(float, fields[1:-1]))
+    except ValueError:
+        raise ValueError(
+            f"expected a whole number and labels such as 3 or 3.0, without quotes; found {quoted(fields[:-1])}"
+        ) from None
+    if "\0" in fields[-1]:
+        raise ValueError(f"the path {quoted(fields[-1])} contains a NUL character")
+    if not 0 <= number < 2**64:
+        raise ValueError("expected a number from 0 to 2**64 - 1 in the first field")
+    if any(LARGEST_LABEL < abs(label) < math.inf for label in labels):
+        raise ValueError("expected labels that fit into float32")
+    return Listed(number, labels, fields[-1])

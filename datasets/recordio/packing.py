@@ -154,7 +154,10 @@ def _readable(made: Iterable[tuple[int, bytes] | str], say: Callable[[str], None
 def _record(listed: Listed, *, root: Path, encoding: Encoding, all_labels: bool) -> tuple[int, bytes] | str:
     """The record, or why there is none."""
     label = listed.labels if all_labels and len(listed.labels) > 1 else listed.labels[0]
+    path = root / listed.path
+    if "\\" in listed.path and not os.path.exists(path):  # a list that was made on Windows
+        path = root / listed.path.replace("\\", "/")
     try:
-        return listed.number, pack(ImageRecord(label, listed.number, encoding(root / listed.path)))
+        return listed.number, pack(ImageRecord(label, listed.number, encoding(path)))
     except UserError as error:
         return str(error)

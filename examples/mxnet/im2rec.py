@@ -8,6 +8,7 @@ python3 train_resnet.py --dataset recordio --data pets_train.rec
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from collections.abc import Sequence
@@ -18,24 +19,31 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from datasets.recordio.files import RecordWriter
 from datasets.recordio.lists import list_line, read_list
 from datasets.recordio.packing import Encoding, images_of, lists_of, records_of, shuffled
+from pipeline.core.text_files import open_text
 from pipeline.errors import UserError
 
 SAID_EVERY = 1000  # records
 
 
 def main(argv: Sequence[str]) -> int:
-    """The exit status: 1 where nothing was found."""
+    """Return the exit status: 1 if there is no list, 2 for bad input, such as a list of which nothing is packed."""
     asked = parse(argv)
     try:
         return make_lists(asked) if asked.list else pack_lists(asked)
     except (UserError, OSError) as error:
-        print(f"im2rec.py: error: {error}", file=sys.stderr)
-        return 2
+        return report(error)
+
+
+def report(error: Exception) -> int:
+    """Print an error in one line, and return its exit status."""
+    sys.stdout.flush()
+    print(f"im2rec.py: error: {error}", file=sys.stderr)
+    return 2
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Make lists of images, or RecordIO files of such lists")
-    parser.add_argument("prefix", type=Path, help="beginning of the names of lists and records")
+    parser.add_argument("prefix", type=Path, help="beginning of the names of lists and records, or a folder of lists")
     parser.add_argument("root", type=Path, help="folder of the images")
     lists = parser.add_argument_group("lists")
     lists.add_argument("--list", action="store_true", help="make lists; without it, records of all PREFIX*.lst")
@@ -58,7 +66,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def make_lists(asked: argparse.Namespace) -> int:
-    images, folders = images_of(asked.root, asked.exts, recursive=asked.recursive)
+    if asked.chunks < 1:
+        raise UserError(f"--chunks is {asked.chunks}; give 1 or more")
+    for option, share in (("--train-ratio", asked.train_ratio), ("--test-ratio", asked.test_ratio)):
+        if not 0 <= share <= 1:
+            raise UserError(f"{option} is {share:g}; give a share from 0 to 1")
+    images, folders = images_of(asked.root, [suffix.lower() for suffix in asked.exts], recursive=asked.recursive)
     if not images:
         raise UserError(f"{asked.root}: no images ({' '.join(asked.exts)}) in it; --recursive looks in folders below")
     if asked.recursive:
@@ -66,23 +79,34 @@ def make_lists(asked: argparse.Namespace) -> int:
             print(folder, label)
     images = shuffled(images) if asked.shuffle else images
     for name, listed in lists_of(images, chunks=asked.chunks, train=asked.train_ratio, test=asked.test_ratio):
-        path = asked.prefix.with_name(f"{asked.prefix.name}{name}.lst")
+        path = Path(f"{os.path.abspath(asked.prefix)}{name}.lst")
         path.write_text("".join(map(list_line, listed)), encoding="utf-8", errors="surrogateescape")
     return 0
 
 
 def pack_lists(asked: argparse.Namespace) -> int:
-    folder = asked.prefix.absolute().parent
-    lists = sorted(path for path in folder.glob("*.lst") if path.name.startswith(asked.prefix.name))
+    lists, status = find_lists(asked.prefix), 0
     for path in lists:
-        print(f"Creating .rec file from {path} in {folder}")
-        pack_list(path, asked)
+        print(f"Creating .rec file from {path} in {path.parent}")
+        try:
+            pack_list(path, asked)
+        except UserError as error:  # the other lists may be fine
+            status = report(error)
     if not lists:
         print(f"Did not find and list file with prefix {asked.prefix}")
-    return 0 if lists else 1
+    return status if lists else 1
+
+
+def find_lists(prefix: Path) -> list[Path]:
+    """Return all lists in the folder `prefix`; if it has none or is no folder, the lists PREFIX*.lst."""
+    prefix = prefix.absolute()
+    inside = [path for path in prefix.glob("*.lst") if path.is_file()]
+    beside = [path for path in prefix.parent.glob("*.lst") if path.is_file() and path.name.startswith(prefix.name)]
+    return sorted(inside or beside)
 
 
 def pack_list(path: Path, asked: argparse.Namespace) -> None:
+    """Write the .rec and .idx of a list; if no image is packed, raise `UserError` and leave existing ones alone."""
     encoding = Encoding(
         pass_through=asked.pass_through,
         center_crop=asked.center_crop,
@@ -91,17 +115,39 @@ def pack_list(path: Path, asked: argparse.Namespace) -> None:
         quality=asked.quality,
         suffix=asked.encoding,
     )
-    begin = time.time()
-    with path.open(encoding="utf-8", errors="surrogateescape") as lines, RecordWriter(path.with_suffix("")) as writer:
-        images = read_list(lines, lambda line: print(f"{path}: {line}"))
+    begin, count = time.time(), 0
+    malformed: list[str] = []
+    unreadable: list[str] = []
+
+    def skip_line(message: str) -> None:
+        malformed.append(message)
+        print(f"{path}: {message}")
+
+    def skip_image(message: str) -> None:
+        unreadable.append(message)
+        print(message)
+
+    with open_text(path, errors="surrogateescape") as lines:
+        images = list(read_list(lines, skip_line))
+    with RecordWriter(path.with_suffix("")) as writer:
         made = records_of(
-            images, asked.root, encoding, all_labels=asked.pack_label, processes=asked.num_thread, say=print
+            images, asked.root, encoding, all_labels=asked.pack_label, processes=asked.num_thread, say=skip_image
         )
-        for count, (number, record) in enumerate(made):
+        for number, record in made:
             writer.write(number, record)
             if count % SAID_EVERY == 0:
                 begin, before = time.time(), begin
                 print(f"time: {begin - before}  count: {count}")
+            count += 1
+        if not count:
+            why = "it is empty"
+            if unreadable:
+                why = f"none of its images can be read; is {asked.root} the folder that its paths start from?"
+            elif malformed:
+                why = f"none of its lines can be read ({malformed[0]})"
+            raise UserError(f"{path}: no records were written: {why}")
+    if malformed or unreadable:
+        print(f"{path}: packed {count} of {len(images) + len(malformed)} lines; the others are named above")
 
 
 if __name__ == "__main__":
