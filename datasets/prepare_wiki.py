@@ -38,6 +38,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextC
 from datasets.pretraining import Article, Recipe, Sample, Special, samples_of
 from datasets.wikitext import articles, sentences
 from datasets.wordpiece import COVERAGE, SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
+from pipeline.core.text_files import open_text
 from pipeline.errors import UserError
 
 WARN_ABOVE = 0.01  # share of the text
@@ -169,13 +170,14 @@ def _size(path: Path) -> int:
 
 
 def _lines(path: Path, progress: Progress, task: TaskID) -> Iterator[str]:
-    with path.open("rb") as file:
-        for number, line in enumerate(file, 1):
-            progress.advance(task, len(line))
-            try:
-                yield line.decode("utf-8-sig" if number == 1 else "utf-8")
-            except UnicodeDecodeError as error:
-                raise UserError(f"{path}, line {number}: not UTF-8 ({error.reason}); convert the file first") from error
+    left = _size(path)  # bytes; a line's size in UTF-8 is only an estimate of its size in the file
+    with open_text(path, option="--input") as lines:
+        for line in lines:
+            size = min(left, len(line.encode()))
+            left -= size
+            progress.advance(task, size)
+            yield line
+    progress.advance(task, left)
 
 
 def _train(parts: Sequence[Path], size: int, *, lowercase: bool, coverage: float, progress: Progress) -> dict[str, int]:

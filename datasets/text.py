@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from datasets.base import Options, Split, Splits, epoch_and_index, given_folder
+from pipeline.core.text_files import open_text
 from pipeline.data.loader import Key
 from pipeline.errors import UserError
 
@@ -56,16 +57,13 @@ def _load(name: str, files: str, folders: Sequence[str], options: Options) -> Sp
 
 
 def words(path: Path) -> Iterator[str]:
-    """The words of a file, one after the other; a `UserError` where it is not UTF-8."""
-    try:
-        with path.open(encoding="utf-8", newline="\n") as lines:
-            for line in lines:
-                if line.startswith(" "):
-                    yield " "
-                yield from line.lower().split()
-                yield END
-    except UnicodeDecodeError as error:
-        raise UserError(f"{path} is not UTF-8 text ({error.reason}); convert it, e.g. with iconv") from None
+    """The words of a file, one after the other; a `UserError` where it is not text."""
+    with open_text(path) as lines:
+        for line in lines:
+            if line.startswith(" "):
+                yield " "
+            yield from line.lower().split()
+            yield END
 
 
 def vocabulary_of(text: Iterable[str]) -> dict[str, int]:

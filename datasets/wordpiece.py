@@ -8,7 +8,9 @@ from pathlib import Path
 
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
+from pipeline.core.limits import quoted
 from pipeline.core.model_hub import fetch, names_a_model
+from pipeline.core.text_files import open_text
 from pipeline.errors import UserError
 
 VOCABULARY = "vocab.txt"
@@ -21,19 +23,25 @@ _WORDS_PER_LINE = 1000
 def read_tokens(path: Path) -> list[str]:
     """The lines of a vocab.txt, or of that of a model on the hub (`google-bert/bert-base-uncased`).
 
-    A line ends at a line feed only: U+2028, U+0085 and their like can be tokens.
+    A token's id is its line number. Spaces and tabs after a token, and blank lines at the end, are dropped. Only LF,
+    CRLF and CR end a line: U+2028, U+0085 and their like can be tokens.
 
     Raises:
         UserError: no such file, or no text.
     """
     if names_a_model(path):
         path = fetch(path, [VOCABULARY], option="--vocab") / VOCABULARY
+    unreadable, remedy = f"{path}: not a readable vocabulary", "give a vocab.txt, one token a line"
     try:
-        text = path.read_bytes().decode("utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"{path}: not a readable vocabulary ({error}); give a vocab.txt, one token a line") from error
-    lines = text.replace("\r\n", "\n").split("\n")
-    return lines[:-1] if lines[-1] == "" else lines
+        with open_text(path, remedy=remedy) as lines:
+            tokens = [line.rstrip(" \t\n") or line.rstrip("\n") for line in lines]
+    except UserError as error:
+        raise UserError(f"{unreadable}: {str(error).removeprefix(f'{path}: ')}") from error
+    while tokens and not tokens[-1].strip(" \t"):
+        tokens.pop()
+    if not tokens:
+        raise UserError(f"{unreadable}: it is empty; {remedy}")
+    return tokens
 
 
 def read_vocabulary(path: Path) -> dict[str, int]:
@@ -49,7 +57,9 @@ def read_vocabulary(path: Path) -> dict[str, int]:
         raise UserError(f"{path}: no {missing[0]} in it; a BERT vocabulary has {', '.join(SPECIAL)}")
     if len(vocabulary) != len(tokens):
         twice = next(token for token, count in Counter(tokens).items() if count > 1)
-        raise UserError(f"{path}: {twice!r} stands there twice; every token needs one line of its own")
+        first, second, *_ = (number for number, token in enumerate(tokens, 1) if token == twice)
+        what = quoted(twice) if twice else "an empty line"
+        raise UserError(f"{path}: {what} stands there twice (lines {first} and {second}); give every token one line")
     return vocabulary
 
 

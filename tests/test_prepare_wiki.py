@@ -214,7 +214,7 @@ def test_a_large_alphabet_is_kept_as_far_as_the_text_needs_it_and_the_vocabulary
 
 
 @pytest.mark.parametrize("ending", ["\n", "\r\n"])
-def test_a_line_of_a_vocabulary_ends_at_a_line_feed_only(ending: str, tmp_path: Path) -> None:
+def test_a_line_of_a_vocabulary_does_not_end_at_unicode_separators(ending: str, tmp_path: Path) -> None:
     tokens = [*SPECIAL, "\u2028", "\u0085", "\x0b", "\x1c", "a"]
     (tmp_path / "v.txt").write_bytes("".join(token + ending for token in tokens).encode())
     assert read_vocabulary(tmp_path / "v.txt") == {token: number for number, token in enumerate(tokens)}
@@ -476,7 +476,7 @@ def test_the_script_runs_from_anywhere(tmp_path: Path) -> None:
 def test_text_that_is_not_utf8_is_named_with_its_line(vocab: Path, tmp_path: Path) -> None:
     path = tmp_path / "latin.txt"
     path.write_bytes("Good.\n\nBad: é.\n".encode("latin1"))
-    with pytest.raises(UserError, match=f"{path}, line 3: not UTF-8"):
+    with pytest.raises(UserError, match=f"{path}: line 3 is not UTF-8"):
         prepare([path], tmp_path / "out", JOB, vocab=vocab, console=QUIET)
     assert not list((tmp_path / "out").iterdir())
 

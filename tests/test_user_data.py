@@ -298,12 +298,12 @@ def test_a_difference_is_named_with_both_ranks_and_hosts():
         compare(task, replace(task, val=Points.make(21, 3)))
 
 
-def job(placement, *options, launcher="local"):
+def job(placement, *options, launcher="local", launcher_options=()):
     stages, pipelines = map(int, placement.split("x"))
     script = [sys.executable, str(ROOT / "train_resnet.py"), "--model", "mine.py:net", "--dataset", "mine.py:data"]
     script += ["--placement", placement, "--partition", "1,1" if stages == 2 else "2", "--batch-size", "8"]
     script += ["--epochs", "2", "--learning-rate", "1e-9", "--metrics", "metrics", *options]
-    return heturun("-w", str(stages * pipelines), "--launcher", launcher, *script, cwd=Path.cwd())
+    return heturun("-w", str(stages * pipelines), "--launcher", launcher, *launcher_options, *script, cwd=Path.cwd())
 
 
 @pytest.mark.parametrize(
@@ -332,3 +332,25 @@ def test_ranks_with_other_labels_stop_the_job_with_one_line(placement, options):
     assert done.returncode == 2, done.stderr
     assert "have different labels for the same training samples" in done.stderr.splitlines()[-1]
     assert "Traceback" not in done.stderr and "TRAIN" not in done.stdout
+
+
+@thorough
+def test_a_rank_that_rejoins_with_other_data_is_refused_and_does_not_hang():
+    dying = """
+import time
+RESTARTED = os.environ.get("HETURUN_INCARNATION", "0") != "0"
+class Dying(Turned):
+    reads = 0
+    def __len__(self): return 152 if RESTARTED else 160
+    def __getitem__(self, index):
+        self.reads += 1
+        if self.reads > 300:  # the job is training
+            time.sleep(0.01)
+            if os.environ["RANK"] == "1":
+                os.kill(os.getpid(), 9)
+        return super().__getitem__(index)
+"""
+    write("Dying()", dying)
+    done = job("1x2", "--preduce", "--epochs", "1000", launcher_options=("--max-restarts", "1"))
+    assert done.returncode == 2, done.stderr
+    assert "has 160 training samples" in done.stderr and "has 152" in done.stderr

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from pathlib import Path
 from typing import Any
 
+from pipeline.core.limits import quoted, shorten
 from pipeline.core.outside import parse_json
+from pipeline.core.text_files import read_text
 from pipeline.errors import UserError
+
+MAX_LAYERS = 1000
+MAX_SIZE = 10**7  # of the vocabulary, a layer's width, the positions, and so on
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,8 +37,9 @@ class BertShape:
 
     def __post_init__(self) -> None:
         for name in POSITIVE:
-            if getattr(self, name) <= 0:
-                raise UserError(f"BERT config: {name} is {getattr(self, name)}; it must be above 0")
+            value, most = getattr(self, name), MAX_LAYERS if name == "num_hidden_layers" else MAX_SIZE
+            if not 0 < value <= most:
+                raise UserError(f"BERT config: {name} is {quoted(value)}; it must be above 0 and at most {most:,}")
         for name in ("hidden_dropout_prob", "attention_probs_dropout_prob"):
             if not 0.0 <= getattr(self, name) < 1.0:
                 raise UserError(f"BERT config: {name} is {getattr(self, name)}; it must be 0 <= p < 1")
@@ -44,7 +50,7 @@ class BertShape:
             )
         if self.pad_token_id is not None and not 0 <= self.pad_token_id < self.vocab_size:
             raise UserError(
-                f"BERT config: pad_token_id {self.pad_token_id} is outside a vocabulary of {self.vocab_size}"
+                f"BERT config: pad_token_id {quoted(self.pad_token_id)} is outside a vocabulary of {self.vocab_size}"
             )
 
 
@@ -82,6 +88,18 @@ IGNORED = {
     "torch_dtype",
     "transformers_version",
     "use_cache",
+    # Written by save_pretrained: of fine-tuning heads, of what a call returns, and of the framework.
+    *("id2label", "label2id", "num_labels", "_num_labels", "finetuning_task", "problem_type", "task_specific_params"),
+    *("output_attentions", "output_hidden_states", "output_past", "output_all_encoded_layers", "return_dict"),
+    *("chunk_size_feed_forward", "tf_legacy_loss", "torchscript", "use_bfloat16", "xla_device", "tokenizer_class"),
+    *("_attn_implementation_autoset", "_commit_hash", "attn_implementation", "name_or_path", "tie_encoder_decoder"),
+    *("cross_attention_hidden_size", "decoder_start_token_id", "eos_token_ids", "sep_token_id", "prefix"),
+    # Of text generation, which older versions of transformers saved with every model.
+    *("bad_words_ids", "begin_suppress_tokens", "diversity_penalty", "do_sample", "early_stopping", "length_penalty"),
+    *("encoder_no_repeat_ngram_size", "exponential_decay_length_penalty", "forced_bos_token_id", "forced_eos_token_id"),
+    *("max_length", "min_length", "no_repeat_ngram_size", "num_beam_groups", "num_beams", "num_return_sequences"),
+    *("output_scores", "remove_invalid_values", "repetition_penalty", "return_dict_in_generate", "suppress_tokens"),
+    *("temperature", "top_k", "top_p", "typical_p"),
 }
 # ... and those that must have the one value that is built.
 FIXED: dict[str, Any] = {
@@ -89,6 +107,8 @@ FIXED: dict[str, Any] = {
     "position_embedding_type": "absolute",
     "is_decoder": False,
     "add_cross_attention": False,
+    "is_encoder_decoder": False,
+    "pruned_heads": {},
 }
 
 
@@ -102,16 +122,24 @@ def read_shape(spec: str) -> BertShape:
         return NAMED[spec]
     inline = spec.lstrip().startswith("{")
     where = "the inline BERT config" if inline else spec
+    text = spec if inline else _read(spec)
     try:
-        config = parse_json(spec if inline else Path(spec).read_bytes())
-    except OSError as error:
-        reason = error.strerror or str(error)
-        raise UserError(f"cannot read BERT config {spec!r} ({reason}); give {_CHOICES}") from error
+        config = parse_json(text)
     except ValueError as error:
         raise UserError(f"{where} is {error}") from None
     if not isinstance(config, dict):
         raise UserError(f"{where} holds a {type(config).__name__}, not a JSON object of keys and values")
     return _shape_of(config, where)
+
+
+def _read(path: str) -> str:
+    try:
+        return read_text(path, option="--bert-config")
+    except UserError as error:
+        if not isinstance(error.__cause__, OSError):
+            raise
+        reason = error.__cause__.strerror
+        raise UserError(f"cannot read BERT config {shorten(path, 300)!r} ({reason}); give {_CHOICES}") from error
 
 
 def shape_of(model: str, config: str | None) -> BertShape:
@@ -133,17 +161,19 @@ def _shape_of(config: Mapping[str, Any], where: str) -> BertShape:
     kinds = {field.name: str(field.type) for field in fields(BertShape)}
     unknown = sorted(set(config) - set(kinds) - IGNORED - set(FIXED))
     if unknown:
-        raise UserError(f"{where}: unknown key {unknown[0]!r}; known are {', '.join(sorted(kinds))}")
+        raise UserError(f"{where}: unknown key {quoted(unknown[0])}; known are {', '.join(sorted(kinds))}")
     for key, value in FIXED.items():
         if key in config and config[key] != value:
-            raise UserError(f"{where}: {key} is {config[key]!r}; only {value!r} can be built")
+            raise UserError(f"{where}: {key} is {quoted(config[key])}; only {value!r} can be built")
     return BertShape(**{key: _checked(key, config[key], kind, where) for key, kind in kinds.items() if key in config})
 
 
 def _checked(key: str, value: Any, kind: str, where: str) -> Any:
     """The value, if it is of this kind; whole numbers pass as floats, but true and false never as numbers."""
     if isinstance(value, bool) or not isinstance(value, KINDS[kind]):
-        raise UserError(f"{where}: {key} is {json.dumps(value)}; it must be of type {kind}")
+        raise UserError(f"{where}: {key} is {shorten(json.dumps(value))}; it must be of type {kind}")
+    if kind == "float" and not abs(value) <= sys.float_info.max:
+        raise UserError(f"{where}: {key} is {quoted(value)}; it must be a finite number")
     return CONVERT.get(kind, _as_given)(value)
 
 
