@@ -9,6 +9,7 @@ from pipeline.errors import UserError
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
+from pipeline.train.data_check import check_same_data
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.outputs import outputs_of, try_outputs
 from pipeline.train.plan import Task, plan_run
@@ -35,6 +36,7 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
     settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=say, begun=begun)
     others.connect()
+    check_same_data(task, others)
     outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
     try_outputs([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     shape = plan.shape
