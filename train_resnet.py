@@ -13,9 +13,11 @@ from pathlib import Path
 import datasets
 from pipeline.cli import parse_resnet
 from pipeline.cluster.world import join_world, report_failures
+from pipeline.core.own_file import is_own
 from pipeline.models import make_model
 from pipeline.models.catalogue import stem_for
 from pipeline.models.criterion import Classification
+from pipeline.models.labels import IGNORE_INDEX
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads
@@ -60,7 +62,8 @@ def main() -> None:
             example=example,
             **settings.model_options,
         )
-        criterion = Classification(top_k=(settings.top_k or 1,))
+        ignore_index = IGNORE_INDEX if is_own(settings.dataset) else None  # built-in data label every sample
+        criterion = Classification(top_k=(settings.top_k or 1,), ignore_index=ignore_index)
         photos = settings.dataset in datasets.PHOTOS
         task = Task(model=model, criterion=criterion, train=splits.train, val=splits.val, photos=photos)
         train(settings, task, world)

@@ -101,7 +101,9 @@ def work(job: ZooJob, model: LayeredModel, splits: Splits, world: World) -> None
         keeps = rank == 0 and job.settings.checkpoint is not None
         return lines.ZooLines(rank, say=print_line, keeper=ZooFolder(Path(job.folder)) if keeps else None)
 
-    task = Task(model=model, criterion=Classification(), train=splits.train, val=splits.val, listen=listen)
+    task = Task(
+        model=model, criterion=Classification(ignore_index=None), train=splits.train, val=splits.val, listen=listen
+    )
     if job.settings.checkpoint is None:
         say_on_rank_zero(world)("\nEvaluation only")
         evaluate(job.settings, task, world)

@@ -144,7 +144,7 @@ def carry_out(job: ZooJob, splits: Splits, world: World, script: str) -> None:
 
     task = Task(
         model=make_model(settings.model, num_classes=classes, example=splits.train.inputs[0]),
-        criterion=Classification(top_k=(1, 5), wording=SILENT),
+        criterion=Classification(top_k=(1, 5), wording=SILENT, ignore_index=None),
         train=splits.train,
         val=splits.val,
         listen=listen,

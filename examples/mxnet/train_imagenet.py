@@ -174,7 +174,7 @@ def network(asked: MxAsked, job: MxJob) -> LayeredModel:
 
 def work(asked: MxAsked, job: MxJob, splits: Splits, world: World, say: Say) -> None:
     """Trains, from the weights of --load-epoch if it is given."""
-    criterion = Classification(top_k=(1, asked["top_k"] or 1), wording=SILENT)  # `MxLines` say it
+    criterion = Classification(top_k=(1, asked["top_k"] or 1), wording=SILENT, ignore_index=None)  # `MxLines` say it
     settings, model = job.settings, network(asked, job)
     monitor = Monitor(asked["monitor"], say=say) if asked["monitor"] else None
     if settings.optimizer == "lbsgd":

@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from pipeline.models.labels import IGNORE_INDEX, as_targets
 from pipeline.models.layered import Tensors
 
 TensorSums = dict[str, Tensor]
@@ -71,14 +72,24 @@ class Criterion(Protocol):
 
 
 class Classification:
-    """Softmax cross entropy, averaged over the batch's samples.
+    """Softmax cross entropy, averaged as `F.cross_entropy` does over the labels that are not ignored.
 
-    outputs: (scores (batch, classes),); targets: (class numbers (batch,),).
-    sums: loss (summed over samples), samples, correct, and correct5 ... for each k of top_k beyond 1.
+    outputs: (scores (batch, classes, ...),); targets: (class numbers or probabilities,), see `pipeline.models.labels`.
+    sums: loss, samples (the labels that count), correct, and correct5 ... for each k of top_k beyond 1. Where labels
+    are probabilities, the most probable class is the correct one.
+
+    Args:
+        ignore_index: the label that is left out. None promises that there is none, which spares replicas one small
+            exchange per update to count their labels.
     """
 
     def __init__(
-        self, *, label_smoothing: float = 0.0, top_k: tuple[int, ...] = (1,), wording: Wording = OF_IMAGES
+        self,
+        *,
+        label_smoothing: float = 0.0,
+        top_k: tuple[int, ...] = (1,),
+        wording: Wording = OF_IMAGES,
+        ignore_index: int | None = IGNORE_INDEX,
     ) -> None:
         if not 0.0 <= label_smoothing < 1.0:
             raise ValueError(f"label smoothing {label_smoothing} is outside 0 <= x < 1")
@@ -87,25 +98,43 @@ class Classification:
         self.label_smoothing = label_smoothing
         self.top_k = tuple(k for k in top_k if k > 1)
         self.names = ("loss", "samples", "correct", *(f"correct{k}" for k in self.top_k))
-        self.uneven = False
+        self.ignore_index = ignore_index
+        self.uneven = ignore_index is not None
         self.wording = wording
 
     def count(self, targets: Tensors) -> Tensors:
-        return (_number_of(targets[0]),)
+        """(class numbers that are not ignored,) and, if the labels could be probabilities, their distributions.
+
+        Only the scores tell which of the two a label of several dimensions is.
+        """
+        labels = targets[0]
+        classes = self._counted(labels.long())
+        return (classes,) if labels.dim() < 2 else (classes, _number_of(labels[:, :1]))
+
+    def _counted(self, classes: Tensor) -> Tensor:
+        return _number_of(classes) if self.ignore_index is None else (classes != self.ignore_index).sum().float()
 
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
         (scores, *_), (labels, *_) = outputs, targets  # the loss stays in float32 whatever autocast made of the scores
-        total = F.cross_entropy(scores.float(), labels, reduction="sum", label_smoothing=self.label_smoothing)
+        check_values = labels.is_cpu or self.ignore_index is not None  # a GPU is not held up for the built-in data
+        labels = as_targets(labels, scores, ignore_index=self.ignore_index, check_values=check_values)
+        soft = labels.is_floating_point()
+        ignored = IGNORE_INDEX if soft or self.ignore_index is None else self.ignore_index
+        total = F.cross_entropy(
+            scores.float(), labels, reduction="sum", ignore_index=ignored, label_smoothing=self.label_smoothing
+        )
         with torch.no_grad():
+            classes = labels.argmax(1) if soft else labels
+            kept = classes != ignored
             sums = {
                 "loss": total.detach(),
-                "samples": _number_of(labels),
-                "correct": (scores.argmax(1) == labels).sum(),
+                "samples": kept.sum().float(),
+                "correct": ((scores.argmax(1) == classes) & kept).sum(),
             }
             for k in self.top_k:
-                best = scores.topk(min(k, scores.shape[1]), dim=1).indices  # (batch, k)
-                sums[f"correct{k}"] = (best == labels[:, None]).any(1).sum()
-        return total / counts[0], sums
+                best = scores.topk(min(k, scores.shape[1]), dim=1).indices  # (batch, k, ...)
+                sums[f"correct{k}"] = ((best == classes[:, None]).any(1) & kept).sum()
+        return _divided(total, counts[-1] if soft else counts[0]), sums
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
         samples = sums.get("samples", 0.0)
@@ -133,8 +162,8 @@ class BertPretraining:
         )
 
     def count(self, targets: Tensors) -> Tensors:
-        """(masked tokens, at least 1 so that a batch without any costs nothing; sequences)."""
-        return self._masked(targets[0]).clamp(min=1), _number_of(targets[1])
+        """(masked tokens, sequences)."""
+        return self._masked(targets[0]), _number_of(targets[1])
 
     def _masked(self, labels: Tensor) -> Tensor:
         return (labels != self.ignore).sum().float()
@@ -145,7 +174,7 @@ class BertPretraining:
         follows = follows.flatten()
         lm = F.cross_entropy(scores.float(), labels, reduction="sum", ignore_index=self.ignore)
         nsp = F.cross_entropy(sentence.float(), follows, reduction="sum")
-        loss = lm / masked + nsp / samples
+        loss = _divided(lm, masked) + nsp / samples
         with torch.no_grad():
             sums = {
                 "samples": _number_of(follows),
@@ -209,6 +238,11 @@ class NextWord:
 def per(sums: Mapping[str, float], name: str, count: float) -> float:
     """A sum over a count; of nothing it is not a number."""
     return sums[name] / count if count else math.nan
+
+
+def _divided(total: Tensor, count: Tensor) -> Tensor:
+    """A summed loss over its count; 0 where nothing counts. A mean over replicas may be a count between 0 and 1."""
+    return total / torch.where(count > 0, count, 1.0)
 
 
 def _number_of(labels: Tensor) -> Tensor:

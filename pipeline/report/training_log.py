@@ -268,6 +268,8 @@ class TrainingLog:
         if own:
             self.own_loss = self._means(sums_read)["loss"]
         for update, sums in own:
+            if sums.get("samples") == 0:  # all labels were ignored: there is no loss, and nothing has diverged
+                continue
             warning = self._watch.see(update, self._means(sums)["loss"])
             if warning is not None:
                 self.log.say(warning)
