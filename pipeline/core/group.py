@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+COUNTS = "counts"  # the scope of a group that counts the labels of an update, before its gradients are computed
+
 
 class Group(NamedTuple):
     """Replicas of one stage that average together: pipelines in ascending order, a number used once in the job.

@@ -12,7 +12,7 @@ where each needs two samples), other ones in every epoch.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import cached_property, lru_cache
 from typing import Protocol
 
@@ -208,6 +208,64 @@ class Plan:
         least, longer = divmod(self.batch_length(batch), self.microbatches)
         start = part * least + min(part, longer)
         return start, start + least + (1 if part < longer else 0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RowPlan(Plan):
+    """The batches of all pipelines of a `Plan`, numbered row by row, to be handed out as tickets.
+
+    With T teams, batch n is what team n % T reads as its batch n // T. So replicas that take tickets in turns read
+    exactly what all-reduce between processes reads, and share the short end of an epoch evenly.
+
+    Attributes:
+        team: pipelines that share a ticket; `pipeline` is the place of this one among them.
+    """
+
+    team: int = 1
+
+    @property
+    def _teams(self) -> int:
+        return self.pipelines // self.team
+
+    def _plan_of(self, batch: int) -> Plan:
+        values = {field.name: getattr(self, field.name) for field in fields(Plan)}
+        return Plan(**{**values, "pipeline": batch % self._teams * self.team + self.pipeline})
+
+    @cached_property
+    def _rows(self) -> Plan:
+        return self._plan_of(0)
+
+    @cached_property
+    def batches_per_epoch(self) -> int:
+        return self._rows.batches_per_epoch * self._teams
+
+    @cached_property
+    def first_batch(self) -> int:
+        return self._rows.first_batch * self._teams
+
+    @property
+    def samples_per_epoch(self) -> int:
+        return self._rows.samples_per_epoch
+
+    @property
+    def shortest(self) -> int:
+        return self._rows.shortest
+
+    def _before(self, batch: int) -> int:
+        return self._rows._before(batch // self._teams)
+
+    def indices(self, batch: int) -> list[int]:
+        return self._plan_of(batch).indices(batch // self._teams)
+
+    def name(self, microbatch: int) -> int:
+        batch, part = divmod(microbatch, self.microbatches)
+        return self._plan_of(batch).name(batch // self._teams * self.microbatches + part)
+
+
+def in_rows(plan: Plan, *, team: int = 1) -> RowPlan:
+    """The batches of all pipelines of `plan` as tickets, for its pipeline's place in a team of this size."""
+    values = {field.name: getattr(plan, field.name) for field in fields(Plan)}
+    return RowPlan(**{**values, "pipeline": plan.pipeline % team}, team=team)
 
 
 @dataclass(frozen=True, kw_only=True)

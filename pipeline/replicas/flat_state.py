@@ -113,6 +113,14 @@ class StageVector:
         found = [Part(slot.name, slot.shape, starts[slot.dtype] + slot.offset) for slot in self._stage.weights.slots]
         return tuple(sorted(found, key=lambda part: part.start))
 
+    def unused(self) -> list[Part]:
+        """The parameters for which the last update kept no gradient, where updates are made on servers."""
+        keeper = self._stage.optimizer
+        if not isinstance(keeper, KeptGradients) or not keeper.unused:
+            return []
+        names = {slot.name for slot in self._stage.weights.slots if (slot.dtype, slot.offset) in keeper.unused}
+        return [part for part in self.parts if part.name in names]
+
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
         """The inverse of `parameters`, (weights,); what is absent is zero."""
         x = self.empty()

@@ -2,12 +2,15 @@
 
 An all-reduce takes flat buckets. They are filled from the last parameter to the first, the order in which a backward
 finishes them. Every replica starts them in the same order, whichever of its gradients happens to be ready first.
+
+As in DDP, a parameter that some replicas used gets the mean over all of them, and one that none used keeps a gradient
+of None, so that the optimiser skips it. The last bucket ends with one flag per parameter that tells them apart.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from time import perf_counter
@@ -17,17 +20,20 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from pipeline.core.group import Group
+from pipeline.core.group import COUNTS, Group
 from pipeline.errors import GroupBroken, Overdue, PeerLost
 from pipeline.replicas.arriving import Arriving
 from pipeline.replicas.background import Background
 from pipeline.replicas.conversation import HARMLESS, Contacts, converse
 from pipeline.replicas.early_gradients import MakeEarly
 from pipeline.replicas.flat_state import StageVector
+from pipeline.replicas.unused import UnusedParameters
 from pipeline.stage.executor import WeightMixer
 from pipeline.stage.weights import Slot, Weights
 from pipeline.sync.dialogue import Dialogue
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.dist_sync import DistSync
+from pipeline.sync.protocol import Part, Synchroniser
+from pipeline.sync.team import BetweenTeams
 
 DEFAULT_BUCKET_BYTES = 4 << 20
 
@@ -71,6 +77,8 @@ class GradientReducer:
         self._patience = _patience(group, weights.device, timeout_s)
         self._buckets = _make_buckets(weights.slots, late, bucket_bytes, weights.device)
         self._place = {index: (bucket, n) for bucket in self._buckets for n, index in enumerate(bucket.indices)}
+        self._used = _append_flags(self._buckets[-1], len(weights.slots)) if self._buckets else torch.zeros(0)
+        self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
         self._late = {index for index, slot in enumerate(weights.slots) if slot.name in late}
         self._open = False
         self._started = 0
@@ -87,6 +95,8 @@ class GradientReducer:
         """The next backward is the last one before the update: its gradients are final."""
         self._open = True
         self._started = 0
+        self._unused = []
+        self._used.fill_(1)
         for bucket in self._buckets:
             bucket.missing = set(bucket.indices)
 
@@ -102,6 +112,9 @@ class GradientReducer:
         view = self._view(bucket, n)
         with torch.no_grad():
             view.zero_() if gradient is None else view.copy_(gradient)
+        if gradient is None:  # the last bucket leaves after all others, so its flags are still here
+            self._unused.append(bucket.indices[n])
+            self._used[bucket.indices[n]] = 0
 
     def _view(self, bucket: _Bucket, n: int) -> Tensor:
         slot = self._weights.slots[bucket.indices[n]]
@@ -121,7 +134,7 @@ class GradientReducer:
         return tuple(flat.div_(self._replicas))
 
     def finish(self) -> None:
-        """Waits for the sums and leaves the means in `weights.gradients`.
+        """Waits for the sums and leaves the means in `weights.gradients`; None for parameters that no replica used.
 
         Raises:
             PeerLost: a replica did not take part in time.
@@ -138,6 +151,11 @@ class GradientReducer:
             bucket.flat.div_(self._replicas)
             for n, index in enumerate(bucket.indices):
                 self._weights.gradients[index] = self._view(bucket, n)
+        if self._unused:  # else all were used, and the host need not wait for the device
+            used = self._used.tolist()
+            for index in self._unused:
+                if not used[index]:
+                    self._weights.gradients[index] = None
 
     def _wait(self, bucket: _Bucket) -> None:
         try:
@@ -181,19 +199,29 @@ def _make_bucket(indices: list[int], slots: Sequence[Slot], device: torch.device
     return _Bucket(torch.zeros(size, dtype=slots[indices[0]].dtype, device=device), indices, offsets)
 
 
+def _append_flags(bucket: _Bucket, count: int) -> Tensor:
+    """Makes room for `count` numbers at the end of a bucket; a view of them."""
+    size = bucket.flat.numel()
+    bucket.flat = bucket.flat.new_zeros(size + count)
+    return bucket.flat[size:]
+
+
 class DialogueReducer:
     """Makes the gradients of an update by a synchroniser's dialogue (`Synchroniser.combine`), through the mesh.
 
     last stage   L0: join a group, mean of the normalisers ── F0 B0 ── combine in the same group ── U0
     the others       F0 B0 ── join a group, combine ── U0
 
-    Gradients lie in `vector` as the weights do.
+    Gradients lie in `vector` as the weights do. A synchroniser that `joins` its group itself, after it has given its
+    gradients to servers, averages the normalisers in a group of their own.
 
     Args:
         mixer: counts the updates.
         early: makes what hands them over while the backward runs.
         beside: where a mean goes on coming while the next forward has begun, of a synchroniser that `gives_early`.
         now: the time, of which is counted what is waited.
+        find_unused_parameters: leave None as the gradient of parameters that no replica used, instead of zeros.
+        uneven: whether batches of equally many samples may have different normalisers (`Criterion.uneven`).
     """
 
     def __init__(
@@ -206,7 +234,12 @@ class DialogueReducer:
         early: MakeEarly | None = None,
         beside: Background | None = None,
         now: Callable[[], float] = perf_counter,
+        *,
+        find_unused_parameters: bool = False,
+        uneven: bool = True,
     ) -> None:
+        self._parts = vector.parts if find_unused_parameters else ()
+        self._uneven = uneven
         self._weights, self._vector, self._sync, self._contacts = weights, vector, sync, contacts
         self._mixer = mixer
         self._early = None if early is None else early(self._send_early)
@@ -229,11 +262,17 @@ class DialogueReducer:
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """The mean of the normalisers, scalars, over those with whom the next update's gradients are combined.
 
-        Where that is known only when all have said their gradients, or nobody's are combined, it is one's own.
+        So the plain mean of their gradients weights each by its samples. Equal batches need no exchange, and batches
+        are equal until a pipeline is lost: then a short one may meet a full one.
         """
-        if "parameters" in self._sync.acts_on or self._sync.joins:
+        if "parameters" in self._sync.acts_on:
+            return self._share_in_team(counts)
+        if not self._uneven and not any(self._contacts.groups.generations.values()):
             return counts
-        group = self._group = self._join()
+        if self._uneven and not self._sync.joins:
+            group = self._group = self._join()
+        else:
+            group = self._join_for_counts()
         if group is None or len(group.members) == 1 or self._contacts.groups.fenced:
             return counts
         members, generations, flat = group.members, group.generations, torch.stack(counts)
@@ -241,6 +280,24 @@ class DialogueReducer:
             return tuple(self._contacts.wires.average(flat, members, group.round, part=1, generations=generations))
         except GroupBroken:  # the gradients will not be combined either
             return counts
+
+    def _share_in_team(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """Where replicas mix weights, only the members of a team average gradients."""
+        if not self._uneven or not isinstance(self._sync, BetweenTeams):
+            return counts
+        mean = converse(self._sync.mean_of_counts(torch.stack(counts)), self._contacts)
+        return counts if mean is None else tuple(mean)
+
+    def _join_for_counts(self) -> Group | None:
+        if self._sync.partners != "all":
+            return None
+        started = self._now()
+        try:
+            return self._contacts.groups.ready(self._step, COUNTS).result()
+        except HARMLESS:
+            return None
+        finally:
+            self._contacts.stats.spent(waiting_s=self._now() - started)
 
     def finish(self) -> None:
         group, self._group = self._group, None
@@ -252,12 +309,39 @@ class DialogueReducer:
         slots, gradients = self._weights.slots, self._weights.gradients
         there = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
         flat = self._vector.joined(there) if self._early is None else self._early.finish()
-        talk = self._sync.combine(flat, self._step, group)
-        combined = converse(talk, self._contacts) if self._beside is None else self._begun(talk, flat, self._beside)
-        if combined is not None and (combined is not flat or self._beside is not None):
-            parts = self._vector.parameters(combined)
-            gradients[:] = [parts[slot.name].to(slot.dtype) for slot in slots]
+        unused = [part for part in self._parts if part.name not in there]
+        if self._beside is not None and not unused:  # else the update has to know first which parameters to skip
+            self._take(self._begun(self._sync.combine(flat, self._step, group), flat, self._beside), ())
+        else:
+            combined, unused = self._combine(flat, group, unused)
+            if combined is not None and combined is not flat:
+                self._take(combined, {part.name for part in unused})
         self._contacts.stats.spent(mixing_s=self._now() - met)
+
+    def _take(self, combined: Tensor, unused: Collection[str]) -> None:
+        parts, weights = self._vector.parameters(combined), self._weights
+        weights.gradients[:] = [
+            None if slot.name in unused else parts[slot.name].to(slot.dtype) for slot in weights.slots
+        ]
+
+    def _combine(self, flat: Tensor, group: Group | None, unused: list[Part]) -> tuple[Tensor | None, list[Part]]:
+        """The combined gradient, and which of the parameters that are `unused` here no other replica used either."""
+        sync = self._sync
+        if isinstance(sync, DistSync) and unused:
+            return converse(sync.combine_without(flat, self._step, unused), self._contacts) or (None, unused)
+        talk = sync.combine(flat, self._step, group)
+        if not self._parts:
+            return converse(talk, self._contacts), unused
+        found = UnusedParameters(self._parts, {part.name for part in unused})
+        gossips = "parameters" in sync.acts_on
+        if not gossips:
+            found.save_state(sync)
+        combined = converse(found.attach(talk), self._contacts)
+        if not gossips:
+            found.restore_state(sync)
+        elif combined is not None:  # gradient tracking learns of the others' gradients by gossip, not in `combine`
+            found.keep_zeros_of(combined)
+        return combined, found.parts
 
     def _begun(self, talk: Dialogue[Tensor], flat: Tensor, beside: Background) -> Tensor:
         """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""

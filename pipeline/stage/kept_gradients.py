@@ -9,18 +9,28 @@ from torch import Tensor
 
 
 class KeptGradients(torch.optim.Optimizer):
-    """`step` changes no weight; the gradients then lie in flat buffers as the weights do in theirs, one per dtype."""
+    """`step` changes no weight; the gradients then lie in flat buffers as the weights do in theirs, one per dtype.
+
+    Attributes:
+        unused: (dtype, offset) of the parameters that had no gradient in the last step; zeros lie in their place.
+    """
 
     def __init__(self, params: Any) -> None:
         super().__init__(params, {"lr": 0.0, "weight_decay": 0.0})
         self._flats: dict[torch.dtype, Tensor] = {}
+        self.unused: set[tuple[torch.dtype, int]] = set()
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
+        self.unused = set()
         for group in self.param_groups:
             for weight in group["params"]:
                 place = self._flat_for(weight).as_strided(weight.shape, weight.stride(), weight.storage_offset())
-                place.zero_() if weight.grad is None else place.copy_(weight.grad)
+                if weight.grad is None:
+                    place.zero_()
+                    self.unused.add((weight.dtype, int(weight.storage_offset())))
+                else:
+                    place.copy_(weight.grad)
 
     def _flat_for(self, weight: Tensor) -> Tensor:
         if weight.dtype not in self._flats:

@@ -12,12 +12,14 @@ runs; they are used when it is over. What is known against stale gradients is a 
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from torch import Tensor, cat
 
 from pipeline.core.group import Group
 from pipeline.sync.dialogue import Dialogue
 from pipeline.sync.on_servers import OnServers
-from pipeline.sync.protocol import Partners
+from pipeline.sync.protocol import Part, Partners
 from pipeline.sync.servers import ServedWeights
 
 SQUARES = "squares"  # what the rule dc-asgd-adaptive remembers of every weight
@@ -28,6 +30,9 @@ class DistAsync(OnServers):
 
     Args:
         batch_size: as for `DistSync`.
+
+    Attributes:
+        unused: gives the parameters that had no gradient in the last update; the servers' optimiser skips them.
     """
 
     partners: Partners = "none"
@@ -38,6 +43,7 @@ class DistAsync(OnServers):
     def __init__(self, weights: ServedWeights, *, batch_size: int = 1) -> None:
         super().__init__(weights)
         self._batch_size = batch_size
+        self.unused: Callable[[], Sequence[Part]] = tuple
         self._came: list[Tensor] = []  # the end of the next weights, from its last stretch to its first
 
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
@@ -45,7 +51,8 @@ class DistAsync(OnServers):
             self._came.append((yield from self._step(gradient, start, step, learning_rate)))
 
     def _step(self, gradient: Tensor, start: int | None, step: int, rate: float) -> Dialogue[Tensor]:
-        return self._served.step(gradient, rate, start=start, unit=1 / self._batch_size, update=step)
+        unused = self.unused() if start is None else ()  # what leaves during the backward has a gradient
+        return self._served.step(gradient, rate, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
         n, came, self._came = self._count, self._came, []

@@ -10,12 +10,14 @@ Who is lost before all have joined is no longer waited for; whoever joined count
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from torch import Tensor
 
 from pipeline.core.group import Group
 from pipeline.sync.dialogue import Dialogue, join
 from pipeline.sync.on_servers import OnServers
-from pipeline.sync.protocol import ActsOn, Partners
+from pipeline.sync.protocol import ActsOn, Part, Partners
 from pipeline.sync.servers import ServedWeights
 
 
@@ -36,13 +38,24 @@ class DistSync(OnServers):
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
         yield from self._offer(gradient, start, step)
 
-    def _offer(self, gradient: Tensor, start: int | None, step: int) -> Dialogue[None]:
+    def _offer(self, gradient: Tensor, start: int | None, step: int, unused: Sequence[Part] = ()) -> Dialogue[None]:
         """Leaves with the servers what is final of the gradient and not there yet."""
         yield from self._start(gradient)  # which tells them what a payload is
-        yield from self._served.offer(gradient, start=start, unit=1 / self._batch_size, update=step)
+        yield from self._served.offer(gradient, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
-        yield from self._offer(gradient, None, step)
-        self._changes += 1
-        together = yield from join(step)
+        together = yield from self._offer_and_join(gradient, step)
         return (yield from self._served.mean(together, gradient))
+
+    def combine_without(
+        self, gradient: Tensor, step: int, unused: Sequence[Part]
+    ) -> Dialogue[tuple[Tensor, list[Part]]]:
+        """`combine` for a replica that did not use these parameters; also returns those that no replica used."""
+        together = yield from self._offer_and_join(gradient, step, unused)
+        mean = yield from self._served.mean(together, gradient)
+        return mean, (yield from self._served.unused_by_all(together, gradient, unused))
+
+    def _offer_and_join(self, gradient: Tensor, step: int, unused: Sequence[Part] = ()) -> Dialogue[Group]:
+        yield from self._offer(gradient, None, step, unused)
+        self._changes += 1
+        return (yield from join(step))

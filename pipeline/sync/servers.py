@@ -45,6 +45,9 @@ class Slice(NamedTuple):
     def of(self, x: Tensor) -> Tensor:
         return x[self.start : self.stop]
 
+    def overlaps(self, part: Part) -> bool:
+        return part.start < self.stop and self.start < part.start + part.shape.numel()
+
 
 class SliceHeading(NamedTuple):
     """What every question says: of which slice, and in which life of its pipeline, counting what changes something.
@@ -217,28 +220,48 @@ class ServedWeights:
         return self._push("add" if reply else "add only", delta, factor=factor, unit=unit, reply=reply, update=update)
 
     def step(
-        self, gradient: Tensor, rate: float, *, start: int | None = None, unit: float = 1.0, update: int = 0
+        self,
+        gradient: Tensor,
+        rate: float,
+        *,
+        start: int | None = None,
+        unit: float = 1.0,
+        update: int = 0,
+        unused: Sequence[Part] = (),
     ) -> Dialogue[Tensor]:
         """Lets the servers' optimiser make an update with what it has not had yet of a gradient, at this learning rate.
 
-        Returns the weights of that stretch afterwards, (m,). `start` as for `offer`.
+        Returns the weights of that stretch afterwards, (m,). `start` as for `offer`; `unused` parameters are skipped.
         """
         left = yield from self._not_yet_there(gradient, start)
         if not left:
             return gradient[:0]
-        return (yield from self._push("step", gradient, left, factor=1.0, unit=unit, rate=rate, update=update))
+        return (
+            yield from self._push(
+                "step", gradient, left, factor=1.0, unit=unit, rate=rate, update=update, unused=unused
+            )
+        )
 
     def offer(
-        self, gradient: Tensor, *, start: int | None = None, unit: float = 1.0, update: int = 0
+        self,
+        gradient: Tensor,
+        *,
+        start: int | None = None,
+        unit: float = 1.0,
+        update: int = 0,
+        unused: Sequence[Part] = (),
     ) -> Dialogue[None]:
         """Leaves what is not there yet of a gradient with the servers, for `mean`.
 
         Args:
             start: so far it is final from there on; None: all of it is, and the next one is another gradient.
+            unused: the parameters that have no gradient, for `unused_by_all`.
         """
         left = yield from self._not_yet_there(gradient, start)
         if left:
-            yield from self._push("offer", gradient, left, factor=1.0, unit=unit, reply=False, update=update)
+            yield from self._push(
+                "offer", gradient, left, factor=1.0, unit=unit, reply=False, update=update, unused=unused
+            )
 
     def _not_yet_there(self, gradient: Tensor, start: int | None) -> Dialogue[list[Slice]]:
         """The slices from `start` on that have not left; from now on they count as gone."""
@@ -253,6 +276,13 @@ class ServedWeights:
         questions = yield from self._questions(like, lambda each: (members,))
         return (yield from ask_for_vector(questions, "mean", like))
 
+    def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> Dialogue[list[Part]]:
+        """Those of this replica's `unused` parameters that no member of the group used; after `mean`."""
+        members = torch.tensor([group.round, *group.members], dtype=torch.int64)
+        answers = yield from ask((yield from self._questions(like, lambda each: (members,))), "unused")
+        starts = {start for (answer,) in answers for start in answer.tolist()}
+        return [part for part in unused if part.start in starts]
+
     def _push(
         self,
         stream: str,
@@ -264,6 +294,7 @@ class ServedWeights:
         update: int,
         rate: float = 0.0,
         reply: bool = True,
+        unused: Sequence[Part] = (),
     ) -> Dialogue[Tensor]:
         """Pushes these slices of x, which are neighbours, or all; what servers have there, or x without `reply`."""
         self._number += 1
@@ -273,7 +304,13 @@ class ServedWeights:
         payloads = dict(zip(slices, self._made_small(x, slices, unit, seed), strict=True))
         scale = unit if self._compressor is not None else 1.0
         numbers = torch.tensor([factor * scale, rate], dtype=torch.float64)
-        questions = yield from self._questions(x, lambda each: (numbers, *payloads[each]), slices)
+
+        def question(each: Slice) -> Payload:
+            """Factor, rate and the starts of the unused parameters in this slice; then its payload."""
+            starts = [part.start for part in unused if each.overlaps(part)]
+            return (torch.cat((numbers, numbers.new_tensor(starts))) if starts else numbers, *payloads[each])
+
+        questions = yield from self._questions(x, question, slices)
         if reply:
             count = sum(each.stop - each.start for each in slices)
             return (yield from ask_for_vector(questions, stream, x[:count]))[:count]

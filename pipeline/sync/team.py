@@ -60,6 +60,12 @@ class BetweenTeams:
         row = yield from self._row(group)
         return (yield from self._sync.combine(mean, step, row))
 
+    def mean_of_counts(self, counts: Tensor) -> Dialogue[Tensor]:
+        """The mean over the team of the loss's normalisers, (counts,)."""
+        _, mates = yield from self._team()
+        told = yield from self._tell(dict.fromkeys(mates, (counts,)), "counts")
+        return torch.stack([told[mate][0].to(counts) for mate in mates]).mean(0)
+
     def _row(self, group: Group | None) -> Dialogue[Group | None]:
         """Of those in a group the ones who have the same place in their teams."""
         if group is None:

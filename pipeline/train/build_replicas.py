@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from pipeline.data.dynamic_batches import TicketBook
 from pipeline.data.epochs import Segments
-from pipeline.data.plan import Plan
+from pipeline.data.plan import Plan, in_rows
 from pipeline.errors import UserError
 from pipeline.replicas.background import AtOnce, Background, OwnThread
 from pipeline.replicas.collectives import Collectives, FixedCollectives
@@ -28,6 +29,7 @@ from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optimizer_state import state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync import Synchroniser, make_synchroniser
+from pipeline.sync.dist_async import DistAsync
 from pipeline.sync.protocol import begin_anew, pushes_early
 from pipeline.train.plan import RunPlan, Task, data_plan, own_shares, samples_read
 from pipeline.train.state import Stateful, SynchroniserState
@@ -49,15 +51,20 @@ def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Seg
     pipelines, calendar = collectives.world.num_pipelines, plan.calendar
     handed_out = isinstance(collectives, CoordinatedCollectives)
     share = plan.settings.team if handed_out else pipelines  # pipelines that do a ticket together
+    sync = make_synchroniser(plan.settings)
+    rows = handed_out and sync.even and sync.acts_on == {"gradients"}  # they read what all-reduce reads
+    cut = pipelines if rows else share
     own = data_plan(
         plan.settings,
         samples_read(plan.settings, task.train.size, pipelines=pipelines),
-        pipelines=share,
-        pipeline=collectives.world.pipeline % share,
+        pipelines=cut,
+        pipeline=collectives.world.pipeline % cut,
         least=plan.least,
         begun=plan.position,
         order=task.order or own_shares(plan.settings, task.train, pipelines=pipelines, team=share if handed_out else 1),
     )
+    if rows:
+        own = in_rows(own, team=share)
     segments = Segments(
         calendar=calendar,
         pipelines=pipelines // share,
@@ -78,12 +85,14 @@ def make_companions(
     guard: AbstractContextManager[Any],
     tell_distance: Callable[[int, float], object],
     returned: Callable[[], object],
+    uneven: bool = True,
 ) -> Companions:
     """The replicas of this rank's stage.
 
     Args:
         guard: held while weights change. tell_distance: is called with (update, distance between replicas).
         returned: is called when this pipeline was lost, or late, and has joined the others.
+        uneven: as `Criterion.uneven`.
     """
     if isinstance(collectives, CoordinatedCollectives):
         return _elastic(
@@ -96,6 +105,7 @@ def make_companions(
             guard=guard,
             tell=tell_distance,
             returned=returned,
+            uneven=uneven,
         )
     assert isinstance(collectives, FixedCollectives)
     late = late_parameters(plan, collectives.world.stage)
@@ -113,15 +123,11 @@ def _elastic(
     guard: AbstractContextManager[Any],
     tell: Callable[[int, float], object],
     returned: Callable[[], object],
+    uneven: bool,
 ) -> Companions:
     settings, world, assembly = plan.settings, collectives.world, collectives.assembly
     sync = make_synchroniser(settings)
-    vector = StageVector(
-        stage,
-        gradients=sync.updates_elsewhere,
-        state=settings.sync_momentum == "average",
-        buffers=settings.sync_buffers,
-    )
+    vector = _make_vector(settings, sync, stage)
     mixes = "parameters" in sync.acts_on
     mixer = _make_mixer(plan, sync, stage, vector, collectives, guard) if mixes else NothingToMix()
     book = TicketBook(
@@ -134,7 +140,7 @@ def _elastic(
         plan=batches,
         book=book,
         sync=sync,
-        reducer=_make_reducer(plan, sync, stage, vector, collectives, mixer),
+        reducer=_make_reducer(plan, sync, stage, vector, collectives, mixer, uneven=uneven),
         mixer=mixer,
         probe=ConsensusProbe(
             assembly.client.gather,
@@ -152,6 +158,18 @@ def _elastic(
     return Companions(replicas, (SynchroniserState(sync, vector),))
 
 
+def _make_vector(settings: Settings, sync: Synchroniser, stage: Stage) -> StageVector:
+    vector = StageVector(
+        stage,
+        gradients=sync.updates_elsewhere,
+        state=settings.sync_momentum == "average",
+        buffers=settings.sync_buffers,
+    )
+    if isinstance(sync, DistAsync):
+        sync.unused = vector.unused
+    return vector
+
+
 def _make_reducer(
     plan: RunPlan,
     sync: Synchroniser,
@@ -159,16 +177,21 @@ def _make_reducer(
     vector: StageVector,
     collectives: CoordinatedCollectives,
     mixer: WeightMixer,
+    *,
+    uneven: bool,
 ) -> Reducer:
     if "gradients" not in sync.acts_on:
         return NoReducer()
     contacts, longest_s = collectives.assembly.contacts, MANY * collectives.world.timeout_s
+    make = partial(
+        DialogueReducer, stage.weights, vector, sync, contacts, mixer, find_unused_parameters=True, uneven=uneven
+    )
     if not sync.sends_early:
-        return DialogueReducer(stage.weights, vector, sync, contacts, mixer)
+        return make()
     background = OwnThread("exchanging gradients", longest_s=longest_s)
     early = _early(plan, stage, vector, collectives, background)
     beside = background if _takes_early(stage, sync) else None
-    return DialogueReducer(stage.weights, vector, sync, contacts, mixer, early, beside)
+    return make(early, beside)
 
 
 def _early(

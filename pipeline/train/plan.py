@@ -6,7 +6,7 @@ settings, task ─► cut, tie ─► data ─► calendar ─► shape ─► s
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Protocol
 
@@ -156,10 +156,12 @@ def plan_run(
     data = data_plan(settings, size, pipelines=pipelines, pipeline=0, least=least, begun=position)
     if data.left_out:
         say(data.left_out)
+    schedule = schedule_of(settings.pipeline)
     calendar = _calendar(settings, data, task, begun=begun, agrees=elastic)
+    if elastic and _runs_across_epochs(settings, calendar, stale=len(counts) > 1 and not schedule.splits_batches):
+        calendar = replace(calendar, agrees=False)
     check_parts(settings, task, elastic=elastic)
     shape = _shape(settings, counts, data, calendar, tie=tie, pipelines=pipelines, elastic=elastic)
-    schedule = schedule_of(settings.pipeline)
     validate(schedule, shape, (calendar.total_batches - calendar.start) * settings.num_microbatches)
     if shape.norm and not schedule.splits_batches and shape.workers > 1:
         say(f"--pipeline {schedule.name} agrees on a norm at every update: stages wait for each other")
@@ -185,6 +187,17 @@ def check_parts(settings: Settings, task: Task, *, elastic: bool) -> None:
             f"{own} with --sync {settings.synchroniser}: who is fast does batches of others, too; choose a "
             "synchroniser in which all do as many, as d_psgd"
         )
+
+
+def _runs_across_epochs(settings: Settings, calendar: Calendar, *, stale: bool) -> bool:
+    """Whether all-reduce between threads must keep the pipeline full at the end of an epoch, as processes do.
+
+    Draining changes the result only where weights are `stale`, and only if no validation or checkpoint drains anyway.
+    Threads count their batches from 0, so after a resume within an epoch they cannot tell where accumulation ends.
+    """
+    stops_anyway = calendar.validate_every == 1 or calendar.checkpoint_every is not None
+    aligned = calendar.accumulate == 1 or calendar.start % calendar.batches_per_epoch == 0
+    return stale and aligned and not settings.elastic and not stops_anyway
 
 
 def _calendar(settings: Settings, data: Plan, task: Task, *, begun: Begun | None, agrees: bool) -> Calendar:
@@ -222,7 +235,7 @@ def _shape(
         stages_per_worker=settings.num_stages_per_worker,
         microbatches=settings.num_microbatches,
         accumulate=settings.accumulate,
-        batches_per_epoch=None if elastic else data.batches_per_epoch,
+        batches_per_epoch=None if calendar.agrees else data.batches_per_epoch,
         first=calendar.start,
         replicas=pipelines if "gradients" in acts_on else 1,
         mixing=sync.every if "parameters" in acts_on else 0,
@@ -257,7 +270,15 @@ def own_shares(settings: Settings, train: Split, *, pipelines: int, team: int) -
     """The order in which each of the teams of pipelines finds its own samples, if they have any."""
     if settings.partition_data == "random":
         return None
-    labels = torch.tensor([int(train.targets[index][0]) for index in range(train.size)])
+    if settings.partition_data == "fixed":  # which does not look at the labels
+        labels = torch.zeros(train.size, dtype=torch.int64)
+    elif (first := train.targets[0][0]).numel() != 1:
+        raise UserError(
+            f"--partition-data {settings.partition_data} needs one class number per sample, but a label has the shape "
+            f"{tuple(first.shape)}; give --partition-data fixed or random"
+        )
+    else:
+        labels = torch.tensor([int(train.targets[index][0]) for index in range(train.size)])
     own = shares(labels, pipelines // team, how=settings.partition_data, seed=settings.seed)
     return InTurn(own, batch_size=settings.batch_size * team)
 

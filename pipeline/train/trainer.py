@@ -34,7 +34,7 @@ from pipeline.report.progress import LiveProgress
 from pipeline.report.pulse import Pulse
 from pipeline.report.run_log import run_name
 from pipeline.report.summary import RankReport, peak_memory_bytes
-from pipeline.report.training_log import TrainingLog
+from pipeline.report.training_log import InStep, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.simulation.device import EmulatedDevice
 from pipeline.simulation.profile import Slowdowns
@@ -107,6 +107,7 @@ class Trainer:
             guard=self.guard,
             tell_distance=self._tell_distance,
             returned=self._returned,
+            uneven=task.criterion.uneven,
         )
         self.replicas = companions.replicas
         self.rate = RunRate(plan, task, pipelines=self.world.num_pipelines, add_up=collectives.sum_over_all)
@@ -219,7 +220,7 @@ class Trainer:
             self.calendar,
             self.task.criterion,
             speaks=others.speaks,
-            listeners=others.listeners(),
+            listeners=others.listeners() if self.calendar.agrees else InStep(others.sum_over_pipelines),
             length=lambda ticket: at_once * self.tickets.batch_length(ticket),
             rate=self.rate,
             progress=self.progress,
@@ -290,12 +291,13 @@ class Trainer:
             self.hooks.inputs = InputSupply(iter(feed))
         if self.is_last:
             feed = self._feed(self.task.train.targets, work.samples, work.begin, work.end, 0)
+            may_differ = self.task.criterion.uneven or self.collectives.outlives_this
             self.hooks.targets = TargetSupply(
                 iter(feed),
                 self.task.criterion,
                 ends_update=lambda microbatch: self._shape.ends_update(microbatch),
                 device=self.world.device,
-                shared=self.replicas.reducer.share if self.task.criterion.uneven else None,
+                shared=self.replicas.reducer.share if may_differ else None,
             )
 
     def _workers(self) -> int:

@@ -1,4 +1,8 @@
-"""All replicas of a stage, or all of a host, average together: a round waits for everybody of its scope."""
+"""All replicas of a stage, or all of a host, average together: a round waits for everybody of its scope.
+
+A round of scope `COUNTS` has all replicas that ask for one. It closes when every replica waits for some round, so one
+that has just joined, and counts its labels while the others already wait with their gradients, holds up nobody.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready
 from pipeline.coordination.groups.policy import Attendance, Shared
+from pipeline.core.group import COUNTS
 
 
 class Everybody:
@@ -19,7 +24,7 @@ class Everybody:
 
     def ready(self, event: Ready, now: float) -> list[Form]:
         stage = self._stage
-        if event.scope == "host" and event.pipeline in stage.late:
+        if event.scope and event.pipeline in stage.late:
             return [self._job.form(stage.number, [event.pipeline], "it has not met all others since it joined")]
         self.waiting[event.pipeline] = event.scope
         return self._settle({stage.hosts[event.pipeline]})
@@ -49,7 +54,11 @@ class Everybody:
             if meeting and all(waiting.get(pipeline) == "" for pipeline in meeting):
                 stage.meet(meeting)
                 forms.append(self._form(meeting, "everybody is here"))
-        for host in hosts if any(waiting.values()) else ():
+            elif all(pipeline in waiting for pipeline in meeting):
+                counting = [pipeline for pipeline in meeting if waiting[pipeline] == COUNTS]
+                if counting:
+                    forms.append(self._form(counting, "all who count labels are here"))
+        for host in hosts if "host" in waiting.values() else ():
             expected = [
                 pipeline
                 for pipeline in stage.working

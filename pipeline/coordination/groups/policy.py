@@ -9,10 +9,11 @@ from typing import Literal, get_args
 
 from pipeline.coordination.groups.events import Form
 from pipeline.coordination.groups.waits import WAITS
+from pipeline.core.group import COUNTS
 from pipeline.errors import UserError
 
 ROUNDS_PER_REPLICA = 10  # as the reference
-SCOPES = ("", "host")
+SCOPES = ("", "host", COUNTS)
 Policy = Literal["partial", "all", "matching"]
 
 

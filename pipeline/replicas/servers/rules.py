@@ -11,7 +11,7 @@ Gupta, Lian, Liu, "Staleness-aware Async-SGD for Distributed Deep Learning", IJC
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import prod
 from typing import Any
 
@@ -40,6 +40,8 @@ class ServerRule:
         self._optimizer, self._apply_gradients = bare_optimizer(
             make_optimizer(**rules["optimizer"]), _groups(self._w.data, rules, start)
         )
+        # by where it lies in this slice, where each parameter starts in the whole vector: perhaps in an earlier slice
+        self._starts = {max(0, begin - start): begin for begin, *shape in rules["parts"] if prod(shape)}
         self._updates = 0
         self._given: dict[Peer, tuple[Tensor, int]] = {}
         self._squares: Tensor | None = None
@@ -55,8 +57,8 @@ class ServerRule:
         self._given[peer] = (x, self._updates)
 
     @torch.no_grad()
-    def update(self, peer: Peer, x: Tensor, gradient: Tensor, *, rate: float) -> Tensor:
-        """The weights after an update, in new memory; x are those before."""
+    def update(self, peer: Peer, x: Tensor, gradient: Tensor, *, rate: float, unused: Collection[int] = ()) -> Tensor:
+        """The weights after an update, in new memory; x are those before. Parameters that start at `unused` stay."""
         last, made = self._given.get(peer, (x, self._updates))
         if self._kind.startswith("dc-asgd"):
             gradient = gradient + self._compensation(gradient) * gradient * gradient * (x - last)
@@ -66,7 +68,8 @@ class ServerRule:
             group["lr"] = rate
             for parameter in group["params"]:
                 at = parameter.storage_offset()
-                parameter.grad = gradient[at : at + parameter.numel()].view_as(parameter)
+                skipped = self._starts[at] in unused
+                parameter.grad = None if skipped else gradient[at : at + parameter.numel()].view_as(parameter)
         self._apply_gradients()
         self._updates += 1
         return self._w.detach().clone()

@@ -3,6 +3,7 @@
     start   the first who comes brings the weights         add     w <- w + factor C(delta)
     read    w, and what the optimiser remembers            step    w <- update(w, C(gradient), rate)
     offer, mean    what pipelines have left, and the mean of some of it
+    unused         the parameters for which none of the gradients in a mean had a value
     copy, fill     all that is to be known of a slice, for a server that was lost and is there again
 
 The other end is `pipeline.sync.servers`. Nothing here waits for anybody. A pipeline's changes are numbered in each of
@@ -63,7 +64,8 @@ class Shelf:
         self._lives: dict[Peer, int] = {}
         self._offered: dict[Peer, Tensor] = {}
         self._waves: dict[Peer, tuple[int, int, int]] = {}  # life, segment, wave
-        self._means: dict[int, Tensor] = {}
+        self._unused: dict[Peer, frozenset[int]] = {}  # starts of the parameters that its offer has no gradient for
+        self._means: dict[int, tuple[Tensor, frozenset[int]]] = {}  # by round, with what all members left unused
 
     def is_outdated(self, peer: Peer, life: int) -> bool:
         """Whether this pipeline has been lost since; notes the life."""
@@ -128,25 +130,34 @@ class Shelf:
         assert self._rule is not None, "the servers were told of an optimiser"
         if self.is_new(peer, heading):
             gradient = self._decoded(payload) * float(numbers[0])
-            self.x = self._rule.update(peer, self.x, gradient, rate=float(numbers[1]))
+            self.x = self._rule.update(peer, self.x, gradient, rate=float(numbers[1]), unused=_starts(numbers))
         return self.give(peer)
 
     def offer(self, peer: Peer, heading: SliceHeading, numbers: Tensor, *payload: Tensor) -> Payload:
         if self.is_new(peer, heading):
             self._offered[peer] = self._decoded(payload) * float(numbers[0]) if self._coder else payload[0]
+            self._unused[peer] = _starts(numbers)
         return ()
 
     def mean(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
         """All members have offered before they joined the group, and offer nothing new before they have this."""
+        return (self._combined(numbers)[0],)
+
+    def unused(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
+        """The starts of the parameters that no member of that group used."""
+        return (torch.tensor(sorted(self._combined(numbers)[1]), dtype=torch.int64),)
+
+    def _combined(self, numbers: Tensor) -> tuple[Tensor, frozenset[int]]:
         round, *members = numbers.tolist()
         if round not in self._means:
             total = self._offered[members[0]].clone()
             for member in members[1:]:
                 total += self._offered[member]
-            self._means[round] = total.div_(len(members))
+            unused = frozenset.intersection(*(self._unused[member] for member in members))
+            self._means[round] = total.div_(len(members)), unused
             if len(self._means) > MEANS:
                 del self._means[next(iter(self._means))]
-        return (self._means[round],)
+        return self._means[round]
 
     def note(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
         """How far this pipeline is, for those who check it."""
@@ -163,6 +174,11 @@ class Shelf:
         return payload[0] if self._coder is None else self._coder.decode(payload, self.x)
 
 
+def _starts(numbers: Tensor) -> frozenset[int]:
+    """The starts of the unused parameters, which follow the factor and the rate of a push."""
+    return frozenset(map(int, numbers.tolist()[2:]))
+
+
 STREAMS: Mapping[str, Callable[..., Payload]] = {
     "start": lambda shelf, peer, heading, *told: shelf.give(peer),
     "read": Shelf.read,
@@ -172,6 +188,7 @@ STREAMS: Mapping[str, Callable[..., Payload]] = {
     "step": Shelf.step,
     "offer": Shelf.offer,
     "mean": Shelf.mean,
+    "unused": Shelf.unused,
     "note": Shelf.note,
     "waves": Shelf.waves,
 }

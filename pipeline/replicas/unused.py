@@ -1,0 +1,102 @@
+"""Finds the parameters that no replica used in an update, as DDP's `find_unused_parameters` does.
+
+The optimiser skips them: no weight decay, no momentum step. Which parameters a replica used travels inside the
+messages that its synchroniser sends anyway, so finding out costs no round trip.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from pipeline.sync.dialogue import Average, Dialogue, Exchange, Request
+from pipeline.sync.protocol import Part, Synchroniser
+
+T = TypeVar("T")
+
+
+class UnusedParameters:
+    """The parameters of one update that neither this replica used nor any replica that it has heard from.
+
+    Args:
+        parts: all parameters of the stage, in the same order on every replica.
+        names: those that have no gradient on this replica.
+    """
+
+    def __init__(self, parts: Sequence[Part], names: Collection[str]) -> None:
+        self._parts = parts
+        self._unused = {index for index, part in enumerate(parts) if part.name in names}
+        self._saved: dict[tuple[str, Part], Tensor] = {}
+
+    @property
+    def parts(self) -> list[Part]:
+        """The parameters that are unused as far as is known now."""
+        return [self._parts[index] for index in sorted(self._unused)]
+
+    def attach(self, dialogue: Dialogue[T]) -> Dialogue[T]:
+        """Runs `dialogue` unchanged, with usage flags appended to its averages and numbered exchanges."""
+        try:
+            request = next(dialogue)
+            while True:
+                try:
+                    answer = yield from self._forward(request)
+                except Exception as error:  # a lost member is for the synchroniser to handle
+                    request = dialogue.throw(error)
+                else:
+                    request = dialogue.send(answer)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
+    def _forward(self, request: Request) -> Dialogue[Any]:
+        if isinstance(request, Average):
+            return (yield from self._average(request))
+        if isinstance(request, Exchange) and request.number is not None:
+            return (yield from self._exchange(request))
+        return (yield request)
+
+    def _average(self, request: Average) -> Dialogue[Tensor]:
+        """Appends 1 for each used parameter and 0 for each other: the mean is 0 only where nobody used it."""
+        count, used = request.x.numel(), request.x.new_ones(len(self._parts))
+        if self._unused:
+            used[sorted(self._unused)] = 0
+        mean: Tensor = yield request._replace(x=torch.cat((request.x, used)))
+        if self._unused:
+            shares = mean[count:].tolist()
+            self._unused = {index for index in self._unused if not shares[index]}
+        return mean[:count]
+
+    def _exchange(self, request: Exchange) -> Dialogue[Mapping[int, Any]]:
+        """Appends the indices of the unused parameters, which are usually none."""
+        own = torch.tensor(sorted(self._unused), dtype=torch.int32)
+        answers = yield request._replace(payloads={peer: (*each, own) for peer, each in request.payloads.items()})
+        for answer in answers.values():
+            self._unused.intersection_update(answer[-1].tolist())
+        return {peer: answer[:-1] for peer, answer in answers.items()}
+
+    def save_state(self, sync: Synchroniser) -> None:
+        """Copies what `sync` remembers of the unused parameters (momenta, compression errors), before the update."""
+        if self._unused:
+            state = sync.state()
+            self._saved = {(key, part): _of(state[key], part).clone() for key in state for part in self.parts}
+
+    def restore_state(self, sync: Synchroniser) -> None:
+        """Puts those copies back for the parameters that nobody used, so that `sync` skips them like the optimiser."""
+        state, unused, changed = sync.state() if self._saved else {}, set(self.parts), set[str]()
+        for (key, part), saved in self._saved.items():
+            if part in unused and key in state and not torch.equal(_of(state[key], part), saved):
+                _of(state[key], part).copy_(saved)
+                changed.add(key)
+        if any(sync.state()[key] is not state[key] for key in changed):  # it gave copies, not its live tensors
+            sync.load_state(state)
+
+    def keep_zeros_of(self, gradient: Tensor) -> None:
+        """Counts a parameter as used if the combined gradient, (weights,), has a value for it."""
+        self._unused = {index for index in self._unused if not _of(gradient, self._parts[index]).any()}
+
+
+def _of(vector: Tensor, part: Part) -> Tensor:
+    return vector[part.start : part.start + part.shape.numel()]
