@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from pipeline.data.dynamic_batches import TicketBook
 from pipeline.data.epochs import Segments
@@ -23,13 +23,20 @@ from pipeline.replicas.flat_state import StageVector
 from pipeline.replicas.gradients import DialogueReducer
 from pipeline.replicas.loop import Replicas
 from pipeline.replicas.mixers import Mixer, NothingToMix, ReceivingMixer
-from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy, QuasiGlobalMomentum, ResetMomentum
+from pipeline.replicas.momentum import (
+    DecayFirstReducer,
+    KeepMomentum,
+    MomentumPolicy,
+    QuasiGlobalMomentum,
+    ResetMomentum,
+)
 from pipeline.settings import Settings
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optimizer_state import state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync import Synchroniser, make_synchroniser
 from pipeline.sync.dist_async import DistAsync
+from pipeline.sync.from_settings import momentum_comes_first
 from pipeline.sync.protocol import begin_anew, pushes_early
 from pipeline.train.plan import RunPlan, Task, data_plan, own_shares, samples_read
 from pipeline.train.state import Stateful, SynchroniserState
@@ -186,6 +193,8 @@ def _make_reducer(
     make = partial(
         DialogueReducer, stage.weights, vector, sync, contacts, mixer, find_unused_parameters=True, uneven=uneven
     )
+    if momentum_comes_first(plan.settings):
+        return cast(Reducer, DecayFirstReducer(make(), stage, weight_decay=plan.settings.weight_decay))
     if not sync.sends_early:
         return make()
     background = OwnThread("exchanging gradients", longest_s=longest_s)

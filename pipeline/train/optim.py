@@ -36,9 +36,7 @@ def optimizer_of(settings: Settings) -> OptimizerFactory:
     if make_synchroniser(settings).updates_elsewhere:
         return KeptGradients
     if momentum_comes_first(settings):
-        return make_optimizer(
-            "sgd", learning_rate=settings.learning_rate, momentum=0.0, weight_decay=settings.weight_decay
-        )
+        return make_optimizer("sgd", learning_rate=settings.learning_rate, momentum=0.0)
     return make_optimizer(
         settings.optimizer,
         learning_rate=settings.learning_rate,
