@@ -8,40 +8,40 @@ ValueError: not JSON: nested too deeply
 from __future__ import annotations
 
 import json
+from collections import Counter
 from typing import Any
 
+from pipeline.core.limits import quoted
 
-def parse_json(text: str | bytes | bytearray) -> Any:
-    """The value of a JSON text.
+
+def parse_json(text: str | bytes | bytearray, *, unique_keys: bool = False) -> Any:
+    """The value of a JSON text. With `unique_keys`, for files that people edit, a key given twice is an error.
 
     Raises:
         ValueError: it is no JSON, no UTF-8, nested too deeply, or has a number of thousands of digits.
     """
     try:
-        return json.loads(text)
+        return json.loads(text, object_pairs_hook=_without_duplicates if unique_keys else None)
     except RecursionError:
         raise ValueError("not JSON: nested too deeply") from None
     except ValueError as error:
         raise ValueError(f"not JSON: {' '.join(str(error).split())}") from None
 
 
-def parse_yaml(text: str) -> Any:
-    """The value of a YAML text.
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"key {quoted(key)} stands twice in one object")
+    return found
+
+
+def parse_yaml(text: str, *, as_text: bool = False) -> Any:
+    """The value of a YAML text, as `pipeline.core.yaml_loader.load_yaml` gives it.
 
     Raises:
-        ValueError: it is no YAML, nested too deeply, or has a tag whose text does not fit; with line and column where
-            they are known.
+        ValueError: it is no YAML, has a key twice, or is past a limit; with the line where it is known.
     """
-    import yaml  # a moment to import, and few need it
+    from pipeline.core.yaml_loader import load_yaml  # PyYAML takes a moment to import, and few commands need it
 
-    try:
-        return yaml.safe_load(text)
-    except RecursionError:
-        raise ValueError("not YAML: nested too deeply") from None
-    except yaml.YAMLError as error:
-        mark = getattr(error, "problem_mark", None)
-        where = f", line {mark.line + 1}, column {mark.column + 1}" if mark is not None else ""
-        problem = getattr(error, "problem", None) or " ".join(str(error).split())
-        raise ValueError(f"not YAML{where}: {' '.join(problem.split())}") from None
-    except Exception as error:  # of a tag's constructor: !!int x is a ValueError, !!bool x a KeyError, and so on
-        raise ValueError(f"not YAML: {' '.join(str(error).split())}") from None
+    return load_yaml(text, as_text=as_text)

@@ -30,6 +30,7 @@ from pipeline.models.profile_file import (
     DeviceCosts,
     LinkCost,
     Profile,
+    ProfiledData,
     SharedCores,
     device_of,
     device_values,
@@ -109,7 +110,10 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
         once = partial(once, make_step=lambda parameters: bare_optimizer(optimizer, parameters)[1])
     passes = in_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=samples_at_once(settings), device=device, autocast=AMP[settings.amp])
-    return [DeviceCosts(conditions, tuple(costs), host, device_memory(device)) for costs in passes]
+    dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.sample(1))
+    told = {name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")}  # all optional
+    data = ProfiledData(dtypes, **{name: int(value) for name, value in told.items() if value is not None})
+    return [DeviceCosts(conditions, tuple(costs), host, device_memory(device), data=data) for costs in passes]
 
 
 def of_all(workers: Sequence[Sequence[DeviceCosts]], *, reduce_bytes_per_s: float | None) -> DeviceCosts:

@@ -100,7 +100,7 @@ def question_of(
         devices=devices,
         ways=ways,
         moments=num_moments(settings),
-        input_bytes=input_bytes(settings, first.conditions.inputs),
+        input_bytes=input_bytes(settings, first.conditions.inputs, first.data),
         tied=tied_size(model),
         recompute=settings.recompute,
         message_s=message_s,

@@ -5,17 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Any
 
 import torch
 
 from pipeline.core.actions import Op
+from pipeline.core.limits import quoted, shorten
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.models.catalogue import stem_for
+from pipeline.models.catalogue import find_model, numbers_of, stem_for
 from pipeline.models.costs import tied_size
 from pipeline.models.layered import LayeredModel
 from pipeline.models.partition import cut_points, stage_ranges
-from pipeline.models.profile_file import BlockCost, Profile, SharedCores, TiedSize
+from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.placement import Placement
 from pipeline.settings import Settings
 from pipeline.simulation.emulation import parse_emulate
@@ -88,7 +91,6 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
         UserError: the profile is of another model, or of other micro-batches.
     """
     model = check_model(settings, profile)
-    _check_batch(settings, profile)
     several, rows = settings.num_stages_per_worker, placement.rows_per_stage
     bandwidth = settings.bandwidth or math.inf
     counts = cut_points(
@@ -96,13 +98,15 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     )
     measured = {device.host: device for device in reversed(profile.everywhere)}
     of_host = {host: measured.get(kind_of(host), profile.everywhere[0]) for host in placement.hosts}
+    for device in (profile.everywhere[0], *of_host.values()):
+        _check_batch(settings, device.conditions.batch)
     ranges = stage_ranges(counts)
     return StageCosts(
         blocks=profile.costs,
         counts=counts,
         seconds={host: tuple(seconds_of(on.costs[first:end]) for first, end in ranges) for host, on in of_host.items()},
         cores={host: on.cores for host, on in of_host.items() if on.cores is not None},
-        input_bytes=input_bytes(settings, profile.conditions.inputs) // settings.num_microbatches,
+        input_bytes=input_bytes(settings, profile.conditions.inputs, profile.data) // settings.num_microbatches,
         tied=tied_size(model),
         recompute=settings.recompute,
     )
@@ -122,44 +126,74 @@ def seconds_of(blocks: Sequence[BlockCost]) -> Seconds:
     }
 
 
-def input_bytes(settings: Settings, inputs: str) -> int:
-    """Of a batch as the first stage gets it; `inputs` as in a profile's conditions: "3x32x32"."""
-    numbers = sum(math.prod(map(int, tensor.split("x"))) for tensor in inputs.split())
-    return settings.batch_size * numbers * (8 if settings.task == "bert" else 4)
+def input_bytes(settings: Settings, inputs: str, data: ProfiledData | None = None) -> int:
+    """Bytes of a batch as the first stage gets it; `inputs` ("3x32x32") and `data` are a profile's."""
+    return settings.batch_size * sum(tensor.nbytes for tensor in _example(settings, inputs, data))
 
 
-def _model_of(settings: Settings, inputs: str) -> LayeredModel:
-    """The model that was measured with such inputs ("3x32x32"); how many classes it tells apart does not matter."""
-    if settings.task == "bert":
-        return make_model(
-            settings.model,
-            config=settings.bert_config,
-            seq_length=settings.sequence_length,
-            tied=not settings.untied,
-            example=tuple(torch.zeros(settings.sequence_length, dtype=torch.int64) for _ in inputs.split()),
-        )
-    shape = [int(length) for length in inputs.split("x")]
-    stem = stem_for(settings.dataset, shape[-1])
-    example = (torch.zeros(shape),)
+def _example(settings: Settings, inputs: str, data: ProfiledData | None) -> tuple[torch.Tensor, ...]:
+    """The inputs of one sample, as zeros that take no memory. Without `data` they are tokens or images."""
+    shapes = shapes_of(inputs)
+    names = data.dtypes if data else ["int64" if settings.task == "bert" else "float32"] * len(shapes)
+    example = []
+    for shape, name in zip(shapes, names, strict=True):
+        dtype = vars(torch).get(name)
+        if not isinstance(dtype, torch.dtype):
+            raise UserError(f"the profile has inputs of dtype {quoted(name)}; expected one of torch's, such as float32")
+        example.append(torch.zeros((), dtype=dtype).expand(shape))
+    return tuple(example)
+
+
+def _model_of(settings: Settings, profile: Profile) -> LayeredModel:
+    """Build the model as the training script did when the profile was measured."""
+    example = _example(settings, profile.conditions.inputs, profile.data)
+    data = profile.data or _guessed_data(settings, profile)
+    options: dict[str, Any]
+    if settings.task != "bert":
+        side = example[0].shape[-1] if example[0].ndim else 1
+        options = {"num_classes": data.num_classes, "stem": stem_for(settings.dataset, side), "image_size": side}
+        return make_model(settings.model, example=example, **options, **settings.model_options)
+    options = {"config": settings.bert_config}
+    if data.places:
+        options = {"vocab_size": data.vocab_size, "places": data.places, **settings.model_options}
     return make_model(
-        settings.model, num_classes=10, stem=stem, image_size=shape[-1], example=example, **settings.model_options
+        settings.model, seq_length=settings.sequence_length, tied=not settings.untied, example=example, **options
     )
 
 
+def _guessed_data(settings: Settings, profile: Profile) -> ProfiledData:
+    """Stand in for the data of a profile that has none: only the size of a tied parameter depends on it."""
+    known = find_model(settings.model)
+    reads_on = known.reads_on if known else settings.dataset in ("wikitext2", "ptb")
+    if settings.task != "bert" or not reads_on:
+        return ProfiledData((), num_classes=10)
+    width = numbers_of(settings.model)[-1] if known else 0  # an LSTM's first block is a float32 embedding
+    vocab_size = max(1, profile.costs[0].parameter_bytes // (4 * width)) if width else 10_000
+    return ProfiledData((), vocab_size=vocab_size, places=settings.batch_size)
+
+
 def check_model(settings: Settings, profile: Profile) -> LayeredModel:
-    """The model of these settings, which the profile has to be of, too.
+    """Return the model of these settings, which must be the one that every device of the profile measured.
 
     Raises:
-        UserError: it is of another one.
+        UserError: the profile is of another model.
     """
-    model, measured = _model_of(settings, profile.conditions.inputs), profile.conditions.model
-    if measured != model.name or [cost.name for cost in profile.costs] != [block.name for block in model.blocks]:
-        raise UserError(f"the profile is of {measured}, and --model is {settings.model}: measure that")
+    model, measured = _model_of(settings, profile), profile.conditions.model
+    if measured != model.name:
+        raise UserError(f"the profile is of {shorten(measured)}, and --model is {settings.model}: measure that")
+    names = [block.name for block in model.blocks]
+    for device in profile.everywhere:
+        for index, (theirs, ours) in enumerate(zip_longest((cost.name for cost in device.costs), names)):
+            if theirs != ours:
+                found, expected = ("missing" if name is None else quoted(name) for name in (theirs, ours))
+                raise UserError(
+                    f"block {index} is {found} in the profile, and {expected} in --model {settings.model}: measure that"
+                )
     return model
 
 
-def _check_batch(settings: Settings, profile: Profile) -> None:
-    measured, batch = profile.conditions.batch, samples_at_once(settings)
+def _check_batch(settings: Settings, measured: int) -> None:
+    batch = samples_at_once(settings)
     if measured != batch:
         raise UserError(
             f"the profile was measured with {measured} samples in a micro-batch, and this run has {batch}; measure "

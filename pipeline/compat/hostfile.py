@@ -1,0 +1,74 @@
+"""Parse hostfiles as Open MPI, MPICH, PBS, SGE and Slurm write them.
+
+w0                              w0:2222         [fd00::8]:2222
+w0 slots=4 max_slots=8          w0 4 all.q@w0 UNDEFINED
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from pipeline.core.limits import MAX_HOSTFILE_SLOTS, quoted
+from pipeline.core.text_files import content_lines
+from pipeline.errors import UserError
+
+_HOST = re.compile(r"(?:\[([\w.:%-]+)\]|([\w.%@+-]+))(?::([0-9]+))?|([\w.%@-]*:[\w.%-]*:[\w.:%-]*)", re.ASCII)
+_SGE = re.compile(r"([0-9]+)\s+\S+@.*")
+_KEYS = {"slots": "slots", "cpu": "slots", "count": "slots", "max_slots": "max_slots", "slots_max": "max_slots"}
+_LONGEST_LINE = 1000
+
+
+class HostEntry(NamedTuple):
+    """A line of a hostfile; None for what it does not say.
+
+    suffix: the number in HOST:NUMBER, which is a port to MXNet and the slots to MPICH.
+    """
+
+    host: str
+    suffix: int | None
+    slots: int | None
+
+
+def parse_hostfile(text: str) -> list[HostEntry]:
+    """Return an entry for each line that is not empty or a comment.
+
+    >>> parse_hostfile("w0 slots=4 max_slots=8\\nw1:22  # old")
+    [HostEntry(host='w0', suffix=None, slots=4), HostEntry(host='w1', suffix=22, slots=None)]
+
+    Raises:
+        UserError: a line is no host, there is no slot, or there are too many.
+    """
+    entries, total = [], 0
+    try:
+        for number, line in content_lines(text):
+            entry = _entry(line.strip()) if len(line) <= _LONGEST_LINE else None
+            if entry is None:
+                raise ValueError(f"line {number}: {quoted(line)} is no host; write one a line, as in w0 or w0 slots=4")
+            total += entry.slots or 1
+            if max(total, entry.suffix or 0) > MAX_HOSTFILE_SLOTS:
+                raise ValueError(
+                    f"line {number}: {quoted(line)} passes the limit of {MAX_HOSTFILE_SLOTS:,} slots; give fewer"
+                )
+            entries.append(entry)
+    except ValueError as error:
+        raise UserError(f"--hostfile: {error}") from None
+    if all(entry.slots == 0 for entry in entries):
+        raise UserError("--hostfile: there is no host with a slot in it; write one a line, as in localhost slots=4")
+    return entries
+
+
+def _entry(line: str) -> HostEntry | None:
+    name, *rest = line.split(maxsplit=1)
+    host, options = _HOST.fullmatch(name), "".join(rest)
+    if host is None:
+        return None
+    sge = _SGE.fullmatch(options)
+    counts: dict[str, int] = {}
+    for word in [f"slots={sge[1]}"] if sge else re.sub(r"\s*=\s*", "=", options).split():
+        key, _, value = word.lower().replace("-", "_").partition("=")
+        if key not in _KEYS or _KEYS[key] in counts or not value.isdecimal():
+            return None
+        counts[_KEYS[key]] = int(value)
+    slots = counts.get("slots", counts.get("max_slots"))  # as Open MPI does
+    return HostEntry(host[1] or host[2] or host[4], int(host[3]) if host[3] else None, slots)
