@@ -2,14 +2,39 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import TypeVar
 
 T = TypeVar("T")
+LONGEST_WORD, LONGEST_LINE = 300, 1200  # characters, in an error message
+
+
+def shorten(text: str, limit: int = 60) -> str:
+    """Cut the middle out of a text that is too long for an error message.
+
+    >>> shorten("abcdefghijklmnopqrstuvwxyz", 12)
+    'abcdef...xyz'
+    """
+    if len(text) <= limit:
+        return text
+    tail = (limit - 3) // 3
+    return f"{text[: limit - 3 - tail]}...{text[len(text) - tail :]}"
+
+
+def readable(message: str) -> str:
+    """Shorten the words and lines of a message that repeats a huge value."""
+    lines = (
+        re.sub(rf"(?<!\S)\S{{{LONGEST_WORD},}}", lambda word: shorten(word[0]), line) for line in message.split("\n")
+    )
+    return "\n".join(shorten(line, LONGEST_LINE) for line in lines)
 
 
 class UserError(ValueError):
     """The user's mistake: printed as one line (given, expected, remedy), exit status 2."""
+
+    def __str__(self) -> str:
+        return readable(super().__str__())
 
 
 def attempt(act: Callable[[], T]) -> T | UserError:

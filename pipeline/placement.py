@@ -21,6 +21,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from pipeline.core.limits import MAX_WORKERS, shorten
 from pipeline.core.outside import parse_json
 from pipeline.core.own_file import find, run
 from pipeline.errors import UserError
@@ -28,7 +29,7 @@ from pipeline.errors import UserError
 LOCAL = "localhost"
 DEFAULT_FILE = "device_list.py"
 DEFAULT_NAME = "my_device"
-_SHAPE = re.compile(r"([1-9][0-9]{0,3})x([1-9][0-9]{0,3})")  # stages x pipelines
+_SHAPE = re.compile(r"([1-9][0-9]*)[xX]([1-9][0-9]*)")  # stages x pipelines
 
 
 class Place(NamedTuple):
@@ -193,6 +194,7 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
     """
     shape = _SHAPE.fullmatch(spec or "")
     if shape is not None:
+        _check_size(f"--placement {shorten(shape[0])}", float(shape[1]) * float(shape[2]))
         return grid(int(shape[1]), int(shape[2]))
     path, name = _locate(spec, directory)
     tables = run(path)
@@ -202,6 +204,7 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
         raise UserError(f"{given}: {path} has no {name}; it has {', '.join(layouts) or 'no layouts'}")
     if not _is_table(tables[name]):
         raise UserError(f"{given}: {name} in {path} is no table of devices; write rows of devices, as in [[gpu(0)]]")
+    _check_size(given, sum(map(len, tables[name])))
     own = next((key for key, value in layouts.items() if value is tables[name]), name)
     siblings = tuple(_valid(key, table) for key, table in layouts.items() if key not in (own, name, DEFAULT_NAME))
     return Placement(own, _as_rows(tables[name]), tuple(layout for layout in siblings if layout is not None))
@@ -243,6 +246,11 @@ def _missing_gpu(placement: Placement, hosts: Mapping[str, HostLimits]) -> str |
             have = f"gpus: {gpus} (gpu0 to gpu{gpus - 1})" if gpus else "gpus: 0"
             return f"uses {device}, but the cluster file gives {device.host} {have}; correct one of them"
     return None
+
+
+def _check_size(given: str, devices: float) -> None:
+    if devices > MAX_WORKERS:
+        raise UserError(f"{given}: past the limit of {MAX_WORKERS:,} workers; give fewer stages or pipelines")
 
 
 def _check_shape(placement: Placement) -> None:

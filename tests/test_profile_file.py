@@ -125,7 +125,9 @@ def test_the_profile_of_an_unusual_model_is_simulated(tmp_path, name, example, s
     given = f"{ROOT}/tests/test_profile_file.py:{name}"
     settings = parse_resnet(f"--model {given} --pipeline gpipe --microbatches 1 --batch-size 2 --max-steps 5".split())
     train = Split(inputs=[example] * 2, targets=[(torch.tensor(0),)] * 2, size=2, num_classes=3)
-    task = Task(make_model(given, example=example, num_classes=3), Classification(), train, None)
+    task = Task(
+        model=make_model(given, example=example, num_classes=3), criterion=Classification(), train=train, val=None
+    )
     profile = measured(tmp_path, settings, task)
     assert profiled_costs(settings, grid(2, 2), profile).input_bytes == 2 * sample_bytes
     assert predict(settings, grid(2, 2), profile=tmp_path / "p.json").updates == 5
@@ -139,7 +141,12 @@ def test_the_profile_of_an_lstm_is_simulated_with_its_vocabulary(tmp_path):
     settings = parse_bert(words.split())
     length = settings.sequence_length
     train = Split(inputs=[], targets=[(torch.zeros(length, dtype=torch.int64),)] * 2, size=2, vocab_size=50, places=4)
-    task = Task(make_model("lstm-2-8", vocab_size=50, places=4, seq_length=length), NextWord(), train, None)
+    task = Task(
+        model=make_model("lstm-2-8", vocab_size=50, places=4, seq_length=length),
+        criterion=NextWord(),
+        train=train,
+        val=None,
+    )
     profile = measured(tmp_path, settings, task)
     for either_format in (profile, replace(profile, data=None)):
         assert check_model(settings, either_format).blocks[0].build().weight.shape == (50, 8)

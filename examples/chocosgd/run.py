@@ -30,7 +30,9 @@ from pipeline.compat.chocosgd.rates import curve, graph, learning_rate, scale
 from pipeline.compat.chocosgd.together import like_its_messages
 from pipeline.compat.chocosgd.translate import ChocoJob, options_of, processes, translate
 from pipeline.compat.their_flags import Asked
+from pipeline.core.limits import MAX_WORKERS, check_limit
 from pipeline.core.plain import to_json
+from pipeline.core.text_files import read_text
 from pipeline.errors import UserError
 from pipeline.train.checkpoint import read_values
 from pipeline.train.checkpoint_folder import checkpoints
@@ -94,9 +96,12 @@ def hosts_of(asked: Asked) -> list[str]:
     workers = asked["n_mpi_process"]
     if workers < 1:
         raise UserError(f"--n_mpi_process {workers}: expected 1 or more; give e.g. 4")
+    check_limit("--n_mpi_process", workers, MAX_WORKERS)
+    check_limit("--n_mpi_process times --n_sub_process is", processes(asked), MAX_WORKERS)
     if asked["hostfile"] is None:
         return [LOCAL] * processes(asked)
-    found = places.hosts_of(places.read_hostfile(Path(asked["hostfile"]).read_text(encoding="utf-8")), workers)
+    text = read_text(asked["hostfile"], option="--hostfile")
+    found = places.hosts_of(places.read_hostfile(text, cores=len(own_cores())), workers)  # hosts are taken to be alike
     here = {host: is_here(host) for host in set(found)}
     return [LOCAL if all(here.values()) else host for host in found for _ in range(asked["n_sub_process"])]
 

@@ -27,6 +27,8 @@ from heturun.launch.hosts import is_here, num_gpus
 from pipeline.cli import OneLineParser
 from pipeline.compat.mxnet.places import cluster_file, cluster_of, gpus_named, read_hosts
 from pipeline.compat.mxnet.queues import QUEUES, script, submission
+from pipeline.core.limits import MAX_WORKERS, check_limit
+from pipeline.core.text_files import UnreadableFile, read_text
 from pipeline.errors import UserError
 
 GPUS_THERE = "ls -d /dev/nvidia[0-9]* 2>/dev/null | wc -l"
@@ -69,6 +71,8 @@ def check(asked: argparse.Namespace) -> None:
     launcher, files = asked.launcher, asked.hostfile is not None
     if asked.num_workers < 1 or asked.num_servers < 0:
         raise UserError(f"-n {asked.num_workers} -s {asked.num_servers}: expected a worker or more, and no less than 0")
+    check_limit("-n", asked.num_workers, MAX_WORKERS)
+    check_limit("-s", asked.num_servers, MAX_WORKERS)
     if not asked.command:
         raise UserError("nothing to run; put the command after the flags, e.g. python3 train_imagenet.py")
     if launcher == "ssh" and not files:
@@ -92,9 +96,9 @@ def start_here(asked: argparse.Namespace) -> int:
 def start_there(asked: argparse.Namespace) -> int:
     """Writes a cluster file, brings the folder to its hosts if that is asked for, and runs heturun."""
     try:
-        turns = read_hosts(asked.hostfile.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"--hostfile {asked.hostfile}: cannot be read ({error}); give a text file") from error
+        turns = read_hosts(read_text(asked.hostfile, option="--hostfile"))
+    except UnreadableFile as error:
+        raise UserError(f"--hostfile {asked.hostfile}: cannot be read ({error.reason}); give a text file") from error
     jobs = {"servers": asked.num_servers, "workers": asked.num_workers, "interface": os.environ.get("DMLC_INTERFACE")}
     nodes = parse_cluster(cluster_of(turns, processes={}, **jobs)).nodes
     identity = [] if asked.identity is None else ["-i", str(asked.identity.absolute())]

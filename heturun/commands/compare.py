@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from heturun.commands import run
 from heturun.commands.parser import parser_of
 from pipeline.core.catalogue import meant
+from pipeline.core.limits import MAX_ROUNDS, check_limit
 from pipeline.core.parser import Parser
 from pipeline.errors import UserError
 
@@ -74,7 +75,7 @@ def main(words: Sequence[str]) -> int:
                 print("heturun", shlex.join(comparison.words(trial, f"{out}/trials/N")))
             return 0
         comparison = _carry_out_all(comparison, trials, out)
-    print(markdown(scores_of(comparison.results)))
+    print(markdown(scores_of(comparison.results), for_terminal=True))
     print(show(out, {"": comparison}))
     return 1 if any(result.why for result in comparison.results) else 0
 
@@ -99,6 +100,7 @@ def _read(words: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     for name, least in (("steps", 1), ("warmup", 0), ("rounds", 1)):
         if getattr(options, name) < least:
             raise UserError(f"--{name} {getattr(options, name)}: expected {least} or more")
+    check_limit("--rounds", options.rounds, MAX_ROUNDS)
     return options, tuple(launcher), command
 
 

@@ -6,6 +6,7 @@ from argparse import Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.parser import Parser
 from pipeline.errors import UserError
 
@@ -41,8 +42,8 @@ def at_script(command: Sequence[str], *, to: str) -> int:
     return at
 
 
-def machines_of(options: Namespace) -> Cluster | None:
-    """What -c or -w stands for; None where neither is given.
+def machines_of(options: Namespace, *, most_workers: int = MAX_PROCESSES_PER_HOST) -> Cluster | None:
+    """What -c or -w stands for; None where neither is given. `most_workers` is the limit of -w.
 
     Raises:
         UserError: both are, or they make no sense.
@@ -53,6 +54,7 @@ def machines_of(options: Namespace) -> Cluster | None:
         raise UserError("-w stands for a cluster file; with -c, change `workers` in that file")
     if options.workers is not None and options.workers < 1:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
+    check_limit("-w", options.workers or 0, most_workers)
     if options.config is not None:
         return load_cluster(options.config)
     return None if options.workers is None else this_machine(workers=options.workers, servers=0)

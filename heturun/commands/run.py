@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
 from pipeline.core.catalogue import meant
+from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.parser import Parser
 from pipeline.errors import UserError
 
@@ -220,6 +221,8 @@ def _check(options: argparse.Namespace) -> None:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
     if options.servers is not None and options.servers < 0:
         raise UserError(f"-s {options.servers}: expected 0 or more servers")
+    check_limit("-w", options.workers or 0, MAX_PROCESSES_PER_HOST)
+    check_limit("-s", options.servers or 0, MAX_PROCESSES_PER_HOST)
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")
     if options.identity is not None and not options.identity.is_file():

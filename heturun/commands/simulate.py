@@ -10,6 +10,7 @@ from pathlib import Path
 from heturun.commands.parser import at_script, machines_of, parser_of, without_dashes
 from heturun.commands.run import hosts_here, layout_in
 from pipeline.core.catalogue import CatalogueEntry, load
+from pipeline.core.limits import MAX_WORKERS
 from pipeline.errors import UserError
 
 USAGE = "heturun simulate [-c FILE.yml | -w N] [--profile FILE] [options] -- python3 train_resnet.py ..."
@@ -40,7 +41,11 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from heturun.launch.processes import layout_of
     from pipeline.placement import check
 
-    at, cluster, servers = at_script(command, to="simulate"), machines_of(options), list[str]()
+    at, cluster, servers = (
+        at_script(command, to="simulate"),
+        machines_of(options, most_workers=MAX_WORKERS),
+        list[str](),
+    )
     if cluster is None:
         placement = layout_of(command, directory=Path())
     else:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from heturun.commands.parser import parser_of
 from pipeline.core.catalogue import CatalogueEntry, load
+from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_ROUNDS, check_limit
 from pipeline.errors import UserError
 
 USAGE = "heturun tune-consensus [--topology NAME] [-n N] [--compressor NAME] [options]"
@@ -27,6 +28,8 @@ def main(words: Sequence[str]) -> int:
     add("--stepsizes", default="", metavar="X,X,...", help="to be tried (default: ten from 1 to 0.01)")
     add("--out", type=Path, default=Path("out/consensus.png"), metavar="FILE", help="default: out/consensus.png")
     options = parser.parse_args(words)
+    check_limit("-n", options.replicas, MAX_PROCESSES_PER_HOST)
+    check_limit("--rounds", options.rounds, MAX_ROUNDS)
     print(
         load(TUNER)(
             topology=options.topology, compressor=options.compressor, replicas=options.replicas,

@@ -41,4 +41,4 @@ class Screen:
 
     def say(self, line: str) -> None:
         """A line above the bar."""
-        self._bar.console.print(line, markup=False, highlight=False, soft_wrap=True)
+        self._bar.console.print(line, markup=False, emoji=False, highlight=False, soft_wrap=True)

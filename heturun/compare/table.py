@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from heturun.compare.contenders import name_of
 from heturun.compare.figures import Curve, Figures, loss_at
 from heturun.compare.results import Result
+from pipeline.core.markdown import escape_markdown
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -157,15 +158,16 @@ def cells_of(scores: Sequence[Score]) -> tuple[list[Column], list[list[str]]]:
     return columns, [[column.cell(score) for column in columns] for score in scores]
 
 
-def markdown(scores: Sequence[Score]) -> str:
-    """The table for a README or a terminal."""
+def markdown(scores: Sequence[Score], *, for_terminal: bool = False) -> str:
+    """The table in Markdown; for a terminal, where people read it as it is, only | is escaped."""
     columns, rows = cells_of(scores)
     rules = ["---:" if column.numbers else "---" for column in columns]
     lines = [[column.title for column in columns], rules, *rows]
-    return "\n".join(f"| {' | '.join(map(_escaped, line))} |" for line in lines)
+    escaped = _escape_pipes if for_terminal else escape_markdown
+    return "\n".join(f"| {' | '.join(map(escaped, line))} |" for line in lines)
 
 
-def _escaped(cell: str) -> str:
+def _escape_pipes(cell: str) -> str:
     return cell.replace("|", "\\|")
 
 

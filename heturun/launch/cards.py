@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from pipeline.core.limits import MAX_PROCESSES_PER_HOST, quoted
 from pipeline.errors import UserError
 
-MOST = 1024
+MOST = MAX_PROCESSES_PER_HOST
 EXAMPLE = "{name: V100, memory_gb: 16, speed: 1.5}"
 
 
@@ -24,20 +25,20 @@ def parse_gpus(value: object, key: str) -> tuple[Card, ...]:
     Raises:
         UserError: it is neither.
     """
-    if isinstance(value, list):
+    if isinstance(value, list) and len(value) <= MOST:
         return tuple(_card(each, f"{key}[{number}]") for number, each in enumerate(value))
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MOST:
         raise UserError(
-            f"{key}: expected a whole number from 0 to {MOST}, or a list of GPUs, found {value!r}; correct it"
+            f"{key}: expected a whole number from 0 to {MOST}, or a list of GPUs, found {quoted(value)}; correct it"
         )
     return (Card(),) * value
 
 
 def _card(value: object, key: str) -> Card:
     if not isinstance(value, dict) or not all(name in Card._fields for name in value):
-        raise UserError(f"{key}: expected {', '.join(Card._fields)}, found {value!r}; write e.g. {EXAMPLE}")
+        raise UserError(f"{key}: expected {', '.join(Card._fields)}, found {quoted(value)}; write e.g. {EXAMPLE}")
     for name in ("memory_gb", "speed"):
         given = value.get(name, 1)
         if isinstance(given, bool) or not isinstance(given, int | float) or not 0 < given < float("inf"):
-            raise UserError(f"{key}.{name}: expected a number above 0, found {given!r}; write e.g. {EXAMPLE}")
+            raise UserError(f"{key}.{name}: expected a number above 0, found {quoted(given)}; write e.g. {EXAMPLE}")
     return Card(**{**value, "name": str(value.get("name", ""))})

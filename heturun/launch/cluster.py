@@ -12,7 +12,7 @@ nodes:
     gpus: 8             # optional: how many GPUs it has, so that layouts can be checked; for `heturun plan` also
                         #   what they are: [{name: V100, memory_gb: 16, speed: 1.5}, ...]
   - {host: w1, workers: 8}
-env:                    # optional: for every process
+env:                    # optional: for every process, exactly as typed
   NCCL_DEBUG: WARN
 """
 
@@ -25,7 +25,16 @@ from pathlib import Path
 from typing import Any
 
 from heturun.launch.cards import Card, parse_gpus
+from pipeline.core.limits import (
+    MAX_ENV_CHARACTERS,
+    MAX_PROCESSES_PER_HOST,
+    MAX_WORKERS,
+    MAX_YAML_BYTES,
+    quoted,
+    shorten,
+)
 from pipeline.core.outside import parse_yaml
+from pipeline.core.text_files import read_text
 from pipeline.errors import UserError
 from pipeline.placement import HostLimits
 
@@ -93,18 +102,22 @@ def load_cluster(path: Path) -> Cluster:
     Raises:
         UserError: in one line: the file, the key, what is wrong and what to write.
     """
+    text = read_text(path, remedy="write one like config/local.yml, or give -w N instead", limit=MAX_YAML_BYTES)
     try:
-        values = parse_yaml(path.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        raise UserError(f"{path}: no such file; write one like config/local.yml, or give -w N instead") from None
-    except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"{path}: cannot be read ({error}); give -c a text file like config/local.yml") from error
+        values = parse_yaml(text)
+        if isinstance(values, dict) and isinstance(values.get("env"), dict):
+            values["env"] = _as_typed(values["env"], parse_yaml(text, as_text=True)["env"])
     except ValueError as error:
         raise UserError(f"{path}: {error}; correct it, config/local.yml is an example") from None
     try:
         return parse_cluster(values)
     except UserError as error:
         raise UserError(f"{path}: {error}") from None
+
+
+def _as_typed(values: dict[Any, Any], typed: dict[Any, Any]) -> dict[Any, Any]:
+    """Variables as they were typed: 3.10 is not 3.1. Booleans stay, to be refused: programs spell them differently."""
+    return {name: values[name] if isinstance(values.get(name), bool) else text for name, text in typed.items()}
 
 
 def parse_cluster(values: object) -> Cluster:
@@ -136,18 +149,23 @@ def _node(entry: object, where: str) -> Node:
 
 
 def _check_hosts(cluster: Cluster) -> None:
-    names = [node.host for node in cluster.nodes]
+    names, first = [node.host for node in cluster.nodes], dict[str, int]()
     for i, name in enumerate(names):
-        if name in names[:i]:
+        if first.setdefault(name, i) != i:
             raise UserError(f"nodes[{i}].host: {name} stands here twice; write each host once, with all its workers")
     chiefs = [node.host for node in cluster.nodes if node.chief]
     if not chiefs:
-        raise UserError(f"nodes: no host is chief; add `chief: true` to one of {', '.join(names)}")
+        raise UserError(f"nodes: no host is chief; add `chief: true` to one of {shorten(', '.join(names), 200)}")
     if len(chiefs) > 1:
-        raise UserError(f"nodes: {len(chiefs)} chiefs ({', '.join(chiefs)}); leave `chief: true` at one of them")
+        raise UserError(
+            f"nodes: {len(chiefs)} chiefs ({shorten(', '.join(chiefs), 200)}); leave `chief: true` at one of them"
+        )
     for i, node in enumerate(cluster.nodes):
         if not (node.workers or node.servers or node.chief):
             raise UserError(f"nodes[{i}].workers: {node.host} has zero; give it 1 or more, or leave the host out")
+    for what, number in (("workers", cluster.workers), ("servers", cluster.servers)):
+        if number > MAX_WORKERS:
+            raise UserError(f"nodes: {number:,} {what} in all, past the limit of {MAX_WORKERS:,}; give fewer")
     if cluster.workers == 0:
         raise UserError("nodes: zero workers in all; add e.g. `workers: 4` to a host")
 
@@ -155,7 +173,7 @@ def _check_hosts(cluster: Cluster) -> None:
 def _known(mapping: Mapping[object, object], keys: tuple[str, ...], what: str) -> None:
     for key in mapping:
         if key not in keys:
-            raise UserError(f"{what} {key!r} is unknown; choose from {', '.join(keys)}")
+            raise UserError(f"{what} {quoted(key)} is unknown; choose from {', '.join(keys)}")
 
 
 def _environment(value: object) -> dict[str, str]:
@@ -168,13 +186,15 @@ def _environment(value: object) -> dict[str, str]:
 
 def _variable(name: object) -> str:
     if not isinstance(name, str) or re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) is None:
-        raise UserError(f"env: {name!r} is no name of a variable; use letters, digits and _")
+        raise UserError(f"env: {quoted(name)} is no name of a variable; use letters, digits and _")
     return name
 
 
 def _value(name: object, content: object) -> str:
     if isinstance(content, bool) or not isinstance(content, str | int | float):
         raise UserError(f"env.{name}: expected text or a number, found {_shown(content)}; put it in quotes")
+    if len(str(content)) > MAX_ENV_CHARACTERS or "\0" in str(content):
+        raise UserError(f"env.{name}: expected at most {MAX_ENV_CHARACTERS:,} characters and no NUL; correct it")
     return str(content)
 
 
@@ -182,8 +202,8 @@ def _name(value: object, key: str) -> str:
     """A host, user or interface: nothing that ssh or mpirun could take for an option or split in two."""
     if not isinstance(value, str) or not value:
         raise UserError(f"{key}: expected text, found {_shown(value)}; put it in quotes")
-    if re.fullmatch(r"[A-Za-z0-9_.:%@+-]+", value) is None or value.startswith("-"):
-        raise UserError(f"{key}: {value!r} is no name or address; use letters, digits and . : _ - only")
+    if re.fullmatch(r"[A-Za-z0-9_.:%@+-]{1,255}", value) is None or value.startswith("-"):
+        raise UserError(f"{key}: {quoted(value)} is no name or address; use letters, digits and . : _ - only")
     return value
 
 
@@ -209,13 +229,13 @@ def _shown(value: object) -> str:
         return "nothing"
     if isinstance(value, dict | list):
         return "a list" if isinstance(value, list) else "keys"
-    return repr(value)
+    return quoted(value)
 
 
 _CHECKS: dict[str, Callable[[object, str], Any]] = {
     "host": _name,
-    "servers": _number(0, 1024),
-    "workers": _number(0, 1024),
+    "servers": _number(0, MAX_PROCESSES_PER_HOST),
+    "workers": _number(0, MAX_PROCESSES_PER_HOST),
     "chief": _truth,
     "address": _name,
     "interface": _name,

@@ -197,7 +197,8 @@ class _Terminal:
         from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeRemainingColumn
         from rich.progress import Progress as Bars
 
-        columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+        text = TextColumn("{task.description}", markup=False)
+        columns = (text, BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
         # no thread of rich's own may hold a lock while the terminal stands still, and sys.stdout stays as it is
         options = {"auto_refresh": False, "redirect_stdout": False, "redirect_stderr": False}
         self._bars = Bars(*columns, console=Screen(stderr=True), **options)  # type: ignore[arg-type]

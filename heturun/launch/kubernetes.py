@@ -7,6 +7,7 @@ Job       indexed: pod i runs the processes of host i, and all end when one fail
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Mapping
 from hashlib import sha256
@@ -25,6 +26,28 @@ NOT_IN_PODS = {  # options of heturun that torchrun cannot carry out -> what to 
     "min_replicas": "give it to the training script, behind the command",
     "log_dir": "kubectl logs shows what each pod has printed; leave it out",
 }
+
+
+class _QuotedText(str):
+    """Users' text. Kubernetes reads more words as numbers and booleans than PyYAML does, such as 1e-3 and y."""
+
+
+class _ManifestDumper(yaml.SafeDumper):
+    """Writes `_QuotedText` in double quotes."""
+
+
+_ManifestDumper.add_representer(
+    _QuotedText, lambda dumper, text: dumper.represent_scalar("tag:yaml.org,2002:str", str(text), style='"')
+)
+
+
+def _unexpanded(text: str) -> str:
+    """Escape what Kubernetes expands in commands and variables: it turns $$ into $, and $(NAME) into a value.
+
+    >>> _unexpanded("$HOME $(A) $$")
+    '$HOME $$(A) $$$$'
+    """
+    return re.sub(r"\$\$+|\$(?=\()", lambda dollars: 2 * dollars[0], text)
 
 
 def check_options(options: Mapping[str, Any]) -> None:
@@ -55,7 +78,7 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str) -> str:
         )
     name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # jobs side by side have names of their own
     meta = {"name": name}
-    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": meta, "stringData": {"HETURUN_KEY": key}}
+    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": meta, "stringData": {"HETURUN_KEY": _QuotedText(key)}}
     service = {
         "apiVersion": "v1",
         "kind": "Service",
@@ -76,7 +99,9 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str) -> str:
         },
     }
     documents = [secret, service, job]
-    return "---\n".join(yaml.safe_dump(document, sort_keys=False, width=1000) for document in documents)
+    return "---\n".join(
+        yaml.dump(document, Dumper=_ManifestDumper, sort_keys=False, width=1000) for document in documents
+    )
 
 
 def _pod(plan: ProcessPlan, env: Mapping[str, str], name: str, *, pods: int, each: int) -> dict[str, Any]:
@@ -91,9 +116,11 @@ def _pod(plan: ProcessPlan, env: Mapping[str, str], name: str, *, pods: int, eac
         "name": "workers",
         "image": IMAGE,
         "imagePullPolicy": "IfNotPresent",  # an image that was built on the node is in no registry
-        "command": ["bash", "-c", starts],
+        "command": ["bash", "-c", _unexpanded(starts)],
         "envFrom": [{"secretRef": {"name": name}}],
-        "env": [{"name": variable, "value": value} for variable, value in env.items()],
+        "env": [
+            {"name": _QuotedText(variable), "value": _QuotedText(_unexpanded(value))} for variable, value in env.items()
+        ],
         "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}],  # through which loaders hand over samples
         **({"resources": {"limits": {"nvidia.com/gpu": gpus}}} if gpus else {}),
     }

@@ -7,6 +7,7 @@ a column of row numbers without a name, and comments after # are skipped. Number
 from __future__ import annotations
 
 import csv
+import math
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -15,6 +16,7 @@ from pipeline.core.limits import quoted, shorten
 from pipeline.core.text_files import content_lines
 
 _THOUSANDS = re.compile(r"[1-9]\d{0,2},\d{3}")  # 1,200 may be 1.2 or 1200
+_FAILED_FORMULA = re.compile(r"#(N/A|NV|DIV/0!|NAME\?|[A-Z]{3,7}!)(?=[,;\t\"]|$)", re.MULTILINE)  # no comment
 
 
 class NumberTable(NamedTuple):
@@ -33,6 +35,9 @@ def parse_table(text: str, *, column: str) -> NumberTable | None:
     Raises:
         ValueError: a row is not numbers, or is ambiguous; the message starts with "line N".
     """
+    if failed := _FAILED_FORMULA.search(text):
+        number = text.count("\n", 0, failed.start()) + 1
+        raise ValueError(f"line {number}: {failed[0]} is a spreadsheet's error; give a number")
     lines = content_lines(text)
     found = _header(lines, column)
     if found is None:
@@ -85,7 +90,9 @@ def _numbers(cells: Sequence[str], count: int, number: int) -> tuple[float, ...]
     try:
         row = tuple(float(cell.removesuffix("%").replace(",", ".")) / (100 if "%" in cell else 1) for cell in cells)
     except ValueError:
-        raise ValueError(f"line {number}: {shorten(','.join(cells))} are not numbers") from None
+        row = (math.nan,)
+    if not all(map(math.isfinite, row)):
+        raise ValueError(f"line {number}: {shorten(','.join(cells))} are not numbers; give one in every column")
     if len(row) != count:
         raise ValueError(f"line {number}: {len(row)} numbers under {count} names; give one for each")
     return row

@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Any, TypeVar
 
 from pipeline.core.catalogue import meant
+from pipeline.core.limits import MAX_INTEGER, OPTION_LIMITS, check_limit
 from pipeline.core.option_values import is_path
 from pipeline.core.own_file import FORM, is_own
 from pipeline.errors import UserError
@@ -39,7 +40,7 @@ class Flag:
         choices: the names that may be given, or a function from the task to them.
         own: something in a file of the user's own may be named, too. file: a file may be. numbered: a name may be
             NAME:NUMBER.
-        least, above: the range of a number.
+        least, above: the range of a number; `pipeline.core.limits` has the upper limits.
         of, rules: synchronisers, and update rules, without which it does nothing; empty = it always does.
     """
 
@@ -81,6 +82,9 @@ class Flag:
             raise UserError(f"{option(self.field)} {value}: choose from {listed}{meant(str(value), names)}")
         if isinstance(value, str):  # a word in the place of a number has no range
             return
+        for number in value if isinstance(value, tuple) else (value,):
+            if isinstance(number, int):
+                check_limit(option(self.field), number, OPTION_LIMITS.get(self.field, MAX_INTEGER))
         if self.least is not None and not (value >= self.least and math.isfinite(value)):
             raise UserError(f"{option(self.field)} {value}: expected {self.least:g} or more")
         if self.above is not None and not (value > self.above and math.isfinite(value)):

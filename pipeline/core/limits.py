@@ -1,26 +1,39 @@
-"""Limits on what users give, far above real use; docs/limits.md lists them. Data, weights and checkpoints have none."""
+"""Limits on what users give, far above real use; docs/limits.md lists them. Data and weights have none."""
 
 from __future__ import annotations
 
-MAX_CONFIG_BYTES = 16 * 10**6  # a profile, a trace of speeds, an edge list, a model's configuration
-MAX_YAML_BYTES = 10**6  # a YAML file or a hostfile
+from pipeline.errors import UserError
+from pipeline.errors import shorten as shorten
+
+MAX_CONFIG_BYTES = 16 * 10**6  # a profile, a trace of speeds, an edge list, a hostfile, a model's configuration
+MAX_CONFIG_LINES = 10**6  # a trace of speeds, an edge list, a hostfile
+MAX_YAML_BYTES = 10**6
 MAX_YAML_VALUES = 100_000  # with every alias written out
 MAX_YAML_DEPTH = 50
+MAX_ENV_CHARACTERS = 100_000  # of one variable in a cluster file; Linux refuses 128 KiB
+MAX_HOSTFILE_SLOTS = 200_000
 MAX_PROCESSES_PER_HOST = 1024  # workers, and as many servers
 MAX_WORKERS = 65_536  # in a job, real or simulated
-MAX_SHOWN = 60  # characters of a user's value in an error message
+MAX_ROUNDS = 10_000  # of heturun compare and heturun tune-consensus
+MAX_SIMULATED_BATCHES = 10**6  # of each pipeline
+MAX_NUMBER_IN_MODEL_NAME = 20_000  # a depth or a width
+MAX_EMULATED = 10**7  # milliseconds, and megabytes
+OPTION_LIMITS = {  # of the training scripts, by the field of `Settings`
+    "batch_size": 10**8,
+    "microbatches": 10_000,
+    "accumulate": 100_000,
+    "stages_per_worker": 1024,
+    "workers": 1024,
+    "image_size": 16_384,
+    "sequence_length": 10**7,
+}
+MAX_INTEGER = 2**64 - 1  # any other whole number
 
 
-def shorten(text: str, limit: int = MAX_SHOWN) -> str:
-    """Cut the middle out of a text that is too long for an error message.
-
-    >>> shorten("abcdefghijklmnopqrstuvwxyz", 12)
-    'abcdef...xyz'
-    """
-    if len(text) <= limit:
-        return text
-    tail = (limit - 3) // 3
-    return f"{text[: limit - 3 - tail]}...{text[len(text) - tail :]}"
+def check_limit(option: str, value: float, limit: float) -> None:
+    """Raise `UserError` if the value of an option is past its limit."""
+    if value > limit:
+        raise UserError(f"{option} {quoted(value)}: past the limit of {limit:,}; give a smaller number")
 
 
 def quoted(value: object) -> str:

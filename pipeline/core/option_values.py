@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pipeline.core.units import bytes_per_second
+from pipeline.core.units import AmbiguousUnit, bytes_per_second
 from pipeline.errors import UserError
 
 
@@ -10,6 +10,8 @@ def parse_bandwidth(text: str) -> float:
     """Bytes per second from '12.3GB', '10Gbit', '500MB/s' or '1e9'; raises `UserError`."""
     try:
         return bytes_per_second(text)
+    except AmbiguousUnit as error:
+        raise UserError(f"--bandwidth {text}: {error}") from None
     except ValueError:
         raise UserError(f"--bandwidth {text}: expected bytes per second, as in 1e9, 12.3GB or 10Gbit") from None
 

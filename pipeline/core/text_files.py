@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from pipeline.core.limits import MAX_CONFIG_BYTES, shorten
+from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_CONFIG_LINES, shorten
 from pipeline.errors import UserError
 
 _MARKS = (  # the little-endian mark of UTF-32 starts with that of UTF-16
@@ -23,6 +23,12 @@ _MARKS = (  # the little-endian mark of UTF-32 starts with that of UTF-16
 )
 _BOM = "\ufeff"
 _SAVE_AS_UTF8 = "give a text file saved as UTF-8"
+
+
+class UnreadableFile(UserError):
+    """A file is missing, or the system refuses to read it; `reason` is the system's text, such as "Is a directory"."""
+
+    reason: str | None = None
 
 
 def read_text(path: str | Path, *, option: str = "", remedy: str = "", limit: int = MAX_CONFIG_BYTES) -> str:
@@ -78,6 +84,20 @@ def open_text(
         yield _lines(file, name, errors)
 
 
+def content_lines(text: str) -> Iterator[tuple[int, str]]:
+    """Yield the number and the text of each line of a configuration file, without comments (#) and blank lines.
+
+    Raises:
+        ValueError: there are too many lines.
+    """
+    text = _with_lf(text.removeprefix(_BOM))
+    if text.count("\n") > MAX_CONFIG_LINES:
+        raise ValueError(f"line {MAX_CONFIG_LINES + 1}: past the limit of {MAX_CONFIG_LINES:,} lines; give fewer")
+    for number, line in enumerate(text.split("\n"), 1):
+        if content := line.partition("#")[0].rstrip():
+            yield number, content
+
+
 def encoding_of(start: bytes) -> str:
     """Return the codec for a file that starts with these bytes. It drops the byte-order mark.
 
@@ -114,13 +134,15 @@ def _open(path: str | Path, name: str, remedy: str) -> io.BufferedReader:
         raise _unreadable(name, error, remedy) from error
 
 
-def _unreadable(name: str, error: OSError, remedy: str) -> UserError:
+def _unreadable(name: str, error: OSError, remedy: str) -> UnreadableFile:
     why = "no such file" if isinstance(error, FileNotFoundError) else f"cannot be read ({error.strerror})"
-    return UserError(f"{name}: {why}; {remedy or 'give the path of a text file'}")
+    failure = UnreadableFile(f"{name}: {why}; {remedy or 'give the path of a text file'}")
+    failure.reason = error.strerror
+    return failure
 
 
 def _name(path: str | Path, option: str) -> str:
-    return f"{option} {shorten(str(path), 300)}".lstrip()
+    return f"{option} {shorten(str(path), 290)}".lstrip()
 
 
 def _with_lf(text: str) -> str:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 from pipeline.core.flags import Flag, option
+from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten
+from pipeline.core.own_file import is_own
 from pipeline.errors import UserError
 
 
@@ -13,6 +16,10 @@ def check_values(settings: Any, flags: Iterable[Flag], *, tasks: Sequence[str]) 
     """Raises `UserError`; `flags` and `tasks` are all there are."""
     if settings.task not in tasks:
         raise UserError(f"--task {settings.task}: choose from {', '.join(tasks)}")
+    model = settings.model
+    if not is_own(model) and any(float(each) > MAX_NUMBER_IN_MODEL_NAME for each in re.findall(r"\d+", model)):
+        limit = f"{MAX_NUMBER_IN_MODEL_NAME:,}"
+        raise UserError(f"--model {shorten(model)}: a depth or width past the limit of {limit}; give a smaller one")
     for each in flags:
         each.check(getattr(settings, each.field), settings.task)
     if settings.test_io not in (0, 1):

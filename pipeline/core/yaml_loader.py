@@ -89,10 +89,14 @@ def _explained(error: yaml.MarkedYAMLError, text: str) -> str:
         problem = f"{error.context} {problem}"
     if mark is None:
         return f"not YAML: {problem}"
-    line = "".join(text.split("\n")[mark.line : mark.line + 1])
+    lines = text.split("\n")
+    number = min(mark.line, len(lines) - 1)  # libyaml puts the end of the text on a line of its own
+    line = lines[number]
     if "\t" in line[: len(line) - len(line.lstrip())]:
         problem = "the line is indented with a tab, and YAML takes only spaces"
-    return f"not YAML, line {mark.line + 1}, column {mark.column + 1}: {problem}"
+    elif "\xa0" in line + lines[max(0, number - 1)]:
+        problem = "this line or the one above has a no-break space, where YAML needs a plain one"
+    return f"not YAML, line {number + 1}, column {(mark.column if number == mark.line else len(line)) + 1}: {problem}"
 
 
 @dataclass

@@ -28,7 +28,7 @@ from typing import Any
 from pipeline.core.json_fields import LARGEST_COUNT, JsonFields
 from pipeline.core.limits import quoted
 from pipeline.core.outside import parse_json
-from pipeline.core.text_files import read_text
+from pipeline.core.text_files import UnreadableFile, read_text
 from pipeline.errors import UserError
 
 FORMAT = 2
@@ -239,11 +239,9 @@ def read_costs(path: Path) -> Profile:
     """
     try:
         text = read_text(path, option="profile")
-    except UserError as error:
-        if not isinstance(error.__cause__, OSError):
-            raise
+    except UnreadableFile as error:
         remedy = f"measure one: heturun profile --out {path} -- python3 train_resnet.py ..."
-        raise UserError(f"cannot read profile {path}: {error.__cause__.strerror}; {remedy}") from error
+        raise UserError(f"cannot read profile {path}: {error.reason}; {remedy}") from error
     try:
         return parse_profile_values(parse_json(text, unique_keys=True))
     except UserError as error:

@@ -33,7 +33,7 @@ def draw_timelines(path: str | Path, jobs: Mapping[str, Sequence[Span]]) -> None
     figure, panels = _figure(width=14, height=1.6 * len(jobs) + 0.5 * sum(rows), rows=rows)
     for axes, (title, spans) in zip(panels, jobs.items(), strict=True):
         _draw_rows(axes, spans, length_ms)
-        axes.set_title(title, loc="left")
+        axes.set_title(title, loc="left", parse_math=False)
     figure.savefig(path)
 
 
@@ -131,7 +131,7 @@ def draw_falling(
     axes.set_ylim(max(lowest, 0.7 * min(map(min, curves.values()))), 3)
     axes.set_xlabel("round")
     axes.set_ylabel(measured)
-    axes.set_title(title, loc="left")
+    axes.set_title(title, loc="left", parse_math=False)
     axes.grid(alpha=0.25)
     axes.legend(title=names, frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
     figure.savefig(path)
@@ -147,7 +147,7 @@ def draw_growth(path: str | Path, found: Mapping[str, Sequence[tuple[int, float]
     axes.set_yscale("log", base=2)
     axes.set_xlabel("pipelines")
     axes.set_ylabel("samples per second")
-    axes.set_title(title, loc="left")
+    axes.set_title(title, loc="left", parse_math=False)
     axes.grid(alpha=0.25)
     axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5), fontsize=8)
     figure.savefig(path)

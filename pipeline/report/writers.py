@@ -9,6 +9,7 @@ from typing import IO, Any, Protocol
 
 from torch import Tensor
 
+from pipeline.core.markdown import escape_markdown
 from pipeline.core.plain import to_json
 from pipeline.errors import UserError
 
@@ -143,4 +144,5 @@ def group_sizes(values: Mapping[str, Any]) -> dict[int, float]:
 
 def _table(values: Mapping[str, Any]) -> str:
     """Settings as a table in Markdown, which TensorBoard draws."""
-    return "\n".join(["| setting | value |", "|---|---|", *(f"| {name} | {value} |" for name, value in values.items())])
+    rows = (f"| {escape_markdown(name)} | {escape_markdown(str(value))} |" for name, value in values.items())
+    return "\n".join(["| setting | value |", "|---|---|", *rows])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from pipeline.core.limits import MAX_EMULATED, check_limit
 from pipeline.errors import UserError
 
 
@@ -32,4 +33,5 @@ def parse_emulate(text: str) -> Emulation:
         ) from None
     if not all(math.isfinite(number) for number in emulation) or min(emulation) < 0 or emulation.param_mb == 0:
         raise UserError(f"--emulate {text}: expected times of 0 or more and megabytes above 0, as in 2,3 or 2,3,10")
+    check_limit("--emulate", max(emulation), MAX_EMULATED)
     return emulation

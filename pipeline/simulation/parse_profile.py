@@ -25,16 +25,19 @@ Each may name a pipeline, a stage and a host; `last` is the last pipeline or sta
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping
 from itertools import pairwise
 from pathlib import PurePath
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from pipeline.core.catalogue import meant
+from pipeline.core.csv_table import parse_table
+from pipeline.core.limits import quoted, shorten
 from pipeline.core.outside import parse_yaml
 from pipeline.core.shipped import PROFILES, file_of
-from pipeline.core.units import bytes_per_second
+from pipeline.core.units import AmbiguousUnit, bytes_per_second
 from pipeline.errors import UserError
 from pipeline.simulation.profile import (
     LAST,
@@ -54,6 +57,9 @@ from pipeline.simulation.profile import (
 )
 
 Read = Callable[[str], str]
+_PLUS = re.compile(r"(?<![\d.][eE])\+|\+(?!\d)")  # but not that of 1e+9
+_DASH = re.compile(r"(?<![\d.][eE])[-\u2013]")  # but not that of 5e-05
+_TIME = "time_s"
 
 
 def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
@@ -65,7 +71,7 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
     Raises:
         UserError: in one line, what was given, what is expected, what to write.
     """
-    rules = [rule for part in text.split("+") for rule in _rules_of(part.strip(), read)]
+    rules = [rule for part in _PLUS.split(text) for rule in _rules_of(part.strip(), read)]
     return Slowdowns(
         pauses=tuple(rule for rule in rules if isinstance(rule, Pause | Collection)),
         slowdowns=tuple(rule for rule in rules if isinstance(rule, Slow | Trace)),
@@ -76,14 +82,19 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
     )
 
 
+def is_yaml(name: str) -> bool:
+    """Whether a file name ends as those of YAML files do."""
+    return name.lower().endswith((".yml", ".yaml"))
+
+
 def _rules_of(part: str, read: Read | None) -> tuple[Rule, ...]:
     name, _, rest = part.partition(":")
     if name in PROFILES:
         scale = _scale(part, rest)
         return () if read is None else tuple(sped_up(rule, scale) for rule in _rules_in(file_of(name), read))
-    if part.endswith((".yml", ".yaml")) and part.partition(":")[0] not in _KINDS:
+    if is_yaml(part) and part.partition(":")[0] not in _KINDS:
         return () if read is None else _rules_in(part, read)
-    return _rules_of_entry(_written(part, part), read, folder=PurePath())
+    return _rules_of_entry(_written(part, _shown(part)), read, folder=PurePath())
 
 
 def _scale(part: str, rest: str) -> float:
@@ -98,7 +109,7 @@ def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
     """The rules of a YAML file, whose own files lie beside it."""
     text = read(file)
     try:
-        entries = parse_yaml(text)
+        entries = parse_yaml(text, as_text=True)
     except ValueError as error:
         raise UserError(f"--hetero {file}: {error}") from None
     if not isinstance(entries, list):
@@ -132,14 +143,25 @@ def _written(text: str, shown: str) -> _Entry:
         words[0] = f"file={words[0]}"
     for word in words:
         if "=" not in word:
-            raise UserError(f"--hetero {shown}: {word!r} is no KEY=VALUE; {_example(name)}")
-    return _Entry(
-        shown, name.strip(), {key.strip(): value.strip() for key, _, value in (w.partition("=") for w in words)}
-    )
+            raise UserError(f"--hetero {shown}: {quoted(word)} is no KEY=VALUE; {_example(name)}")
+    arguments: dict[str, str] = {}
+    for key, _, value in (word.partition("=") for word in words):
+        if key.strip() in arguments:
+            raise UserError(f"--hetero {shown}: {quoted(key.strip())} stands twice; join two profiles with +")
+        arguments[key.strip()] = value.strip()
+    return _Entry(shown, name.strip(), arguments)
+
+
+def _shown(text: str) -> str:
+    return shorten(" ".join(text.split()), 200)
 
 
 def _meant(name: str) -> str:
     return meant(name, (*PROFILES, *_KINDS))
+
+
+def _is_index(word: str) -> bool:
+    return word.isdecimal() and len(word) < 19
 
 
 def _is_number(word: str) -> bool:
@@ -153,13 +175,17 @@ def _is_number(word: str) -> bool:
 def _listed(entry: Any, shown: str) -> _Entry:
     """An entry as it stands in a file: the same text, or a mapping of the name to its arguments."""
     if isinstance(entry, str | int | float) and not isinstance(entry, bool):
-        return _written(str(entry), f"{shown}: {entry}")
+        return _written(str(entry), f"{shown}: {_shown(str(entry))}")
     if isinstance(entry, dict) and len(entry) == 1:
         ((name, arguments),) = entry.items()
+        if isinstance(arguments, str) and ("=" in arguments or name == "trace"):  # a space after the colon
+            return _listed(f"{name}:{arguments}", shown)
         if isinstance(arguments, dict):
-            return _Entry(f"{shown}: {name}", str(name), {str(key): str(value) for key, value in arguments.items()})
+            return _Entry(
+                f"{shown}: {_shown(str(name))}", str(name), {str(key): str(value) for key, value in arguments.items()}
+            )
     raise UserError(
-        f"--hetero {shown}: expected slow:pipeline=3,factor=5, or slow: {{pipeline: 3, factor: 5}}; got {entry!r}"
+        f"--hetero {shown}: expected slow:pipeline=3,factor=5, or slow: {{pipeline: 3, factor: 5}}; got {quoted(entry)}"
     )
 
 
@@ -167,8 +193,9 @@ def _rules_of_entry(entry: _Entry, read: Read | None, *, folder: PurePath) -> tu
     kind = _KINDS.get(entry.name)
     if kind is None:
         raise UserError(
-            f"--hetero {entry.text}: no profile is called {entry.name!r}; choose from {', '.join(sorted(_KINDS))}, "
-            f"or from {', '.join(PROFILES)}, or give seconds or a FILE.yml{_meant(entry.name)}"
+            f"--hetero {entry.text}: no profile is called {quoted(entry.name)}; choose from "
+            f"{', '.join(sorted(_KINDS))}, or from {', '.join(PROFILES)}, or give seconds or a FILE.yml"
+            f"{_meant(entry.name)}"
         )
     arguments = _Arguments(entry, kind)
     if entry.name != "trace":
@@ -187,7 +214,7 @@ class _Arguments:
                 raise self.complaint(f"{key} is missing")
         for key in self.given:
             if key not in (*kind.needs, *kind.may, *_SELECTORS):
-                raise self.complaint(f"{key} means nothing to it")
+                raise self.complaint(f"{_shown(key)} means nothing to it")
 
     def complaint(self, what: str) -> UserError:
         return UserError(f"--hetero {self._text}: {what}; expected something like {self._example}")
@@ -203,15 +230,15 @@ class _Arguments:
             return None
         if self.given[key] == "last":
             return LAST
-        if not self.given[key].isdecimal():
-            raise self.complaint(f"{key} is {self.given[key]!r}, not a whole number from 0")
+        if not _is_index(self.given[key]):
+            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a whole number from 0")
         return int(self.given[key])
 
     def number(self, key: str, *, least: float = 0.0, most: float = math.inf) -> float:
         try:
             value = float(self.given[key])
         except ValueError:
-            raise self.complaint(f"{key} is {self.given[key]!r}, not a number") from None
+            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a number") from None
         if not (math.isfinite(value) and least <= value <= most):
             limits = f"{least:g} or more" if most == math.inf else f"a number from {least:g} to {most:g}"
             raise self.complaint(f"{key} is {value:g}, not {limits}")
@@ -219,21 +246,23 @@ class _Arguments:
 
     def between(self, key: str, *, least: float = 0.0) -> Between:
         """Two numbers, or one that is both."""
-        words = self.given[key].split("-")
+        words = _DASH.split(self.given[key])
         if len(words) > 2 or not all(map(_is_number, words)):
-            raise self.complaint(f"{key} is {self.given[key]!r}, not a number, or two as in 3-5")
+            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a number, or two as in 3-5")
         found = Between(float(words[0]), float(words[-1]))
         if not (least <= found.least <= found.most < math.inf):
-            raise self.complaint(f"{key} is {self.given[key]}, not {least:g} or more, the smaller number first")
+            raise self.complaint(f"{key} is {_shown(self.given[key])}, not {least:g} or more, the smaller number first")
         return found
 
     def rate(self) -> float:
         try:
             rate = bytes_per_second(self.given["bandwidth"])
+        except AmbiguousUnit as error:
+            raise UserError(f"--hetero {self._text}: bandwidth {error}") from None
         except ValueError:
             rate = 0.0
         if not 0 < rate < math.inf:
-            raise self.complaint(f"bandwidth is {self.given['bandwidth']!r}, not a rate above 0")
+            raise self.complaint(f"bandwidth is {quoted(self.given['bandwidth'])}, not a rate above 0")
         return rate
 
 
@@ -325,33 +354,33 @@ def parse_trace(text: str, *, file: str, whom: Whom) -> tuple[Trace, ...]:
         0,1,0.5
         30,0.25,1                      a speed above 0, up to the full speed of 1, holds until the next line
 
+    `pipeline.core.csv_table` says how it may be written.
+
     Raises:
         UserError: with the file and the line.
     """
-    lines = [(number, line) for number, line in enumerate(text.split("\n"), 1) if line.split("#")[0].strip()]
-    rows = [(number, [cell.strip() for cell in line.split("#")[0].split(",")]) for number, line in lines]
-    if len(rows) < 2 or rows[0][1][0] != "time_s" or len(rows[0][1]) < 2:
+    try:
+        table = parse_table(text, column=_TIME)
+    except ValueError as error:
+        raise UserError(f"--hetero {file}, {error}") from None
+    if table is None or not table.rows or len(table.header) < 2:
         raise UserError(f"--hetero {file}: expected a line time_s,speed or time_s,pipeline=0,host=w1, then numbers")
-    (_, header), *body = rows
-    numbers = [_numbers(cells, len(header), f"{file}, line {number}") for number, cells in body]
-    times = tuple(row[0] for row in numbers)
-    for (before, after), (number, _) in zip(pairwise(times), body[1:], strict=True):
+    columns: dict[str, tuple[float, ...]] = {}
+    for name, values in zip(table.header, zip(*table.rows.values(), strict=True), strict=True):
+        key, equals, value = name.partition("=")
+        name = key.strip().lower() + equals + value.strip()
+        if name in columns:
+            raise UserError(f"--hetero {file}: column {quoted(name)} stands twice; keep one of them")
+        columns[name] = values
+    times = columns.pop(_TIME)
+    for number, speeds in zip(table.rows, zip(*columns.values(), strict=True), strict=True):
+        if not all(0 < speed <= 1 for speed in speeds):
+            remedy = "divide them all by that of the fastest"
+            raise UserError(f"--hetero {file}, line {number}: speeds are above 0, up to 1; {remedy}")
+    for (_, before), (number, after) in pairwise(zip(table.rows, times, strict=True)):
         if after <= before:
             raise UserError(f"--hetero {file}, line {number}: time {after:g} after {before:g}; sort the lines by time")
-    columns = enumerate(header[1:], 1)
-    return tuple(Trace(_column(name, whom, file), times, tuple(row[at] for row in numbers)) for at, name in columns)
-
-
-def _numbers(cells: Sequence[str], count: int, where: str) -> tuple[float, ...]:
-    try:
-        time_s, *speeds = (float(cell) for cell in cells)
-    except ValueError:
-        raise UserError(f"--hetero {where}: {','.join(cells)} are not numbers") from None
-    if len(cells) != count:
-        raise UserError(f"--hetero {where}: {len(cells)} numbers under {count} names; give one for each")
-    if not math.isfinite(time_s) or not all(0 < speed <= 1 for speed in speeds):
-        raise UserError(f"--hetero {where}: speeds are above 0, up to 1; divide them all by that of the fastest")
-    return (time_s, *speeds)
+    return tuple(Trace(_column(name, whom, file), times, column) for name, column in columns.items())
 
 
 def _column(name: str, whom: Whom, file: str) -> Whom:
@@ -362,8 +391,8 @@ def _column(name: str, whom: Whom, file: str) -> Whom:
     text = f"{whom.text}, column {name}"
     if key == "host" and value:
         return Whom(text=text, pipeline=whom.pipeline, stage=whom.stage, host=value)
-    if key == "pipeline" and value.isdecimal():
+    if key == "pipeline" and _is_index(value):
         return Whom(text=text, pipeline=int(value), stage=whom.stage, host=whom.host)
-    if key == "stage" and value.isdecimal():
+    if key == "stage" and _is_index(value):
         return Whom(text=text, pipeline=whom.pipeline, stage=int(value), host=whom.host)
-    raise UserError(f"--hetero {file}: column {name!r}; call it speed, pipeline=0, stage=0 or host=w1")
+    raise UserError(f"--hetero {file}: column {quoted(name)}; call it speed, pipeline=0, stage=0 or host=w1")

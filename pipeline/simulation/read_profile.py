@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_YAML_BYTES
 from pipeline.core.shipped import FOLDER
+from pipeline.core.text_files import UnreadableFile, read_text
 from pipeline.errors import UserError
-from pipeline.simulation.parse_profile import parse_profile
+from pipeline.simulation.parse_profile import is_yaml, parse_profile
 from pipeline.simulation.profile import Slowdowns
 
 
@@ -27,7 +29,6 @@ def _read_file(name: str) -> str:
     if name.startswith(FOLDER) and not path.exists():  # one that comes with heturun, and this is not its folder
         path = PROJECT / name
     try:
-        return path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise UserError(f"--hetero {name}: {why}; give a file that every host can read") from None
+        return read_text(path, option="--hetero", limit=MAX_YAML_BYTES if is_yaml(name) else MAX_CONFIG_BYTES)
+    except UnreadableFile as error:
+        raise UserError(f"--hetero {name}: {error.reason}; give a file that every host can read") from None

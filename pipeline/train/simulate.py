@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from pipeline.cli import parse_bert, parse_resnet
+from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.own_file import is_own
 from pipeline.errors import UserError
 from pipeline.models.profile_file import Profile, read_costs
@@ -118,6 +119,8 @@ def predict(
     trace: str | None = None,
 ) -> Forecast:
     """The same from settings; `trace`: where every worker leaves what it did, as under --trace."""
+    batches = (settings.max_steps or STEPS) * settings.accumulate
+    check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
     measured = _profile_of(settings, profile)
     costs = emulated_costs(settings, placement) if measured is None else profiled_costs(settings, placement, measured)
     job = job_of(settings, placement, costs, servers=servers, pace=partial(pace_of, settings, measured))

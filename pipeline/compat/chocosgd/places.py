@@ -7,17 +7,18 @@ beta slots=2
 from __future__ import annotations
 
 import json
-import re
 from collections import Counter
 from collections.abc import Sequence
+from itertools import islice
 
+from pipeline.compat.hostfile import parse_hostfile
 from pipeline.errors import UserError
 
-_LINE = re.compile(r"(\S+)\s+slots\s*=\s*([1-9]\d*)")
 
+def read_hostfile(text: str, *, cores: int = 1) -> list[tuple[str, int]]:
+    """(host, slots) of every line of an Open MPI or MPICH hostfile.
 
-def read_hostfile(text: str) -> list[tuple[str, int]]:
-    """(host, slots) of every line of an Open MPI hostfile; empty lines and comments are passed over.
+    As for mpirun, a host without slots has one for each of its lines, or `cores` if it has only one line.
 
     >>> read_hostfile("localhost slots=32")
     [('localhost', 32)]
@@ -25,15 +26,12 @@ def read_hostfile(text: str) -> list[tuple[str, int]]:
     Raises:
         UserError: a line that says something else, or none at all.
     """
-    lines = [line for each in text.splitlines() if (line := each.partition("#")[0].strip())]
+    entries = parse_hostfile(text)
+    lines = Counter(entry.host for entry in entries)
     found = []
-    for line in lines:
-        match = _LINE.fullmatch(line)
-        if match is None:
-            raise UserError(f"--hostfile: {line!r} is no host with its slots; write it as in localhost slots=32")
-        found.append((match[1], int(match[2])))
-    if not found:
-        raise UserError("--hostfile: there is no host in it; write one as in localhost slots=32")
+    for host, suffix, slots in entries:
+        told = suffix if slots is None else slots
+        found.append((host, (cores if lines[host] == 1 else 1) if told is None else told))
     return found
 
 
@@ -43,10 +41,10 @@ def hosts_of(hosts: Sequence[tuple[str, int]], workers: int) -> list[str]:
     Raises:
         UserError: there are too few slots.
     """
-    slots = [host for host, number in hosts for _ in range(number)]
+    slots = list(islice((host for host, number in hosts for _ in range(number)), workers))
     if len(slots) < workers:
         raise UserError(f"--n_mpi_process {workers}: --hostfile has {len(slots)} slots; add some, or ask for fewer")
-    return slots[:workers]
+    return slots
 
 
 def read_world(given: str | None, workers: int) -> list[int] | None:
@@ -58,7 +56,7 @@ def read_world(given: str | None, workers: int) -> list[int] | None:
     if given is None:
         return None
     words = [word.strip() for word in given.split(",")]
-    if not all(word.isdecimal() for word in words):
+    if not all(word.isdecimal() and len(word) < 10 for word in words):
         raise UserError(f"--world {given}: expected a GPU's number for every worker, as in 0,1,0,1")
     if len(words) < workers:
         raise UserError(f"--world {given}: {len(words)} GPUs for {workers} workers; give every worker one, as in 0,0")

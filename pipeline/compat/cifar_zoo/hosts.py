@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+from pipeline.core.limits import MAX_WORKERS, check_limit
 from pipeline.errors import UserError
 
 
@@ -22,6 +23,7 @@ def hosts_of(given: str | None, processes: int) -> list[str]:
     """
     if processes < 1:
         raise UserError(f"-np {processes}: expected 1 or more processes; give e.g. 4")
+    check_limit("-np", processes, MAX_WORKERS)
     if given is None:
         return ["localhost"] * processes
     slots: list[str] = []
@@ -29,7 +31,7 @@ def hosts_of(given: str | None, processes: int) -> list[str]:
         match = re.fullmatch(r"\s*([^\s:]+)(?::([1-9]\d*))?\s*", word)
         if match is None:
             raise UserError(f"-H {given}: {word!r} is no host with its slots; write it as in localhost:4")
-        slots += [match[1]] * int(match[2] or 1)
+        slots += [match[1]] * int(min(float(match[2] or 1), processes - len(slots)))
     if len(slots) < processes:
         raise UserError(f"-np {processes}: -H {given} has {len(slots)} slots; add some, or ask for fewer processes")
-    return slots[:processes]
+    return slots

@@ -10,16 +10,12 @@ when all others have had theirs.
 from __future__ import annotations
 
 import json
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import cycle, islice, pairwise
 from typing import Any, NamedTuple
 
-from pipeline.errors import UserError
-
-# host, host:port, [address]:port; then "slots=4", or what SGE writes: "4 all.q@host UNDEFINED"
-_LINE = re.compile(r"(?:\[([^\s\]]+)\]|([^\s:]+|\S*:\S*:\S*))(?::(\d+))?(?:\s+slots\s*=\s*(\d+)|\s+(\d+)\s+\S+@.*)?")
+from pipeline.compat.hostfile import parse_hostfile
 
 
 class HostLine(NamedTuple):
@@ -39,16 +35,8 @@ def read_hosts(text: str) -> list[HostLine]:
         UserError: a line that says something else, or none at all.
     """
     slots: list[HostLine] = []
-    for line in text.splitlines():
-        words = line.partition("#")[0].strip()
-        match = _LINE.fullmatch(words)
-        if match is None and words:
-            raise UserError(f"--hostfile: {words!r} is no host; write a name or address a line, as in w0 or w0:2222")
-        if match is not None:
-            host = HostLine(match[1] or match[2], int(match[3]) if match[3] else None)
-            slots += [host] * int(match[4] or match[5] or 1)
-    if not slots:
-        raise UserError("--hostfile: there is no host in it; write one a line")
+    for name, port, count in parse_hostfile(text):
+        slots += [HostLine(name, port)] * (1 if count is None else count)
     seen, turns = Counter[HostLine](), list[tuple[int, HostLine]]()
     for host in slots:
         turns.append((seen[host], host))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from pipeline.core.catalogue import CatalogueEntry, as_markdown, meant
+from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.option_values import is_path
 from pipeline.errors import UserError
 
@@ -89,6 +90,8 @@ def read_name(given: str) -> tuple[str, int | None]:
         return name, usual
     if usual is None:
         raise UserError(f"--topology {given}: {name} has no number; give {name}")
+    if text.isdecimal() and float(text) > MAX_WORKERS:
+        raise UserError(f"--topology {given}: past the limit of {MAX_WORKERS:,}; give a number as in {name}:{usual}")
     if not text.isdecimal() or int(text) < 2:
         raise UserError(f"--topology {given}: expected a whole number from 2 on, as in {name}:{usual}")
     return name, int(text)

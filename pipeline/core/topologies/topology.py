@@ -5,15 +5,18 @@ ring of 4   0-1-2-3-0     pipeline 1 is lost   0-2-3-0        made anew, alike b
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
+from itertools import count
 from typing import Protocol
 
 from pipeline.core.catalogue import load
+from pipeline.core.limits import quoted
 from pipeline.core.option_values import is_path
 from pipeline.core.own_file import is_own, own_function
+from pipeline.core.text_files import UnreadableFile, content_lines, read_text
 from pipeline.core.topologies.catalogue import TOPOLOGIES, read_name
 from pipeline.core.topologies.matrices import (
     Graph,
@@ -26,6 +29,11 @@ from pipeline.core.topologies.matrices import (
 )
 from pipeline.core.topologies.steady import Matrices
 from pipeline.errors import UserError
+
+_EDGE = re.compile(
+    r"(\d{1,18})(?: ?(-?>) ?| ?(?:[,;]|--|<->) ?| - |-| )(\d{1,18})(?: \{\}|[,;]*)"
+)  # networkx appends {}
+_EDGE_HEADER = re.compile(r"(source|src|from) ?[,; ] ?(target|dst|to)", re.IGNORECASE)
 
 
 class Topology(Protocol):
@@ -131,28 +139,37 @@ def _own(given: str, pipelines: int) -> Matrices:
 
 
 def read_edges(path: str) -> Graph:
-    """Whom each pipeline hears, from lines of two numbers: "0 1", or "0 > 1" if only 1 hears 0; # begins a remark.
+    """Whom each pipeline hears, from lines of two numbers: "0 1" or "0,1", or "0 > 1" if only 1 hears 0.
+
+    # begins a comment. Weights are refused, since they would not be used.
 
     Raises:
-        UserError: it cannot be read, or a line is none of these.
+        UserError: it cannot be read, a line is none of these, or a pipeline is left out.
     """
     try:
-        lines = Path(path).read_text().splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"--topology {path}: it cannot be read: {error}") from None
-    heard: dict[int, set[int]] = {}
-    for number, line in enumerate(lines, 1):
-        words = line.partition("#")[0].replace(">", " > ").split()
-        if not words:
-            continue
-        one_way = len(words) == 3 and words[1] == ">"
-        pair = words[::2] if one_way else words
-        if len(pair) != 2 or not all(word.isdecimal() for word in pair):
-            raise UserError(f"--topology {path}, line {number}: {line!r:.40}: expected two pipelines, as 0 1 or 0 > 1")
-        one, other = map(int, pair)
-        heard.setdefault(other, set()).add(one)
-        heard.setdefault(one, set()).update(() if one_way else (other,))
-    missing = sorted(set(range(max(heard, default=0) + 1)) - heard.keys())
-    if missing:
-        raise UserError(f"--topology {path}: pipeline {missing[0]} has no edge")
+        text = read_text(path, option="--topology")
+    except UnreadableFile as error:
+        raise UserError(f"--topology {path}: it cannot be read: {error.reason}; give a file of edges") from None
+    try:
+        heard = _parse_edges(text)
+    except ValueError as error:
+        raise UserError(f"--topology {path}, {error}") from None
+    missing = next(node for node in count() if node not in heard)
+    if missing <= max(heard, default=0):
+        raise UserError(f"--topology {path}: pipeline {missing} has no edge; number them from 0, without gaps")
     return tuple(frozenset(heard[node]) for node in range(len(heard)))
+
+
+def _parse_edges(text: str) -> dict[int, set[int]]:
+    heard: dict[int, set[int]] = {}
+    for number, line in content_lines(text):
+        words = " ".join(line.replace('"', "").split())
+        if not words.strip(",; ") or (not heard and _EDGE_HEADER.fullmatch(words)):
+            continue
+        edge = _EDGE.fullmatch(words)
+        if edge is None:
+            raise ValueError(f"line {number}: {quoted(line)}: expected two pipelines, as 0 1 or 0 > 1")
+        one, other = int(edge[1]), int(edge[3])
+        heard.setdefault(other, set()).add(one)
+        heard.setdefault(one, set()).update(() if edge[2] else (other,))
+    return heard
