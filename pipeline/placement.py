@@ -29,7 +29,7 @@ from pipeline.errors import UserError
 LOCAL = "localhost"
 DEFAULT_FILE = "device_list.py"
 DEFAULT_NAME = "my_device"
-_SHAPE = re.compile(r"([1-9][0-9]*)[xX]([1-9][0-9]*)")  # stages x pipelines
+_SHAPE = re.compile(r"([1-9][0-9]*)x([1-9][0-9]*)")  # stages x pipelines
 
 
 class Place(NamedTuple):

@@ -16,6 +16,7 @@ from heturun.compare.results import Result, Trial
 from heturun.compare.screen import Screen
 from heturun.compare.table import markdown, scores_of
 from pipeline.report.pictures import draw_distances
+from pipeline.report.summary import RankReport, summary_text
 from pipeline.report.writers import _table
 
 TEXTS = [
@@ -49,6 +50,12 @@ def test_a_setting_shows_as_typed_in_tensorboard(text):
 def test_lines_above_the_bar_of_a_comparison_show_as_typed(capsys):
     Screen(1).say("fd00:100:ab::1 [bold] [/x]")
     assert capsys.readouterr().err == "fd00:100:ab::1 [bold] [/x]\n"
+
+
+@pytest.mark.parametrize("host", ["fd00:100:ab::1", "[bold]w0[/x]"])
+def test_a_host_shows_as_typed_in_the_summary(host):
+    counts = dict.fromkeys(("rank", "pipeline", "stage", "samples", "versions", "peak_bytes", "bytes_sent"), 0)
+    assert f"{host}:cpu" in summary_text([RankReport(host=host, device="cpu", seconds=1.0, **counts)])
 
 
 def test_a_title_is_no_formula(tmp_path):

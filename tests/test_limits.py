@@ -1,5 +1,7 @@
 """What is past a limit is refused in one short line, before anything large is built."""
 
+from pathlib import Path
+
 import pytest
 
 from heturun.__main__ import main
@@ -8,6 +10,7 @@ from pipeline.cli import parse_resnet
 from pipeline.compat.chocosgd.places import read_hostfile
 from pipeline.compat.cifar_zoo.hosts import hosts_of
 from pipeline.compat.mxnet.places import read_hosts
+from pipeline.core import limits
 from pipeline.core.topologies.topology import read_edges
 from pipeline.errors import UserError
 from pipeline.models.profile_file import read_costs
@@ -105,3 +108,12 @@ def test_a_huge_value_is_not_repeated_in_full(capsys):
     with pytest.raises(SystemExit):
         parse_resnet(["--epochs", "x" * 100_000])
     assert len(capsys.readouterr().err) < 200
+
+
+def test_the_docs_state_every_limit():
+    page = (Path(__file__).parents[1] / "docs" / "limits.md").read_text()
+    for field, limit in limits.OPTION_LIMITS.items():
+        assert f"| `--{field.replace('_', '-')}` | {limit:,} |" in page
+    for name, limit in vars(limits).items():
+        if name.startswith("MAX_") and name != "MAX_INTEGER":
+            assert (f" {limit // 10**6} MB" if name.endswith("BYTES") else f" {limit:,} ") in page, name

@@ -22,6 +22,7 @@ from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.table import markdown, scores_of
 from pipeline.core.durable import replacing
 from pipeline.core.file_format import SUMMARY_FORMAT, FormatError, check_format
+from pipeline.core.markdown import escape_markdown
 from pipeline.core.outside import parse_json
 from pipeline.core.plain import fault, to_json
 from pipeline.errors import UserError
@@ -151,7 +152,7 @@ def show(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
         light, dark = pictures_of(scores, LIGHT), pictures_of(scores, DARK)
         pictures = {name: Picture(light[name], dark[name]) for name in light}
         sections.append(Section(heading, comparison, scores, pictures))
-        tables.append(f"## {heading}\n\n{markdown(scores)}\n" if heading else f"{markdown(scores)}\n")
+        tables.append(f"## {escape_markdown(heading)}\n\n{markdown(scores)}\n" if heading else f"{markdown(scores)}\n")
         for name, picture in pictures.items():
             _write(folder, f"{name}-{number}.png" if len(comparisons) > 1 else f"{name}.png", picture.light)
     _write(folder, "table.md", "\n".join(tables).encode())

@@ -177,7 +177,8 @@ def summary_text(reports: Sequence[RankReport]) -> str:
     from rich.console import Console
 
     text = io.StringIO()
-    Console(file=text, width=120, color_system=None, force_terminal=False).print(summary_table(reports))
+    console = Console(file=text, width=120, color_system=None, force_terminal=False, markup=False, emoji=False)
+    console.print(summary_table(reports))
     return text.getvalue()
 
 
