@@ -24,9 +24,13 @@ ALONE = [
 DIVIDING = [
     {"sync": "local_sgd", "outer": "slowmo"},
     {"sync": "d_psgd", "sync_momentum": "quasi-global"},
-    {"sync": "hetpipe", "pipeline": "hetpipe", "async_rule": "dc-asgd-adaptive", "compressor": "sign"},
+    {"sync": "hetpipe", "pipeline": "hetpipe", "async_rule": "staleness-lr", "compressor": "sign"},
+    {"sync": "dist_async", "async_rule": "dc-asgd-adaptive"},
+    {"sync": "ecd_psgd", "compressor": "none"},  # it compresses the weights themselves, which perturbs them at any rate
 ]
-EVERY = [{"sync": name, "pipeline": entry.schedule or "dp"} for name, entry in SYNCHRONISERS.items()]
+EVERY = [
+    {"sync": name, "pipeline": entry.schedule or "dp"} for name, entry in SYNCHRONISERS.items() if name != "ecd_psgd"
+]
 
 
 def named(options):

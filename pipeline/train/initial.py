@@ -22,7 +22,7 @@ from torch import Tensor
 from pipeline.core.model_hub import fetch, names_a_model
 from pipeline.core.outside import parse_json
 from pipeline.errors import UserError
-from pipeline.models.layered import LayeredModel
+from pipeline.models.layered import LayeredModel, skeleton
 from pipeline.train.checkpoint_folder import find_latest
 from pipeline.train.weight_names import pair_names
 
@@ -217,13 +217,11 @@ class Names(NamedTuple):
 
 
 def names_of(model: LayeredModel) -> Names:
-    """The names of a model, tied ones among the pairs; no memory is taken, and nothing is drawn."""
+    """Return the names of a model's tensors, with the tied ones as pairs."""
     names = Names({}, {}, list(model.ties.items()))
     for index, block in enumerate(model.blocks):
-        with torch.device("meta"):
-            module = block.build()
         first: dict[int, str] = {}
-        for local, tensor in module.state_dict(keep_vars=True).items():
+        for local, tensor in skeleton(model, index).state_dict(keep_vars=True).items():
             name = block.prefix + local
             names.shapes[name], names.blocks[name] = tensor.shape, index
             if first.setdefault(id(tensor), name) != name:
