@@ -67,6 +67,7 @@ def test_a_file_past_a_limit_is_one_short_line(tmp_path, case):
     "words",
     [
         "-w 1000000 true",
+        "-w 1 --timeout 1e300 true",
         "-w 1 -s 1000000 true",
         "-w 4 true --placement 1000x1000",
         "-w 4 true --placement HUGExHUGE",
@@ -87,7 +88,7 @@ def test_a_command_past_a_limit_is_one_short_line(capsys, words):
     "words",
     ["--workers 1000000", "--batch-size 1000000000000", "--image-size 1000000", "--accumulate 1000000000",
      "--pipeline gpipe --batch-size 1000000 --microbatches 1000000", "--pipeline interleaved --stages-per-worker 99999",
-     "--model resnet600000002", "--emulate 1,1,1e12", "--seed LONG", "--epochs LONG"],
+     "--model resnet600000002", "--emulate 1,1,1e12", "--seed LONG", "--timeout 1e300", "--epochs LONG"],
 )  # fmt: skip
 def test_a_training_option_past_its_limit_is_one_short_line(capsys, words):
     with pytest.raises(SystemExit, match="2"):

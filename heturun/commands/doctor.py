@@ -7,6 +7,7 @@ from pathlib import Path
 
 from heturun.commands.parser import parser_of
 from heturun.commands.run import working_directory
+from pipeline.core.limits import MAX_TIMEOUT_S, check_limit
 from pipeline.errors import UserError
 
 EPILOG = "It looks at every host of the cluster file, at this machine, and at every link between them."
@@ -22,6 +23,7 @@ def main(words: Sequence[str]) -> int:
     options = parser.parse_args(words)
     if not 0 < options.timeout < float("inf"):
         raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")
+    check_limit("--timeout", options.timeout, MAX_TIMEOUT_S)
     if options.identity is not None and not options.identity.is_file():
         raise UserError(f"-i {options.identity}: no such file; give the private key, e.g. ~/.ssh/id_ed25519")
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
 from pipeline.core.catalogue import meant
-from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
+from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.parser import Parser
 from pipeline.errors import UserError
 
@@ -225,6 +225,7 @@ def _check(options: argparse.Namespace) -> None:
     check_limit("-s", options.servers or 0, MAX_PROCESSES_PER_HOST)
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")
+    check_limit("--timeout", options.timeout or 0, MAX_TIMEOUT_S)
     if options.identity is not None and not options.identity.is_file():
         raise UserError(f"-i {options.identity}: no such file; give the private key, e.g. ~/.ssh/id_ed25519")
     if options.command in ([], ["--"]):

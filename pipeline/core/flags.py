@@ -83,7 +83,7 @@ class Flag:
         if isinstance(value, str):  # a word in the place of a number has no range
             return
         for number in value if isinstance(value, tuple) else (value,):
-            if isinstance(number, int):
+            if isinstance(number, int) or (self.field in OPTION_LIMITS and math.isfinite(number)):
                 check_limit(option(self.field), number, OPTION_LIMITS.get(self.field, MAX_INTEGER))
         if self.least is not None and not (value >= self.least and math.isfinite(value)):
             raise UserError(f"{option(self.field)} {value}: expected {self.least:g} or more")

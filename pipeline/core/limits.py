@@ -18,6 +18,7 @@ MAX_ROUNDS = 10_000  # of heturun compare and heturun tune-consensus
 MAX_SIMULATED_BATCHES = 10**6  # of each pipeline
 MAX_NUMBER_IN_MODEL_NAME = 20_000  # a depth or a width
 MAX_EMULATED = 10**7  # milliseconds, and megabytes
+MAX_TIMEOUT_S = 10**9
 OPTION_LIMITS = {  # of the training scripts, by the field of `Settings`
     "batch_size": 10**8,
     "microbatches": 10_000,
@@ -26,6 +27,8 @@ OPTION_LIMITS = {  # of the training scripts, by the field of `Settings`
     "workers": 1024,
     "image_size": 16_384,
     "sequence_length": 10**7,
+    "timeout": MAX_TIMEOUT_S,
+    "heartbeat_timeout": MAX_TIMEOUT_S,
 }
 MAX_INTEGER = 2**64 - 1  # any other whole number
 
