@@ -60,7 +60,8 @@ def run_again(run, folder, monkeypatch, *options):
 
     def collect(trainer):
         if trainer.world.pipeline == 0:
-            weights.update({name: tensor.detach().clone() for name, tensor in trainer.stage.model_state().items()})
+            state = trainer.stage.model_state()
+            weights.update({name.removeprefix("model."): tensor.detach().clone() for name, tensor in state.items()})
 
     with mock.patch("pipeline.train.run.export", collect):
         train_in_threads(settings, task, stages=stages, pipelines=pipelines)
@@ -123,8 +124,8 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
 
 
 @pytest.mark.parametrize("run", runs_with("trace"))
-def test_a_trace_is_read_with_its_settings(run):
-    folder = FIXTURES / run / "trace"
+def test_a_trace_is_read_with_its_settings(run, tmp_path):
+    folder = shutil.copytree(FIXTURES / run / "trace", tmp_path / "trace")  # telling adds pictures
     recordings = read_recordings(folder)
     stored = [read(path)["report"]["spans"] for path in sorted(folder.iterdir())]
     assert [len(each.report.spans) for each in recordings] == [len(spans) for spans in stored]
