@@ -277,6 +277,15 @@ def test_the_last_pipeline_is_borne_with_longer_since_nobody_waits_for_it() -> N
     assert job.director.live == () and job.director.stopped is not None
 
 
+def test_the_last_team_gets_the_same_patience_as_the_last_pipeline() -> None:
+    job = Job(pipelines=4, team=2, even=True, heartbeat_timeout_s=1.0).start()
+    job.lose(3)
+    job.tick(2.0)
+    assert job.director.live == (0, 1) and job.director.stopped is None
+    job.tick(10.0)
+    assert job.director.stopped is not None
+
+
 def test_a_loss_is_told_to_all_and_lets_them_go_on() -> None:
     job = Job(stages=2, pipelines=3).start().begin(0)
     waiting = [job.ready(0), job.ready(2)]

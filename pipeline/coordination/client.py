@@ -224,13 +224,14 @@ class Client(Questions):
             self._flush(line)
             pause_s = max(0.0, self._session.next_wake - time.monotonic())
             expected = time.monotonic() + pause_s
-            for payload in line.wait(self._wake_end, pause_s):
+            payloads = line.wait(self._wake_end, pause_s)
+            if line.reconnected():  # first: the payloads may have come over the new connection
+                self._connected()
+            for payload in payloads:
                 with self._lock:
                     self._session.take(payload, time.monotonic())
                     events = self._session.events()
                 self._carry_out(events)
-            if line.reconnected():
-                self._connected()
 
     def _connected(self) -> None:
         with self._lock:

@@ -149,7 +149,8 @@ def ticket(job: JobState, asker: Asker, question: NextTicket, now: float) -> Mes
 def ready(job: JobState, asker: Asker, question: JoinGroup, now: float) -> Message | None:
     member = asker.member
     if not job.is_live(member):
-        return GroupFormed(ALONE, (member.pipeline,), f"pipeline {member.pipeline} is not whole")
+        alone, reason = (member.pipeline,), f"pipeline {member.pipeline} is not whole"
+        return GroupFormed(ALONE, alone, reason, job.membership.generations_of(alone))
     return job.join_round(asker, Ready(member.stage, member.pipeline, question.step, question.scope), now)
 
 

@@ -260,9 +260,7 @@ class JobState:
             pipeline = self.membership.pipelines[member.pipeline]
             if pipeline.phase not in ("live", "coming"):
                 continue
-            left = self.membership.of("coming", "live", "finished")
-            last = len(left) <= self.rules.min_replicas or [*self.membership.current] == [pipeline]
-            if last and now < member.heard + PATIENCE * timeout_s:
+            if self.membership.indispensable(pipeline) and now < member.heard + PATIENCE * timeout_s:
                 member.silent, spared = False, True
             else:
                 self.lose(pipeline, f"stage {member.stage} was silent for {now - member.heard:.3g} s", now)
@@ -478,7 +476,8 @@ class JobState:
             asker = self._rounds.pop(place)
             if asker.number in asker.member.asks:  # no time limit has passed
                 waiting.append(asker)
-        self.replies.answer(waiting, GroupFormed(form.round, form.members, form.reason))
+        generations = self.membership.generations_of(form.members)
+        self.replies.answer(waiting, GroupFormed(form.round, form.members, form.reason, generations))
 
 
 def turn_away(said: Ping | Heading, speech: Speech) -> Payload:

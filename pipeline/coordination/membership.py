@@ -155,6 +155,10 @@ class Membership:
     def live(self) -> tuple[int, ...]:
         return tuple(pipeline.index for pipeline in self.pipelines if pipeline.phase == "live")
 
+    def generations_of(self, indices: Iterable[int]) -> tuple[tuple[int, int], ...]:
+        """(pipeline, generation) for each of these pipelines whose generation is not 0."""
+        return tuple((index, generation) for index in indices if (generation := self.pipelines[index].generation))
+
     def pipeline_of(self, member: Member) -> FailureDomain:
         return self.pipelines[member.pipeline]
 
@@ -264,6 +268,12 @@ class Membership:
         for pipeline in self.pipelines:
             if pipeline.phase == "live" and not any(member.behind for member in pipeline.members.values()):
                 yield pipeline
+
+    def indispensable(self, pipeline: FailureDomain) -> bool:
+        """Whether losing this pipeline and its team would leave too few, or nobody who has the newest weights."""
+        team, current = self.team_of(pipeline), list(self.current)
+        others = [other for other in self.of("coming", "live", "finished") if other not in team]
+        return len(others) < self.rules.min_replicas or (bool(current) and all(each in team for each in current))
 
     def appoint(self) -> FailureDomain | None:
         """Who has to go on with the weights that it has, now that nobody is left with newer ones; None: some are."""

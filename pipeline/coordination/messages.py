@@ -150,11 +150,16 @@ class JoinFinal(NamedTuple):
 
 
 class GroupFormed(NamedTuple):
-    """With whom to average: pipelines; `round` is -1 for a pipeline that is not whole and stays alone."""
+    """With whom to average: pipelines; `round` is -1 for a pipeline that is not whole and stays alone.
+
+    `generations` has (pipeline, generation) for each member whose generation was not 0 when the group was formed. All
+    members must see the same values, however late this answer reaches them.
+    """
 
     round: int
     members: tuple[int, ...]
     reason: str
+    generations: tuple[tuple[int, int], ...] = ()
 
 
 class WavePushed(NamedTuple):

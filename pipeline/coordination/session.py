@@ -94,6 +94,12 @@ def _numbered(generations: tuple[int, ...]) -> Mapping[int, int]:
     return dict(enumerate(generations))
 
 
+@lru_cache(maxsize=16)
+def _all_zero(pipelines: int) -> Mapping[int, int]:
+    """Generations of a job that has lost nobody; shared, since a simulation has thousands of sessions."""
+    return dict.fromkeys(range(pipelines), 0)
+
+
 class Session:
     """One worker's side of the conversation. Times are seconds on any clock that does not go back.
 
@@ -139,6 +145,7 @@ class Session:
         self._pings: list[Payload] = []
         self._events: list[SessionEvent] = []
         self._complained = False
+        self._stale = False  # membership changes may have been lost with a connection
         self._heard: float | None = None  # since the first connection
         self._renewed, self.next_wake = 0.0, inf
 
@@ -237,7 +244,7 @@ class Session:
         if self._heard is None:
             self._heard = self._renewed = self.next_wake = now
             return
-        self._sent = 0
+        self._sent, self._stale = 0, True
         self._pings = [self._ping(anew=True)]
 
     def paused(self, seconds: float, now: float) -> None:
@@ -290,6 +297,10 @@ class Session:
         waiting = self._waiting.get(number)
         if waiting is None:
             return  # it came twice, or has failed already
+        if self._stale and isinstance(answer, GroupFormed | ClockTime | Gathered):
+            # Acting on these needs the current membership. The coordinator sends that in reply to the first ping of a
+            # connection, and then repeats this answer, because every open question is sent again after that ping.
+            return
         if isinstance(answer, Refusal):
             self._refused(number, waiting, answer)
         elif isinstance(answer, Garbled):
@@ -332,13 +343,14 @@ class Session:
         return answer
 
     def group_of(self, formed: GroupFormed) -> Group:
-        """With how often each member has been lost, as far as is known here."""
-        (number, members, reason), known = formed, self.generations
-        lives = known if len(members) == len(known) else {member: known.get(member, 0) for member in members}
-        return Group(number, members, reason, lives)
+        """The group, with the generation that each member had when the coordinator formed it."""
+        number, members, reason, generations = formed
+        if not generations and len(members) == len(self.generations):
+            return Group(number, members, reason, _all_zero(len(members)))
+        return Group(number, members, reason, dict.fromkeys(members, 0) | dict(generations))
 
     def _welcomed(self, answer: Welcomed) -> Welcome:
-        self.generation, self.fenced = answer.generation, answer.late
+        self.generation, self.fenced, self._stale = answer.generation, answer.late, False
         self.live, self.peers = answer.live, _by_pipeline(answer.peers)
         self.generations = _numbered(answer.generations)
         self._catch_up_with_servers(answer)
@@ -387,7 +399,7 @@ class Session:
 
     def _catch_up(self, present: Present) -> None:
         """News that were lost with a connection; those of the own pipeline come with answers."""
-        peers = dict(present.peers)
+        peers, self._stale = dict(present.peers), False
         for pipeline, generation in enumerate(present.generations):
             if pipeline == self.hello.pipeline:
                 continue
