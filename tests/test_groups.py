@@ -214,6 +214,32 @@ def test_a_pipeline_that_joins_misses_the_meetings_that_another_stage_has_had() 
     assert forms(scheduler.handle(Ready(1, 1, 1), 0.0)) == [(0, 1)]
 
 
+def formed(scheduler: GroupScheduler, *events: Ready | Final | Left | Entered) -> list[tuple[int, ...]]:
+    return [members for event in events for members in forms(scheduler.handle(event, 0.0))]
+
+
+def test_after_a_final_average_all_stages_count_meetings_alike() -> None:
+    scheduler = GroupScheduler(2, 2, Rules(policy="all"))
+    formed(scheduler, Final(0, 1), Final(1, 1), Ready(0, 0, 1), Ready(1, 0, 1))
+    assert formed(scheduler, Final(1, 0), Left((0,))) == [(0, 1), (1,)], "0 is lost between the two stages' averages"
+    assert formed(scheduler, Entered(0), Ready(0, 1, 2), Ready(0, 0, 2)) == [(0, 1)]
+
+
+def test_a_joiner_does_not_miss_the_final_average_in_place_of_a_meeting_of_a_lost_pipeline() -> None:
+    scheduler = GroupScheduler(2, 3, Rules(policy="all"), live=[0, 1])
+    assert formed(scheduler, Ready(1, 0, 1), Ready(1, 1, 1), Final(1, 0), Ready(1, 1, 2)) == [(0, 1), (1,)]
+    assert formed(scheduler, Entered(2), Left((1,)), Ready(0, 2, 3), Ready(0, 0, 1)) == [(0,)]
+    assert formed(scheduler, Final(0, 0)) == [(2,)]
+    assert formed(scheduler, Final(0, 2)) == [(0, 2)]
+
+
+def test_two_joiners_meet_at_each_stage_after_the_same_number_of_their_own_meetings() -> None:
+    scheduler = GroupScheduler(2, 3, Rules(policy="all"), live=[0])
+    assert formed(scheduler, Ready(1, 0, 1), Entered(1), Ready(1, 0, 2), Ready(1, 1, 2)) == [(0,), (0, 1)]
+    assert formed(scheduler, Entered(2), Left((0,)), Ready(0, 2, 3), Ready(0, 1, 2)) == [(1,)]
+    assert formed(scheduler, Ready(0, 1, 3)) == [(1, 2)]
+
+
 # --- laws under any order of events
 
 operations = st.lists(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
 from pipeline.coordination.groups.events import Form
 from pipeline.coordination.groups.waits import WAITS
@@ -63,6 +63,17 @@ class Shared:
         return form
 
 
+class MeetingNumber(NamedTuple):
+    """The number of a meeting: how many final averages there were, and how many other meetings since the last of them.
+
+    The second count restarts because it may differ between stages at a final average: a pipeline that is lost just
+    then may have had more meetings at one stage than at another.
+    """
+
+    finals: int = 0
+    since: int = 0
+
+
 @dataclass
 class Attendance:
     """Who is expected at one stage.
@@ -77,13 +88,18 @@ class Attendance:
     hosts: Sequence[str]
     working: set[int]
     drained: set[int] = field(default_factory=set)
-    late: dict[int, int] = field(default_factory=dict)  # pipeline -> the meetings it has missed are this many
-    meetings: int = 0
-    last: dict[int, int] = field(default_factory=dict)  # pipeline -> the last meeting that it was at
+    late: dict[int, MeetingNumber] = field(default_factory=dict)  # pipeline -> the last meeting that it has missed
+    meetings: MeetingNumber = field(default_factory=MeetingNumber)
+    last: dict[int, MeetingNumber] = field(default_factory=dict)  # pipeline -> the last meeting that it was at
 
-    def meet(self, members: Iterable[int]) -> None:
-        self.meetings += 1
+    def meet(self, members: Iterable[int], *, final: bool = False) -> None:
+        finals, since = self.meetings
+        self.meetings = MeetingNumber(finals + 1, 0) if final else MeetingNumber(finals, since + 1)
         self.last |= dict.fromkeys(members, self.meetings)
+        self._admit_late()
+
+    def _admit_late(self) -> None:
+        """Whoever has missed no meeting that is still to come here is no longer late."""
         self.last |= {pipeline: missed for pipeline, missed in self.late.items() if missed <= self.meetings}
         self.late = {pipeline: missed for pipeline, missed in self.late.items() if missed > self.meetings}
 
@@ -97,15 +113,22 @@ class Attendance:
     def is_behind(self, other: Attendance) -> bool:
         """Whether somebody has yet to be at a meeting here that it was at there."""
         met = {pipeline: last for pipeline, last in other.last.items() if pipeline not in self.late}
-        return any(last > self.last.get(pipeline, 0) for pipeline, last in met.items())
+        return any(last > self.last.get(pipeline, MeetingNumber()) for pipeline, last in met.items())
 
     def excuse(self) -> None:
-        """Nobody is left to have the meetings that the late have missed."""
-        self.last |= self.late
-        self.late.clear()
-        self.meetings = max(self.last.values(), default=self.meetings)
+        """Skips the meetings that the first of the late has missed: nobody is left to have them.
 
-    def join(self, pipeline: int, missed: int) -> None:
+        Those who joined after it stay late, since it may have had meetings without them at another stage.
+        """
+        self.meetings = max(self.meetings, min(self.late.values()))
+        self._admit_late()
+
+    def excuse_if_drained(self) -> None:
+        """Excuses the late when all others have drained, so that they do not miss the final average instead."""
+        while self.late and self.working <= self.late.keys() and min(self.late.values()).finals == self.meetings.finals:
+            self.excuse()
+
+    def join(self, pipeline: int, missed: MeetingNumber) -> None:
         """Takes part from now on; the meetings up to that number it has missed at another stage."""
         if missed > self.meetings:
             self.late[pipeline] = missed

@@ -12,7 +12,7 @@ from pipeline.coordination.groups.events import Command, Event, Final, Form, Lef
 from pipeline.coordination.groups.everybody import Everybody
 from pipeline.coordination.groups.matching import Matching
 from pipeline.coordination.groups.partial import Partial
-from pipeline.coordination.groups.policy import SCOPES, Attendance, Policy, Rules, Shared
+from pipeline.coordination.groups.policy import SCOPES, Attendance, MeetingNumber, Policy, Rules, Shared
 
 _StageScheduler = Partial | Everybody | Matching
 POLICIES: dict[Policy, Callable[[Attendance, Shared], _StageScheduler]] = {
@@ -129,6 +129,7 @@ class GroupScheduler:
         stage, lane = self._stages[event.stage], self._lanes[event.stage]
         stage.working.remove(event.pipeline)
         stage.drained.add(event.pipeline)
+        stage.excuse_if_drained()
         forms = lane.absent(event.pipeline, now)
         forms += self._close(stage.number, now)
         self._note_deadlines((stage.number,))
@@ -142,7 +143,7 @@ class GroupScheduler:
             return []
         stage.drained.difference_update(members)
         stage.working.update(members)
-        stage.meet(members)
+        stage.meet(members, final=True)
         lane.restarted()
         return [self._job.form(number, members, "all live replicas have drained", final=True)]
 
@@ -156,8 +157,9 @@ class GroupScheduler:
             for stage in self._stages:
                 stage.remove(pipeline)
         for stage in self._stages:
-            if stage.late and not any(map(stage.is_behind, self._stages)):
+            while stage.late and not any(map(stage.is_behind, self._stages)):
                 stage.excuse()
+            stage.excuse_if_drained()
         for stage, lane, expected in zip(self._stages, self._lanes, worked, strict=True):
             for pipeline in pipelines:
                 if pipeline in expected:
@@ -173,6 +175,6 @@ class GroupScheduler:
         self._live.add(pipeline)
         meetings = max(stage.meetings for stage in self._stages)
         for stage, lane in zip(self._stages, self._lanes, strict=True):
-            stage.join(pipeline, meetings if len(self._live) > 1 else 0)
+            stage.join(pipeline, meetings if len(self._live) > 1 else MeetingNumber())
             lane.present(pipeline)
         return []
