@@ -264,12 +264,13 @@ class HetPipe(OnServers):
     # --- at stops
 
     def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
-        """A wave that was begun is pushed as it is."""
+        """Pushes an unfinished wave, and notes that this pipeline has no more work, even if it got no batch at all."""
         made = 0 if self._made is None else step - self._made
         if made > self._pushed_after and self._pushed is not None:
             yield from self._push(x, made, learning_rate, reply=False)
-        if self._made is not None and self._pushed is not None:
-            yield from self._note(x, NO_MORE, begun=self._made)
+        if self._pushed is None:  # it has not pulled yet, and whoever got the batches may be lost before doing so
+            yield from self._served.start(x[: self._count])
+        yield from self._note(x, NO_MORE, begun=step - made)
         return x
 
     def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
