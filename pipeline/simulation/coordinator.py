@@ -199,6 +199,10 @@ class VirtualClient(Questions):
         self._go_on()
         return future
 
+    def awaits(self, kind: type[Message]) -> bool:
+        """Whether a question of this kind is still unanswered."""
+        return any(asked is kind for _, asked, _ in self._futures.values())
+
     def done(self, k: int) -> None:
         self._session.done(k)
 

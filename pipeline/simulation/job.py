@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 from torch import Tensor
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
-from pipeline.coordination.messages import JobRules
+from pipeline.coordination.messages import JobRules, SuspectServer
 from pipeline.coordination.speech import AS_TEXT, Speech
 from pipeline.core.actions import Handlers
 from pipeline.core.draw import draw
@@ -207,7 +207,7 @@ class JobRun:
 
     def _befall(self, fate: Fate) -> None:
         if is_server(fate.pipeline):
-            if self.servers.all_well and not self.coordinator.director.lost_servers:
+            if self._all_copies_count():
                 self.servers.befall(fate.pipeline - SERVERS, fate.kind, fate.seconds)
             return
         workers = self._of(fate.pipeline)
@@ -221,6 +221,20 @@ class JobRun:
                 self.engine.at(self.engine.now + fate.seconds, partial(self.engine.thaw, worker.machine))
         else:
             self._kill(fate.pipeline, fate.seconds)
+
+    def _all_copies_count(self) -> bool:
+        """Whether one server can fail without taking the last usable copy of any weights with it.
+
+        A server that was restarted is empty until it has been filled, even if nobody has noticed its loss yet. One that
+        a worker has reported is about to be declared lost.
+        """
+        if not self.servers.all_well or self.coordinator.director.lost_servers:
+            return False
+        running = [worker for worker in self.workers.values() if worker.machine.alive and not worker.ended]
+        return all(
+            worker.assembly.keepers == self.servers.addresses and not worker.client.awaits(SuspectServer)
+            for worker in running
+        )
 
     def _kill(self, pipeline: int, seconds: float) -> None:
         """As the launcher does: the whole pipeline, and the coordinator is told."""
