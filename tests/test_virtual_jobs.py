@@ -83,12 +83,49 @@ ONCE_WRONG = {
         '{"seed": 434, "stages": 2, "samples": 60, "checkpoint_every": 1, "delay_s": 0.005, "fates": [[0.1, "killed", '
         '1, 0, 0.012], [0.134, "killed", 0, 0, Infinity]]}'
     ),
+    "stage 0 was fenced between its welcome and its second copy, while stage 1 already waited for a ticket": (
+        '{"seed": 7001122, "stages": 2, "samples": 20, "epochs": 2, "fates": [[0.0855, "cut", 1, 0, 1.2], '
+        '[0.043, "killed", 1, 1, 0.0], [0.0105, "cut", 0, 0, 0.1]]}'
+    ),
+    "two mates got the same group before and after a loss, and saw different generations in it": (
+        '{"seed": 7000639, "sync": "sgp", "stages": 2, "pipelines": 4, "team": 2, "samples": 65, "hetero": '
+        '"slow:pipeline=0,factor=5", "fates": [[0.0675, "cut", 2, 1, 0.1], [0.114, "killed", 0, 0, 1.2]]}'
+    ),
+    "a pipeline got no batch of a segment, and did not tell the servers that it had no work": (
+        '{"seed": 8100486, "sync": "hetpipe", "servers": 3, "server_replicas": 2, "samples": 16, '
+        '"checkpoint_every": 1, "delay_s": 0.005}'
+    ),
+    "the only pipeline that had batches was killed before it gave the servers their first weights": (
+        '{"seed": 12, "sync": "hetpipe, D = 0", "samples": 8, "delay_s": 0.01, '
+        '"fates": [[0.06, "killed", 1, 0, Infinity]]}'
+    ),
+    "stage 1 was fenced between its welcome and its second copy, while stage 0 already trained": (
+        '{"seed": 1002809, "sync": "preduce, overlapped", "stages": 2, "samples": 20, "epochs": 2, "delay_s": 0.005, '
+        '"fates": [[0.0759, "cut", 0, 1, 0.6], [0.5637, "killed", 1, 1, 0.001], [0.5924, "cut", 1, 1, 0.6]]}'
+    ),
+    "a loss at a final average left the stages with different counts of meetings, and a later joiner missed one": (
+        '{"seed": 1003728, "sync": "dcd-psgd", "stages": 2, "samples": 65, "checkpoint_every": 1, "delay_s": 0.03, '
+        '"fates": [[1.2625, "cut", 0, 1, 0.001], [1.3552, "killed", 0, 1, 0.1], [1.0784, "killed", 1, 1, 0.01]]}'
+    ),
+    "the job stopped while one stage was still at the end of a segment and the others were in the next": (
+        '{"seed": 1003989, "sync": "dcd-psgd", "stages": 3, "pipelines": 4, "team": 2, "samples": 20, "epochs": 3, '
+        '"delay_s": 0.0005, "fates": [[0.0321, "killed", 3, 2, Infinity], [0.0469, "cut", 1, 2, 6.0]]}'
+    ),
+    "the simulator killed the second copy of a slice while the first was restarted and still empty": (
+        '{"seed": 1004487, "sync": "hetpipe", "servers": 3, "server_replicas": 2, "samples": 20, '
+        '"fates": [[0.0036, "killed", 2147483650, 0, 0.01], [0.0313, "killed", 2147483649, 0, 0.01]]}'
+    ),
 }
 
 
 @pytest.mark.parametrize("story", ONCE_WRONG)
 def test_what_went_wrong_once_goes_right(story: str) -> None:
     assert not broken(Case.read(ONCE_WRONG[story]))
+
+
+@pytest.mark.parametrize("seed", [7000639, 7001093, 7001122, 7001265])
+def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
+    assert not broken(random_case(seed))
 
 
 def test_a_job_goes_the_same_way_again() -> None:

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from pipeline.coordination.patience import Patience
+from pipeline.coordination.questions import JobOver
 from pipeline.data.dynamic_batches import TicketBook, TicketPlan
 from pipeline.data.epochs import Segments
 from pipeline.data.plan import Plan
@@ -29,7 +30,7 @@ from pipeline.data.work import Work
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
 from pipeline.replicas.assembly import Assembly
 from pipeline.replicas.consensus import ConsensusProbe
-from pipeline.replicas.conversation import converse, mean_of
+from pipeline.replicas.conversation import HARMLESS, converse, mean_of
 from pipeline.replicas.loop import Company, Held
 from pipeline.replicas.mixers import Mixer, NothingToMix
 from pipeline.stage.executor import Reducer
@@ -154,7 +155,10 @@ class ElasticReplicas:
         self._probe.begin_anew()
         self._book.life = welcome.generation
         if copied < welcome.segment < len(self._segments.stops):
-            self._copy_a_replica(of_segment=welcome.segment)
+            # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
+            # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.
+            with suppress(JobOver, *HARMLESS):
+                self._copy_a_replica(of_segment=welcome.segment)
         self.segment, self.k = welcome.segment, welcome.k
         self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # what comes next is due for all others
         self._held.replaced(self.k * self._plan.microbatches)
@@ -250,8 +254,11 @@ class ElasticReplicas:
         self._assembly.diary.note_state(
             "averaged", {"x": mean}, segment=self.segment, members=members, **self.sync.notes()
         )
-        self._live = self._assembly.live_pipelines()
-        self.saver = min(self._live)
+        try:
+            self._live = self._assembly.live_pipelines()
+        except HARMLESS:  # the other stages may be past this point: all meet the error at the next final average
+            self._live = members
+        self.saver = min(self._live, default=self.saver)
 
     def _steps_before(self, segment: int) -> int:
         """What every replica counts at the beginning of a segment, so that the same is due after the same step.
