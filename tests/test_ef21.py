@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from dialogues import Replicas
 from papers import COMPRESSORS, RATE, Compressing, Rows, begun, gradients, start
 from test_motef import train
 
@@ -53,6 +54,16 @@ def test_whoever_is_left_begins_afresh_with_all_that_it_has() -> None:
     trained.replicas.lost = ()
     v = [sync.state()["followed_gradient"].lerp(g, 0.1) for sync, g in zip(trained.syncs, given, strict=True)]
     for each in trained.replicas.combine(trained.syncs, given, 7):
+        torch.testing.assert_close(each, torch.stack(v).mean(0))
+
+
+def test_all_restart_after_a_stop_even_those_who_sat_out_the_last_update() -> None:
+    trained = train(begun(3, sync="ef21"), range(1, 4), 0.0)
+    given = [torch.from_numpy(g) for g in gradients(trained.x, 4)]
+    Replicas(given[:2]).combine(trained.syncs[:2], given[:2], 4)
+    trained.replicas.settle(trained.syncs)
+    v = [sync.state()["followed_gradient"].lerp(g, FOLLOW) for sync, g in zip(trained.syncs, given, strict=True)]
+    for each in trained.replicas.combine(trained.syncs, given, 5):
         torch.testing.assert_close(each, torch.stack(v).mean(0))
 
 

@@ -8,6 +8,8 @@ import torch
 from papers import COMPRESSORS, RATE, REPLICAS, Compressing, Rows, Trained, begun, gradients, ring, start
 from test_gossip import apart
 
+from pipeline.errors import UserError
+
 STEPS, GAMMA = 50, 0.3
 W = ring()
 
@@ -41,6 +43,14 @@ def test_fifty_steps_are_those_of_the_paper(name: str, follow: float, compressor
     ours = train(begun(sync=name, compressor=compressor, consensus_stepsize=GAMMA), range(1, STEPS + 1), RATE).x
     np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS[compressor], follow), atol=1e-5)
     assert np.abs(ours - start()).max() > 0.1, "it has learnt something"
+
+
+def test_lambda_is_the_papers() -> None:
+    trained = begun(sync="motef", compressor="sign", consensus_stepsize=GAMMA, motef_lambda=0.02)
+    ours = train(trained, range(1, STEPS + 1), RATE).x
+    np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS["sign"], 0.02), atol=1e-5)
+    with pytest.raises(UserError, match=r"^--motef-lambda 1\.5: expected a number above 0 and up to 1"):
+        begun(sync="motef", motef_lambda=1.5)
 
 
 @pytest.mark.parametrize("name", ["motef", "beer"])

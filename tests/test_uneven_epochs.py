@@ -1,4 +1,4 @@
-"""Epochs whose number of batches is no multiple of the pipelines: some replicas sit out the last update."""
+"""Epochs whose number of batches is no multiple of the pipelines: replicas share the rest, or some sit it out."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def train(folder: Path, name: str, *, samples: int, **more: Any) -> None:
 @pytest.mark.parametrize(
     "samples",
     [
-        pytest.param(6 * BATCH, id="two-sit-out"),
-        pytest.param(5 * BATCH, id="three-sit-out", marks=thorough),
-        pytest.param(6 * BATCH + 3, id="one-sits-out-and-a-short-batch", marks=thorough),
+        pytest.param(6 * BATCH, id="two-left-over"),
+        pytest.param(5 * BATCH, id="one-left-over", marks=thorough),
+        pytest.param(6 * BATCH + 4, id="two-and-a-half-left-over", marks=thorough),
     ],
 )
 @pytest.mark.parametrize("name", SYNCHRONISERS)
