@@ -45,6 +45,7 @@ def pretraining(settings: Settings, splits: datasets.Splits) -> Task:
         seq_length=settings.sequence_length,
         tied=not settings.untied,
         example=splits.train.inputs[0],
+        init_seed=settings.seed,
     )
     return Task(model=model, criterion=BertPretraining(), train=splits.train, val=splits.val)
 
@@ -58,6 +59,7 @@ def reading(settings: Settings, splits: datasets.Splits) -> Task:
         seq_length=settings.sequence_length,
         tied=not settings.untied,
         example=splits.train.inputs[0],
+        init_seed=settings.seed,
         **settings.model_options,
     )
     return Task(model=model, criterion=NextWord(), train=splits.train, val=splits.val, order=order_of_text)

@@ -60,6 +60,7 @@ def main() -> None:
             stem=stem,
             image_size=side,
             example=example,
+            init_seed=settings.seed,
             **settings.model_options,
         )
         ignore_index = IGNORE_INDEX if is_own(settings.dataset) else None  # built-in data label every sample

@@ -19,10 +19,11 @@ from pipeline.models.mlp import mlp
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.program import most_in_flight, program, updates_of
 from pipeline.schedules.shape import Shape
-from pipeline.stage.build import make_stage, tie_of
+from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.executor import Executor, Hooks, Reducer
 from pipeline.stage.seeding import GENERATOR_LOCK
 from pipeline.stage.stage import StageOptions
+from pipeline.stage.tied import links_of
 from pipeline.stage.weights import Weights
 from pipeline.train.state import OptimizerState, WeightsState
 
@@ -87,14 +88,14 @@ class Job:
 def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[str, Tensor]]:
     """Trains what worker `position` holds of `job`; returns its executor and its final state."""
     with GENERATOR_LOCK:
-        lent = tie_of(job.model, job.counts, stages_per_worker=job.stages_per_worker)
+        ties = ties_of(job.model, job.counts, stages_per_worker=job.stages_per_worker)
     shape = Shape(
         stages=len(job.counts),
         stages_per_worker=job.stages_per_worker,
         microbatches=job.microbatches,
         accumulate=job.accumulate,
         norm=job.options.max_norm is not None or job.options.amp is torch.float16,
-        tie=(lent.owner, lent.borrower) if lent else None,
+        ties=links_of(ties),
         replicas=1 if job.reducer is None else 2,
     )
     schedule = SCHEDULES[job.schedule]
@@ -109,7 +110,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
         learning_rate=lambda update: RATE[job.optimizer],
     )
     reducer = None if job.reducer is None else job.reducer(stage.weights)
-    executor = Executor(stage, transport, position=position, shape=shape, hooks=hooks, tie=lent, reducer=reducer)
+    executor = Executor(stage, transport, position=position, shape=shape, hooks=hooks, ties=ties, reducer=reducer)
     executor.run(program(schedule, shape, position, range(job.count)))
     transport.flush()
     state = WeightsState(stage).tensors() | OptimizerState(stage).tensors()

@@ -147,9 +147,8 @@ def test_a_tied_bert_equals_the_unsplit_tied_one(stages: int, schedule: str, opt
 
 def test_a_tied_weight_that_was_copied_or_averaged_is_shared_again() -> None:
     (owner, borrower), _ = run_threads(bert_job(2, "gpipe", microbatches=2), local_transports(2, timeout_s=60))
-    assert owner.tie is not None
     (loan,) = borrower.stage.borrowed
-    value = dict(owner.stage.model_state())[f"model.{owner.tie.owner_name}"]
+    value = dict(owner.stage.model_state())[f"model.{loan.owner_name}"]
     with torch.no_grad():
         value.add_(1)
     assert not torch.equal(loan.leaf, value)

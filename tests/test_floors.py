@@ -65,6 +65,7 @@ PURE = names(
     core.topologies.davis core.topologies.catalogue
     planning
     models.costs models.partition models.profile_file models.bert models.bert_config models.criterion models.layered
+    models.boundary models.forward_code models.module_copies models.shared
     models.mlp models.resnet models.smallest models.zoo models.mxnet sync coordination.director coordination.gather
     coordination.groups
     coordination.membership coordination.patience coordination.replies coordination.thinning coordination.work_queue

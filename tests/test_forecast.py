@@ -235,10 +235,10 @@ def test_cores_that_add_up_gradients_do_not_compute_meanwhile(tmp_path: Path, pi
 def test_replicas_exchange_a_tied_parameter_once() -> None:
     blocks = [BlockCost(name, 1.0, 1.0, 8, 1000) for name in ("embeddings", "head")]
     costs = StageCosts(
-        blocks=blocks, counts=(1, 1), seconds={}, input_bytes=8, tied=TiedSize("embeddings", "head", 900)
+        blocks=blocks, counts=(1, 1), seconds={}, input_bytes=8, tied=(TiedSize("embeddings", "head", 900),)
     )
     assert costs.parameter_bytes == (1000, 100)
-    assert costs.tie(workers=1) is None
+    assert (costs.link_bytes(workers=1), costs.link_bytes(workers=2)) == ({}, {(0, 1): 900})
 
 
 def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[str]) -> None:

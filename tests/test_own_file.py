@@ -59,13 +59,6 @@ def test_a_mistake_in_a_file_ends_a_job_with_one_line_and_status_2(folder: Path)
     assert re.fullmatch(r"mine.py, line 7: SyntaxError: .*", done.stderr.splitlines()[-1])
 
 
-def test_a_block_leaves_alone_what_another_stage_has_made(folder: Path) -> None:
-    write("def net(num_classes):\n    return nn.Sequential(nn.Linear(2, 3), nn.ReLU(inplace=True), nn.Linear(3, 3))\n")
-    received = torch.randn(4, 3).requires_grad_()
-    model("mine.py:net").blocks[1].build()(received).sum().backward()
-    assert received.grad is not None
-
-
 def test_a_class_that_is_only_in_the_validation_set_counts(folder: Path) -> None:
     write(
         "def pairs(labels):\n    return TensorDataset(torch.zeros(len(labels), 2), torch.tensor(labels))\n"
@@ -117,7 +110,6 @@ def test_a_wrong_file_or_name_is_one_line_wherever_it_is_given(folder: Path, opt
         ("--model", "def f(width): ...", "mine.py:f asks for width; it can have num_classes, image_size$"),
         ("--model", "def f(): return {'a': 1}", "gives {'a': 1}; give a list of functions that build a block each"),
         ("--model", "def f(): return nn.Linear(1, 1)", "give a list of functions"),
-        ("--model", "def f(): a = nn.Linear(1, 1); return [a, a]", "blocks 0 and 1 share weights; give a LayeredModel"),
         ("--dataset", "def f(): return 3", "gives 3; give a data set, or two, whose samples are"),
         ("--dataset", "def f(): return ['ab']", "give a data set, or two, whose samples are"),
         ("--sync", "def f(settings): return settings.seed", "gives 0, which cannot mix"),

@@ -193,7 +193,7 @@ def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_upda
     asked = question([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
     two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
     slow = LinkPace(0.0, 1e6)
-    found = simulated(given, replace(asked, tied=TiedSize("b0", "b1", 10**6)), lambda *hosts: slow, two_stages)
+    found = simulated(given, replace(asked, tied=(TiedSize("b0", "b1", 10**6),)), lambda *hosts: slow, two_stages)
     assert given.batch_size / found.samples_per_s == pytest.approx(2.0, rel=0.02)
 
 

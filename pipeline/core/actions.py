@@ -55,6 +55,11 @@ class Traits:
         """Whether it lasts until others have done their part; mixing with replicas, too, waits for the last of them."""
         return self.waits or self.holds_device
 
+    @property
+    def is_tied(self) -> bool:
+        """Whether it moves tied parameters or their gradients."""
+        return bool(self.sends or self.receives) and not self.hop
+
 
 _PLAIN = Traits()
 
@@ -104,6 +109,7 @@ class Action(NamedTuple):
     """One step of a program; `str(Action(Op.FORWARD, 3)) == "F3"`.
 
     stage: that it concerns; None where it concerns all that the worker holds, which is one stage as a rule.
+        The transfer of tied parameters has the number of its link here, and None for link 0.
     """
 
     op: Op
@@ -112,6 +118,11 @@ class Action(NamedTuple):
 
     def __str__(self) -> str:
         return f"{'' if self.stage is None else self.stage}{self.op.value}{self.microbatch}"
+
+    @property
+    def link(self) -> int:
+        """Of a transfer of tied parameters: its place in `Shape.links`."""
+        return self.stage or 0
 
     def stage_on(self, worker: int) -> int:
         """The stage that it concerns when `worker` does it: the only one of a worker is called like the worker."""

@@ -51,10 +51,11 @@ _LEGACY = {"draws_random_numbers": "pipeline.compat.legacy_names"}
 __getattr__ = exports(__name__, dict.fromkeys(__all__, "pipeline.models.layered") | _LEGACY)
 
 
-def make_model(name: str, *, example: Tensors | None = None, **options: Any) -> LayeredModel:
+def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0, **options: Any) -> LayeredModel:
     """The model of this name with its maker's options, or what a file of the user's own has (FILE.py:NAME).
 
     `example`: the inputs of one sample, for models that do not know what they will be given.
+    `init_seed`: the seed of the run, which spares a user's function a second call.
 
     Raises:
         UserError: there is none of that name.
@@ -62,7 +63,7 @@ def make_model(name: str, *, example: Tensors | None = None, **options: Any) -> 
     if is_own(name):
         from pipeline.models.own import own_model
 
-        return own_model(name, example=example, options=options)
+        return own_model(name, example=example, options=options, seed=init_seed)
     known = find_model(name)
     if known is None:
         raise UserError(f"unknown model {name!r}; choose from {sorted(MODELS)}{meant(name, MODELS)}")

@@ -26,14 +26,32 @@ from torch.autograd.graph import get_gradient_edge
 
 from pipeline.errors import UserError
 from pipeline.models.allocated import most_allocated
-from pipeline.models.layered import LayeredModel, Tensors, as_tuple, build_blocks, locate
+from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
+from pipeline.models.layered import LayeredModel, Tensors, scratch_blocks
 from pipeline.models.live_bytes import LiveBytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_costs
+from pipeline.models.shared import shared_parameters
 
 # bytes that a block keeps for each of its units and each number of the model's inputs, and what was seen of that
 KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4
 KEPT_PER_TOKEN = 32  # BERT-base: 3, a narrow one that reads 512 tokens: 16
 MakeStep = Callable[[list[nn.Parameter]], Callable[[], None]]  # parameters -> what updates them by their gradients
+
+
+class _AsAStage(nn.Module):
+    """A block that takes and returns flat tensors, as if it were a stage by itself."""
+
+    def __init__(self, model: LayeredModel, index: int, module: nn.Module) -> None:
+        super().__init__()
+        self.block, self._index = module, index
+        self._last = index == len(model.blocks) - 1
+        self._call = caller(module, sequential=model.blocks[index].sequential)
+
+    def forward(self, *tensors: Tensor) -> Tensors:
+        value = self._call(unpack(tuple(map(writable, tensors))) if self._index else from_inputs(tensors))
+        if self._last:
+            return tuple(each for each in to_outputs(value) if isinstance(each, Tensor))
+        return pack(value, str(self._index))
 
 
 def conditions_of(
@@ -77,8 +95,8 @@ def profile_blocks(
     clock = _idle_clock(clock, device)
     with _random_state_kept(device):
         tensors = tuple(tensor.to(device) for tensor in model.sample(batch))
-        for index, block in enumerate(model.blocks):
-            module = build_blocks(model, index, index + 1, 0)[0].to(device).train()
+        for index, built in enumerate(scratch_blocks(model)):
+            block, module = model.blocks[index], _AsAStage(model, index, built).to(device).train()
             finish = loss if index == len(model.blocks) - 1 else None
             once = partial(_once, module, tensors, clock, autocast, finish)
             memory = partial(_memory, module, tensors, autocast, finish)
@@ -86,7 +104,7 @@ def profile_blocks(
             tensors, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
             if kernels:  # by now they are chosen
                 more = max(more, most_allocated(memory, device) - kept)
-            own = [each for name, each in module.named_parameters() if block.prefix + name not in model.ties]
+            own = [each for name, each in built.named_parameters() if block.prefix + name not in model.ties]
             update_s = 0.0 if make_step is None else _update_s(own, make_step, clock, repeats=repeats)
             sizes = _sizes(block.name, module, tensors, kept, more)
             costs.append(replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s))
@@ -143,15 +161,15 @@ def block_sizes(
 
     Kernels differ from device to device in what they keep, so a profile measured there is nearer.
     """
-    costs = []
+    costs, blocks = [], scratch_blocks(model)
     try:
         with (
             _random_state_kept(torch.device("cpu")),
             FakeTensorMode(allow_non_fake_inputs=True),  # what the loss compares with is real
         ):  # the kernels are chosen as if there were numbers
             tensors = model.sample(batch)
-            for index, block in enumerate(model.blocks):
-                module = block.build().train()
+            for index, built in enumerate(blocks):
+                block, module = model.blocks[index], _AsAStage(model, index, built).train()
                 finish = loss if index == len(model.blocks) - 1 else None
                 kept, more = _memory(module, tensors, autocast, finish)
                 tensors = _cut_off(_forward(module, _cut_off(tensors), autocast, None)[0])
@@ -168,11 +186,9 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
     """
     inputs = model.sample(1)
     per_unit = batch * max(x.numel() * (KEPT_PER_PIXEL if x.is_floating_point() else KEPT_PER_TOKEN) for x in inputs)
-    with torch.device("meta"):  # shapes only
-        built = [(block.name, block.build()) for block in model.blocks]
     return [
-        _sizes(name, module, (), per_unit * sum(len(each) for each in module.parameters() if each.ndim), None)
-        for name, module in built
+        _sizes(block.name, module, (), per_unit * sum(len(each) for each in module.parameters() if each.ndim), None)
+        for block, module in zip(model.blocks, model.skeletons, strict=True)
     ]
 
 
@@ -219,7 +235,7 @@ def _once(
     loss: Callable[[Tensors], Tensor] | None,
 ) -> Timed:
     """One forward and one backward, from gradients of ones."""
-    inputs = _cut_off(tensors)
+    inputs = _cut_off(tensors, copy=True)
     start = clock()
     outputs, ends = _forward(module, inputs, autocast, loss)
     forward_s = clock() - start
@@ -235,7 +251,7 @@ def _forward(
 ) -> tuple[Tensors, Tensors]:
     """What the block returns, and what its backward begins with: the same, or the loss of it."""
     with torch.autocast(inputs[0].device.type, dtype=autocast, enabled=autocast is not None):
-        outputs = as_tuple(module(*inputs))
+        outputs = module(*inputs)
         return outputs, outputs if loss is None else (loss(outputs),)
 
 
@@ -253,21 +269,27 @@ def _memory(
     loss: Callable[[Tensors], Tensor] | None,
 ) -> tuple[int, int]:
     """Bytes that are kept from forward to backward, and those that are needed besides for a moment."""
-    inputs = _cut_off(tensors)
+    inputs = _cut_off(tensors, copy=True)
     wanted = [tensor for tensor in (*inputs, *module.parameters()) if tensor.requires_grad]
     with LiveBytes(*inputs, *module.parameters(), *module.buffers()) as live:
         ends = [tensor for tensor in _forward(module, inputs, autocast, loss)[1] if tensor.requires_grad]
         kept = live.now
         gradients, edges = [torch.ones_like(tensor) for tensor in ends], list(map(get_gradient_edge, ends))
         del ends  # autograd alone decides how long it needs them
-        if edges:
-            torch.autograd.grad(edges, wanted, gradients, allow_unused=True)
+        if edges:  # not autograd.grad, which the reentrant torch.utils.checkpoint refuses
+            torch.autograd.backward(edges, gradients)
+    for tensor in wanted:
+        tensor.grad = None
     return kept, live.most - kept
 
 
-def _cut_off(tensors: Tensors) -> Tensors:
-    """The same tensors as leaves of a new graph, which take a gradient if they did before: images and masks do not."""
-    return tuple(tensor.detach().requires_grad_(tensor.requires_grad) for tensor in tensors)
+def _cut_off(tensors: Tensors, *, copy: bool = False) -> Tensors:
+    """The same tensors as leaves of a new graph, which take a gradient if they did before: images and masks do not.
+
+    copy: in memory of their own, which a block may change in place.
+    """
+    leaves = (tensor.detach().clone() if copy else tensor.detach() for tensor in tensors)
+    return tuple(leaf.requires_grad_(tensor.requires_grad) for leaf, tensor in zip(leaves, tensors, strict=True))
 
 
 def _idle_clock(clock: Callable[[], float], device: torch.device) -> Callable[[], float]:
@@ -324,23 +346,17 @@ def _mismatch(path: Path, what: str) -> UserError:
 
 def blocks_and_sizes(model: LayeredModel) -> tuple[tuple[str, int], ...]:
     """The name of each block, and the bytes of its parameters."""
-    with torch.device("meta"):  # shapes only
-        return tuple((block.name, _bytes(block.build().parameters())) for block in model.blocks)
+    return tuple(
+        (block.name, _bytes(module.parameters())) for block, module in zip(model.blocks, model.skeletons, strict=True)
+    )
 
 
-def tied_size(model: LayeredModel) -> TiedSize | None:
-    """Of the parameter that two of its blocks share, if there is one."""
-    for borrower, owner in model.ties.items():
-        (owning, nbytes), (borrowing, _) = block_with(model, owner), block_with(model, borrower)
-        return TiedSize(model.blocks[owning].name, model.blocks[borrowing].name, nbytes)
-    return None
-
-
-def block_with(model: LayeredModel, name: str) -> tuple[int, int]:
-    """The number of the block that has the parameter of this name, and the parameter's bytes."""
-    for index, block in enumerate(model.blocks):
-        with torch.device("meta"):  # shapes only
-            found = locate(model, [block.build()], name, start=index) if name.startswith(block.prefix) else None
-        if found is not None:
-            return index, found[0].get_parameter(found[1]).nbytes
-    raise ValueError(f"{model.name} has no parameter {name!r}")
+def tied_size(model: LayeredModel) -> tuple[TiedSize, ...]:
+    """One entry per shared parameter and further block that uses it."""
+    return tuple(
+        TiedSize(
+            model.blocks[each.uses[0].block].name, model.blocks[block].name, each.nbytes, each.owner.name, each.frozen
+        )
+        for each in shared_parameters(model)
+        for block in sorted({use.block for use in each.uses})[1:]
+    )

@@ -5,6 +5,7 @@ The answers err on the safe side: a wrong "yes" costs some memory or overlap, ne
 
 from __future__ import annotations
 
+import dis
 import inspect
 from collections.abc import Callable, Iterator
 from functools import lru_cache
@@ -19,7 +20,7 @@ LIBRARIES = frozenset({"torch", "transformers", "peft", "timm", "pipeline"})
 
 def may_unfreeze(block: nn.Module) -> bool:
     """Whether the block's own code may set `requires_grad` while it trains."""
-    return not _names(block).isdisjoint({"requires_grad", "requires_grad_"})
+    return not _names(block).isdisjoint({"requires_grad=", "requires_grad_"})
 
 
 def may_recompute(block: nn.Module) -> bool:
@@ -73,8 +74,9 @@ def _names_of_function(function: Callable[..., Any] | None, *, follow: bool = Tr
 
 
 def _names_in(code: CodeType) -> Iterator[str]:
-    """Attributes, globals and keywords, those of nested functions included."""
+    """Attributes, globals and keywords, those of nested functions included; "name=" where an attribute is set."""
     yield from code.co_names
+    yield from (f"{each.argval}=" for each in dis.get_instructions(code) if each.opname == "STORE_ATTR")
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _names_in(constant)

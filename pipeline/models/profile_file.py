@@ -60,11 +60,16 @@ class BlockCost:
 
 @dataclass(frozen=True)
 class TiedSize:
-    """A parameter that is among the `parameter_bytes` of two blocks, which are named."""
+    """A parameter that is among the `parameter_bytes` of two blocks: the first that uses it, and another.
+
+    name: of the parameter, the same in the entries of all its borrowers. frozen: it is not trained, and not sent.
+    """
 
     owner: str
     borrower: str
     nbytes: int
+    name: str = ""
+    frozen: bool = False
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from pipeline.errors import UserError
-from pipeline.models.forward_code import may_unfreeze
 from pipeline.models.layered import LayeredModel, owner_of
 
 
@@ -28,7 +27,7 @@ class SharedParameter:
     Attributes:
         owner: the use whose name stands in checkpoints, and whose initial value counts.
         uses: all of them, in the order of the blocks.
-        frozen: whether it is never trained.
+        frozen: whether it is not trained.
     """
 
     owner: Use
@@ -69,8 +68,7 @@ def shared_parameters(model: LayeredModel) -> list[SharedParameter]:
         if declared or uses[0].block != uses[-1].block:
             first = next((use for use in uses if use.name in declared), uses[0])
             parameter = parameters[first]
-            frozen = not parameter.requires_grad and not any(may_unfreeze(model.skeletons[use.block]) for use in uses)
-            shared.append(SharedParameter(first, tuple(uses), parameter.nbytes, frozen))
+            shared.append(SharedParameter(first, tuple(uses), parameter.nbytes, not parameter.requires_grad))
     return shared
 
 

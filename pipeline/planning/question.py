@@ -81,7 +81,7 @@ class Question:
     ways: tuple[Manner, ...]
     moments: int = 1
     input_bytes: int = 0
-    tied: TiedSize | None = None
+    tied: tuple[TiedSize, ...] = ()
     recompute: bool = False
     message_s: MessageTime = at_once
 

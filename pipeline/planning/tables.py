@@ -45,8 +45,8 @@ class WayTables:
         self.kept = _spans([b.output_bytes if b.activation_bytes is None else b.activation_bytes for b in blocks])
         self.entering = np.array([question.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
         self._workspace = _largest([block.workspace_bytes or 0 for block in blocks])
-        tied = question.tied
-        self._lent = _spans([tied.nbytes if tied and block.name == tied.owner else 0 for block in blocks])
+        lent = [each for each in question.tied if not each.frozen]
+        self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
         self.room = np.array([kind.memory_bytes for kind in question.kinds])
         self._lines: dict[tuple[str, str], tuple[float, float]] = {}
         self._needs: dict[tuple[int, bool], Floats] = {}

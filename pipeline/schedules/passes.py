@@ -81,19 +81,27 @@ def with_norm(order: Iterable[Action]) -> Program:
     return _around_updates(order, before=(Op.NORM,))
 
 
-def with_owned_weights(order: Iterable[Action]) -> Program:
-    """The owner of a parameter that another worker borrows: takes in its gradient, hands out every new version."""
-    return _around_updates(order, before=(Op.RECV_TIED_GRADIENT,), after=(Op.SEND_TIED_WEIGHT,))
+def with_owned_weights(order: Iterable[Action], link: int = 0) -> Program:
+    """The owner's end of a link: takes in the borrower's gradients, hands out every new version."""
+    return _around_updates(order, before=(Op.RECV_TIED_GRADIENT,), after=(Op.SEND_TIED_WEIGHT,), link=link)
 
 
 def _around_updates(
-    order: Iterable[Action], *, before: Sequence[Op] = (), after: Sequence[Op] = (), due: Iterator[bool] = ALWAYS
+    order: Iterable[Action],
+    *,
+    before: Sequence[Op] = (),
+    after: Sequence[Op] = (),
+    due: Iterator[bool] = ALWAYS,
+    link: int = 0,
 ) -> Program:
     """Adds these before and after every update that is `due`."""
     for action in order:
-        if action.op is Op.UPDATE:
-            for op in (*before, Op.UPDATE, *after) if next(due) else (Op.UPDATE,):
-                yield Action(op, action.microbatch)
+        if action.op is Op.UPDATE and next(due):
+            for op in before:
+                yield Action(op, action.microbatch, link or None)
+            yield action
+            for op in after:
+                yield Action(op, action.microbatch, link or None)
         else:
             yield action
 
@@ -144,7 +152,7 @@ def with_transfers(order: Iterable[Action], worker: int, shape: Shape) -> Progra
             yield action
 
 
-def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action]) -> Program:
+def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link: int = 0) -> Program:
     """The borrower: sends its gradient at every update, and forwards with the version the owner forwarded with.
 
     `owner` is the owner's own order; counting its updates before each of its forwards tells which version that is.
@@ -156,14 +164,14 @@ def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action]) -> P
     for action in order:
         if action.op.traits.begins_graph:
             for _ in range(next(forwards) - taken):
-                yield Action(Op.RECV_TIED_WEIGHT, updates[taken])
+                yield Action(Op.RECV_TIED_WEIGHT, updates[taken], link or None)
                 taken += 1
         if action.op is Op.UPDATE:
-            yield Action(Op.SEND_TIED_GRADIENT, action.microbatch)
+            yield Action(Op.SEND_TIED_GRADIENT, action.microbatch, link or None)
             updates.append(action.microbatch)
         yield action
     for microbatch in updates[taken:]:
-        yield Action(Op.RECV_TIED_WEIGHT, microbatch)
+        yield Action(Op.RECV_TIED_WEIGHT, microbatch, link or None)
 
 
 def _updates_before_each_forward(order: Iterable[Action]) -> Iterator[int]:

@@ -44,12 +44,12 @@ def program(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) 
     'RA0 L0 F0 B0 SG0 U0 RA1 L1 F1 B1 SG1 U1'
     """
     order = updates_of(schedule, shape, worker, feed)
-    if shape.tie and shape.tie[0] != shape.tie[1]:
-        owner, borrower = shape.tie
+    for link, (owner, borrower) in enumerate(shape.links):  # sends first: two workers may borrow from each other
+        if worker == borrower:
+            order = with_borrowed_weights(order, updates_of(schedule, shape, owner, feed), link)
+    for link, (owner, _) in enumerate(shape.links):
         if worker == owner:
-            order = with_owned_weights(order)
-        elif worker == borrower:
-            order = with_borrowed_weights(order, updates_of(schedule, shape, owner, feed))
+            order = with_owned_weights(order, link)
     if shape.replicas > 1:
         order = with_reduce(order)
     if shape.norm:

@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 from pipeline.core.actions import Action
 
+TieLink = tuple[int, int]  # (owner, borrower): two workers, of which one lends tied parameters to the other
+
 
 class Partner(NamedTuple):
     """The other end of a message: a worker, and the channel that the message travels on."""
@@ -42,7 +44,7 @@ class Shape:
     begun epoch, or a stretch of one, counts. replicas: how many pipelines share the gradients. mixing: updates between
     two mixings of weights with other replicas, 0 for none; mixed: updates that were made before; first_come: whether
     partners are those who are ready at the same time. paced: forwards may have to wait. norm: agree on the gradient's
-    norm before updates. tie: (owner, borrower) of what two workers share, or None.
+    norm before updates. ties: the links over which tied parameters travel; tie: the same where there is one.
     """
 
     stages: int
@@ -57,7 +59,8 @@ class Shape:
     first_come: bool = False
     paced: bool = False
     norm: bool = False
-    tie: tuple[int, int] | None = None
+    tie: TieLink | None = None
+    ties: tuple[TieLink, ...] = ()
 
     def __post_init__(self) -> None:
         if self.stages % self.stages_per_worker:
@@ -66,6 +69,12 @@ class Shape:
     @property
     def workers(self) -> int:
         return self.stages // self.stages_per_worker
+
+    @property
+    def links(self) -> tuple[TieLink, ...]:
+        """All links between two workers; an action names one by its place here (`Action.link`)."""
+        links = self.ties or ([] if self.tie is None else [self.tie])
+        return tuple((owner, borrower) for owner, borrower in links if owner != borrower)
 
     def stages_of(self, worker: int) -> Mapping[int | None, int]:
         """The stages that a worker holds, by what its actions call them: None where there is one."""
@@ -81,7 +90,7 @@ class Shape:
         traits = action.op.traits
         channel = traits.sends or traits.receives
         if not traits.hop:
-            return Partner(self._other_end(worker), channel) if channel else None
+            return Partner(self._other_end(action, worker), channel) if channel else None
         stage = action.stage_on(worker)
         other = stage + traits.hop
         if not 0 <= other < self.stages or worker_of(other, self.workers) == worker:
@@ -89,10 +98,9 @@ class Shape:
         lap = max(stage, other) // self.workers
         return Partner(worker_of(other, self.workers), f"{channel}{lap or ''}")
 
-    def _other_end(self, worker: int) -> int:
-        """Of the tie."""
-        assert self.tie is not None
-        owner, borrower = self.tie
+    def _other_end(self, action: Action, worker: int) -> int:
+        """Of the action's link."""
+        owner, borrower = self.links[action.link]
         return borrower if worker == owner else owner
 
     def going_on(self, first: int, *, mixed: int) -> Shape:

@@ -43,7 +43,7 @@ class _Runner:
 
     def advance(self) -> None:
         self.at = next(self.actions, None)
-        self.holds_several |= self.at is not None and self.at.stage is not None
+        self.holds_several |= self.at is not None and self.at.stage is not None and not self.at.op.traits.is_tied
 
     def __str__(self) -> str:
         return f"{'worker' if self.holds_several else 'stage'} {self.place[1]}"
@@ -128,7 +128,7 @@ def way_of(place: Seat, action: Action) -> MessageKey:
     """The same for a send and the receive that answers it: a boundary is called like the stage behind it."""
     pipeline, worker = place
     traits, stage = action.op.traits, action.stage_on(worker)
-    boundary = max(stage, stage + traits.hop) if traits.hop else 0  # there is one tie
+    boundary = max(stage, stage + traits.hop) if traits.hop else action.link
     return pipeline, traits.sends or traits.receives, boundary
 
 

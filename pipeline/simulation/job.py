@@ -37,7 +37,6 @@ from pipeline.simulation.pipe import Pipe
 from pipeline.simulation.profile import Slowdowns
 from pipeline.simulation.servers import VirtualServers
 from pipeline.simulation.worker import VirtualWorker
-from pipeline.stage.tied import Tie
 from pipeline.sync.protocol import Synchroniser
 
 Watched = Callable[[Place, Handlers], Handlers]
@@ -88,7 +87,6 @@ class VirtualJob:
     delay_s: float = 0.0  # messages are on their way for up to so long
     fates: tuple[Fate, ...] = ()
     norm: bool = False
-    tie: Tie | None = None
     seed: int = 0
     timeout_s: float = 60.0
 
@@ -100,7 +98,6 @@ class VirtualJob:
             microbatches=self.microbatches,
             accumulate=self.accumulate,
             norm=self.norm,
-            tie=None if self.tie is None else (self.tie.owner, self.tie.borrower),
             **more,
         )
 

@@ -92,7 +92,7 @@ IN_TEAMS = ("local-sgd", *GOSSIPS, *(name for name in OF_GRADIENTS if name != "d
 
 
 USUAL: Mapping[str, Any] = {"sync": "preduce", "hetero": "0", "samples": 40, "epochs": 1, "batch_size": 4}
-CODE = ("numbers", "tie")  # what of a job cannot be written down
+CODE = ("numbers",)  # what of a job cannot be written down
 
 
 @dataclass(frozen=True)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from pipeline.core.actions import Op
 from pipeline.models.profile_file import SharedCores
+from pipeline.schedules.shape import Shape, TieLink
 from pipeline.simulation.host_links import LinkPace
 from pipeline.simulation.job import VirtualJob
 
@@ -23,7 +25,7 @@ class TimedJob(VirtualJob):
         of_places: (pipeline, worker) -> the same, of a device that is not like the others of its host; several numbers
             are those of one micro-batch after another, over and over.
         activation_bytes: of what each stage of the model gives the next one for a micro-batch.
-        weight_bytes: of each worker's weights. tied_bytes: of the parameter that two workers share.
+        weight_bytes: of each worker's weights. link_bytes: of the tied parameters that one worker lends another.
         vectors: as large as the weights that are mixed at once.
         hosts: [stage][pipeline]. server_hosts: those of servers that keep weights, and of the coordinator.
         pace: (from, to) -> how long messages take between these hosts.
@@ -38,7 +40,7 @@ class TimedJob(VirtualJob):
     hosts: tuple[tuple[str, ...], ...]
     activation_bytes: tuple[int, ...]
     weight_bytes: tuple[int, ...]
-    tied_bytes: int = 0
+    link_bytes: Mapping[TieLink, int] = field(default_factory=dict)
     of_places: Mapping[tuple[int, int], Sequence[Mapping[Op, float | Sequence[float]]]] = field(default_factory=dict)
     vectors: int = 1
     server_hosts: tuple[str, ...] = ()
@@ -49,3 +51,6 @@ class TimedJob(VirtualJob):
     early: bool = False
     alike: bool = False
     timeout_s: float = FOR_EVER_S
+
+    def shape(self, **more: Any) -> Shape:
+        return super().shape(ties=tuple(self.link_bytes), **more)

@@ -87,6 +87,6 @@ class TimedPipe(Pipe):
         if kind in SMALL_MESSAGES:
             return SMALL_MESSAGES[kind]
         if kind in "TW":
-            return self._job.tied_bytes
+            return self._job.link_bytes[(source, to) if kind == "W" else (to, source)]
         behind = lap * self._job.stages + (to if kind == "A" else source)  # the boundary is called like this stage
         return self._job.activation_bytes[behind - 1]

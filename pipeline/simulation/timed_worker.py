@@ -61,7 +61,6 @@ class StillNumbers(FewNumbers):
         self.size, self.vectors = self.COUNT * vectors, vectors
         self.x = torch.linspace(-1.0, 1.0, self.size)
         self.weights = SimpleNamespace(slots=(), gradients=[])
-        self.borrowed = [SimpleNamespace(take_gradient=lambda: self.x[:1], receive=lambda value: None)]
         self.in_flight = []
 
     def read_into(self, x: Tensor) -> None:
@@ -82,9 +81,6 @@ class StillNumbers(FewNumbers):
 
     def parameters(self, flat: Tensor) -> dict[str, Tensor]:
         return {}
-
-    def value_of(self, name: str) -> Tensor:
-        return self.x[:1]
 
     def gradient_squares(self) -> Tensor:
         return self.x[:1]

@@ -266,7 +266,6 @@ class VirtualWorker:
             hooks=Hooks(inputs=lambda microbatch: (), targets=lambda microbatch: ((), None), updated=self._updated),
             reducer=self.replicas.reducer,
             mixer=self.mixer,
-            tie=self.job.tie,
             wrap=self._timed,
             look_ahead=look_ahead_of(self.job.stages),
         )

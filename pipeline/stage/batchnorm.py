@@ -31,6 +31,7 @@ class DeferredBatchNorm(_BatchNorm):
         )
         self._parameters, self._buffers = original._parameters, original._buffers
         self._check: Callable[[Any, Tensor], Any] = type(original)._check_input_dim
+        self._forward_pre_hooks, self._forward_hooks = original._forward_pre_hooks, original._forward_hooks
         self.train(original.training)
         if self.running_mean is not None:  # since the last commit: of every channel, and how many values in each
             wide = _wide(self.running_mean)
@@ -98,6 +99,9 @@ def _deferred(module: nn.Module, known: dict[int, nn.Module]) -> nn.Module:
 
 def _replacement(module: nn.Module) -> nn.Module:
     if not isinstance(module, _NormBase) or not module.track_running_stats:
+        return module
+    module.train()
+    if not module.training:  # its own `train` freezes the statistics
         return module
     usual = isinstance(module, _BatchNorm) and type(module).forward is _BatchNorm.forward
     if usual and not isinstance(module, _LazyNormBase):

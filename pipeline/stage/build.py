@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
+from weakref import WeakSet
 
 import torch
 from torch import nn
 
-from pipeline.models.costs import block_with
+from pipeline.errors import UserError
 from pipeline.models.criterion import Criterion
-from pipeline.models.layered import LayeredModel, build_blocks, locate, tie
+from pipeline.models.layered import LayeredModel, build_selected, tie
+from pipeline.models.module_copies import private_copy
+from pipeline.models.shared import SharedParameter, check_statistics_stay_together, shared_parameters, with_all_ties
 from pipeline.schedules.shape import Shape, worker_of
 from pipeline.stage.seeding import GENERATOR_LOCK
 from pipeline.stage.stage import BlockModule, Chunk, OptimizerFactory, Stage, StageOptions
 from pipeline.stage.tied import Tie
+
+_IN_A_STAGE: WeakSet[nn.Module] = WeakSet()  # modules with state that a worker of this process trains
 
 
 def bounds(counts: Sequence[int], stage: int) -> tuple[int, int]:
@@ -28,15 +33,25 @@ def worker_with(block: int, counts: Sequence[int], *, workers: int) -> int:
     return worker_of(next(stage for stage, end in enumerate(accumulate(counts)) if block < end), workers)
 
 
+def ties_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> tuple[Tie, ...]:
+    """What workers lend to each other under this cut: one `Tie` per shared parameter and worker that borrows it.
+
+    Raises:
+        UserError: the cut parts two uses of a norm layer.
+    """
+    workers = [worker_with(block, counts, workers=len(counts) // stages_per_worker) for block in range(sum(counts))]
+    check_statistics_stay_together(model, workers)
+    found = []
+    for shared in shared_parameters(model):
+        owner = workers[shared.uses[0].block]
+        borrowers = {workers[use.block]: use.name for use in reversed(shared.uses) if workers[use.block] != owner}
+        found += [Tie(owner, each, shared.owner.name, name, shared.frozen) for each, name in sorted(borrowers.items())]
+    return tuple(found)
+
+
 def tie_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> Tie | None:
-    """The tie of `model` if this cut puts its two ends on different workers, else None."""
-    workers = len(counts) // stages_per_worker
-    for borrower_name, owner_name in model.ties.items():
-        ends = (block_with(model, name)[0] for name in (owner_name, borrower_name))
-        owner, borrower = (worker_with(block, counts, workers=workers) for block in ends)
-        if owner != borrower:
-            return Tie(owner, borrower, owner_name, borrower_name)
-    return None
+    """The first of `ties_of` that travels, or None; enough where only two workers share parameters."""
+    return next((tie for tie in ties_of(model, counts, stages_per_worker=stages_per_worker) if not tie.frozen), None)
 
 
 def make_stage(
@@ -59,39 +74,51 @@ def make_stage(
     device = device or torch.device("cpu")
     shape = Shape(stages=len(counts), stages_per_worker=stages_per_worker)
     held = {stage: range(*bounds(counts, stage)) for stage in shape.stages_of(worker).values()}
-    borrowed = {}
     with GENERATOR_LOCK:
-        modules = _build(model, held.values(), seed)
-        lent = tie_of(model, counts, stages_per_worker=stages_per_worker)
-        if lent is not None and lent.borrower == worker:
-            borrowed = {lent.borrower_name: lent.owner_name}
-            _copy_initial(model, modules, lent, seed)
-    chunks = [
-        Chunk(
-            [BlockModule(index, model.blocks[index].prefix, modules[index].to(device)) for index in blocks],
-            first=stage == 0,
-            criterion=criterion if stage == len(counts) - 1 else None,
-            window=(in_flight or {}).get(stage, 1),
-        )
-        for stage, blocks in held.items()
-    ]
-    return Stage(chunks, optimizer, device=device, borrowed=borrowed, aliases=frozenset(model.ties), options=options)
+        model = with_all_ties(model)
+        shared, ties = shared_parameters(model), ties_of(model, counts, stages_per_worker=stages_per_worker)
+        modules = _build(model, [index for blocks in held.values() for index in blocks], shared, seed)
+        chunks = [
+            Chunk(
+                [_placed(model, index, modules[index], device) for index in blocks],
+                first=stage == 0,
+                criterion=criterion if stage == len(counts) - 1 else None,
+                window=(in_flight or {}).get(stage, 1),
+            )
+            for stage, blocks in held.items()
+        ]
+        loans = {tie.owner_name for tie in ties if tie.borrower == worker}
+        borrowed = {use.name: each.owner.name for each in shared if each.owner.name in loans for use in each.uses}
+        return Stage(chunks, optimizer, device=device, borrowed=borrowed, owners=model.ties, ties=ties, options=options)
 
 
-def _build(model: LayeredModel, held: Iterable[range], seed: int) -> list[nn.Module]:
-    """A module for every block of the model, those that are not held here empty; ties between the others are made."""
-    modules: list[nn.Module] = [nn.Identity() for _ in model.blocks]
-    for blocks in held:
-        modules[blocks.start : blocks.stop] = build_blocks(model, blocks.start, blocks.stop, seed)
+def _placed(model: LayeredModel, index: int, module: nn.Module, device: torch.device) -> BlockModule:
+    block = model.blocks[index]
+    return BlockModule(index, block.prefix, module.to(device), block.sequential)
+
+
+def _build(model: LayeredModel, held: Sequence[int], shared: Sequence[SharedParameter], seed: int) -> list[nn.Module]:
+    """A module for every block of the model, empty unless it is held here or has the initial value of a tied weight."""
+    owners = {each.owner.block for each in shared if any(use.block in held for use in each.uses)}
+    built = _not_yet_trained(model, build_selected(model, sorted({*held, *owners}), seed))
+    modules = [built.get(index, nn.Identity()) for index in range(len(model.blocks))]
     tie(model, modules)
     return modules
 
 
-def _copy_initial(model: LayeredModel, modules: list[nn.Module], lent: Tie, seed: int) -> None:
-    """Gives the borrower the value its owner starts from, by building the owner's block once more."""
-    block, _ = block_with(model, lent.owner_name)
-    there = locate(model, build_blocks(model, block, block + 1, seed), lent.owner_name, start=block)
-    here = locate(model, modules, lent.borrower_name)
-    assert here is not None and there is not None
-    with torch.no_grad():
-        here[0].get_parameter(here[1]).copy_(there[0].get_parameter(there[1]))
+def _not_yet_trained(model: LayeredModel, built: dict[int, nn.Module]) -> dict[int, nn.Module]:
+    """These blocks, or copies if the builders have given the same modules to another worker of this process."""
+    if any(part in _IN_A_STAGE for module in built.values() for part in module.modules()):
+        copies = private_copy(nn.ModuleList(built.values()))
+        if copies is None:
+            raise UserError(
+                f"{model.name} gives the same modules to two workers of one process, and they cannot be copied; "
+                "build them inside the function, or leave out --launcher threads"
+            )
+        built = dict(zip(built, copies._modules.values(), strict=True))  # type: ignore[arg-type]
+    _IN_A_STAGE.update(part for module in built.values() for part in module.modules() if _has_state(part))
+    return built
+
+
+def _has_state(module: nn.Module) -> bool:
+    return bool(module._parameters or module._buffers)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from time import perf_counter
@@ -24,7 +24,7 @@ from pipeline.stage.gpu_clock import GpuClock
 from pipeline.stage.logbook import Logbook
 from pipeline.stage.mail import mail_of
 from pipeline.stage.stage import Stage
-from pipeline.stage.tied import Tie
+from pipeline.stage.tied import Borrowed, Tie, links_of
 from pipeline.transport.protocol import Tensors, Transport
 
 Inputs = Callable[[int], Tensors]
@@ -141,6 +141,7 @@ class Executor:
     """Runs programs for worker `position` of a pipeline of this shape.
 
     Args:
+        ties: the parameters that travel over the shape's links; with `tie` in its place, all that the stage knows.
         mixer: mixes weights with other replicas. guard: held while weights or optimiser state change, so that others
             may copy them. wrap: gives other handlers for training (a simulated straggler). look_ahead: how many actions
             a program is read ahead.
@@ -157,6 +158,7 @@ class Executor:
         hooks: Hooks,
         reducer: Reducer | None = None,
         tie: Tie | None = None,
+        ties: Sequence[Tie] = (),
         mixer: WeightMixer | None = None,
         guard: AbstractContextManager[Any] | None = None,
         wrap: Callable[[Handlers], Handlers] | None = None,
@@ -168,9 +170,10 @@ class Executor:
         self.reducer = reducer or NoReducer()
         self.mixer = mixer or NoMixer()
         self.tie = tie
+        self._links = shape.links
+        self._lent = _names_by_link(ties if tie is None else stage.ties or (tie,), shape)
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
-        self._tied_slot = self._find_tied_slot()
         self._mail = mail_of(position, shape)
         self.logbook = Logbook(position, shape)
         self._apply = True
@@ -180,12 +183,6 @@ class Executor:
         self._evaluation = handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}
         training = handlers if wrap is None else wrap(handlers)
         self._training = training if clock is None else clock.timed(training)
-
-    def _find_tied_slot(self) -> int:
-        """Of the tied parameter, where this worker owns it and trains it; else -1."""
-        names = [slot.name for slot in self.stage.weights.slots]
-        owns = self.tie is not None and self.tie.owner == self.position and self.tie.owner_name in names
-        return names.index(self.tie.owner_name) if self.tie is not None and owns else -1
 
     def _handlers(self) -> Handlers:
         return {
@@ -341,33 +338,35 @@ class Executor:
         hooks = self.hooks
         return hooks.rate_at(microbatch) if hooks.rate_at else hooks.learning_rate(self.stage.updates)
 
+    def _loans(self, link: int) -> list[Borrowed]:
+        return [loan for name in self._lent[link] for loan in self.stage.borrowed if loan.owner_name == name]
+
     def _send_tied_gradient(self, action: Action) -> None:
-        assert self.tie is not None
-        gradient = self.stage.borrowed[0].take_gradient()
-        self.transport.send(self.tie.owner, "T", action.microbatch, (gradient,))
+        gradients = tuple(loan.take_gradient() for loan in self._loans(action.link))
+        self.transport.send(self._links[action.link][0], "T", action.microbatch, gradients)
 
     def _recv_tied_gradient(self, action: Action) -> None:
-        assert self.tie is not None
-        (gradient,) = self.transport.recv(self.tie.borrower, "T", action.microbatch)
-        if self._tied_slot >= 0:
-            self.stage.add_gradient(self._tied_slot, gradient)
+        gradients = self.transport.recv(self._links[action.link][1], "T", action.microbatch)
+        for name, gradient in zip(self._lent[action.link], gradients, strict=True):
+            if gradient.numel():  # else the borrower has not used it
+                self.stage.add_gradient(self.stage.weights.slot_of[name], gradient)
 
     def _send_tied_weight(self, action: Action) -> None:
-        assert self.tie is not None
-        value = self.stage.value_of(self.tie.owner_name)
-        self.transport.send(self.tie.borrower, "W", action.microbatch, (value.clone(),))
+        values = tuple(self.stage.value_of(name).clone() for name in self._lent[action.link])
+        self.transport.send(self._links[action.link][1], "W", action.microbatch, values)
 
     def _recv_tied_weight(self, action: Action) -> None:
-        assert self.tie is not None
-        (value,) = self.transport.recv(self.tie.owner, "W", action.microbatch)
-        self.stage.borrowed[0].receive(value)
+        values = self.transport.recv(self._links[action.link][0], "W", action.microbatch)
+        for loan, value in zip(self._loans(action.link), values, strict=True):
+            loan.receive(value)
 
     def share_tied_weight(self, number: int) -> None:
-        """Between two programs: the borrower of a tied parameter takes over its owner's newest; both call this."""
-        if self.tie is not None and self.tie.owner == self.position:
-            self._send_tied_weight(Action(Op.SEND_TIED_WEIGHT, number))
-        elif self.tie is not None and self.tie.borrower == self.position:
-            self._recv_tied_weight(Action(Op.RECV_TIED_WEIGHT, number))
+        """Between two programs: borrowers take over the newest tied parameters; all workers call this."""
+        for link, (owner, borrower) in enumerate(self._links):
+            if self.position == owner:
+                self._send_tied_weight(Action(Op.SEND_TIED_WEIGHT, number, link))
+            elif self.position == borrower:
+                self._recv_tied_weight(Action(Op.RECV_TIED_WEIGHT, number, link))
 
     def _evaluate(self, action: Action) -> None:
         _, microbatch, stage = action
@@ -384,6 +383,14 @@ class Executor:
         mail.gradients.pop(microbatch, None)
         if not mail.first:
             mail.input_gradients[microbatch] = ()
+
+
+def _names_by_link(ties: Sequence[Tie], shape: Shape) -> list[list[str]]:
+    """The names of the parameters that travel over each link of the shape."""
+    if not set(links_of(ties)) <= set(shape.links):
+        raise ValueError(f"tied parameters need Shape(ties={links_of(ties)}); this shape has {shape.links}")
+    travelling = [tie for tie in ties if not tie.frozen]
+    return [[tie.owner_name for tie in travelling if (tie.owner, tie.borrower) == link] for link in shape.links]
 
 
 def _exact_sum(*parts: Tensor) -> float:

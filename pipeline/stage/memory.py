@@ -19,9 +19,7 @@ from pipeline.core.footprint import ALONE, Footprint
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
 from pipeline.schedules.program import peak_versions, updates_of, worth_recomputing
-from pipeline.schedules.shape import Shape
-
-UNTIED = TiedSize("", "", 0)
+from pipeline.schedules.shape import Shape, TieLink, worker_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +79,7 @@ def memory_of(
     *,
     moments: int = 1,
     footprint: Footprint = ALONE,
-    tied: TiedSize | None = None,
+    tied: Sequence[TiedSize] = (),
     input_bytes: int = 0,
     recompute: bool = False,
 ) -> WorkerMemory:
@@ -91,11 +89,11 @@ def memory_of(
     of a micro-batch as the first stage gets it. recompute: forwards are run again, and keep their inputs only. Costs
     without `activation_bytes` are counted without activations. footprint: of the synchroniser.
     """
-    tied = tied or UNTIED
     held = _held(costs, counts, shape, worker, input_bytes)
     names = {block.name for stage in held.values() for block in stage.blocks}
-    owns, borrows = tied.owner in names, tied.borrower in names
-    weights = sum(stage.weights for stage in held.values()) - borrows * tied.nbytes  # that are trained here
+    weights = sum(stage.weights for stage in held.values())
+    weights -= sum(each.nbytes for each in tied if each.borrower in names)  # leaves those that are trained here
+    borrowed = {each.name: each for each in tied if each.borrower in names and each.owner not in names}.values()
     feed = range(2 * shape.microbatches * shape.accumulate * shape.stages)  # until the pipe has been full for a while
     steady = replace(shape, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
@@ -106,15 +104,31 @@ def memory_of(
     )
     gradients, activations, exchanged = max((*training, (0, 0, weights * footprint.stop)), key=sum)
     # one is received; and without flushes what is sent waits for the other end, which is some updates behind or ahead
-    lent = 0 if owns == borrows else versions if owns else 1 + (not schedule.splits_batches)
+    links = bytes_by_link(tied, [cost.name for cost in costs], counts, workers=shape.workers)
+    lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
+    lent += sum((1 + (not schedule.splits_batches)) * nbytes for (_, to), nbytes in links.items() if to == worker)
     return WorkerMemory(
-        weights=weights + (borrows and not owns) * tied.nbytes,
+        weights=weights + sum(each.nbytes for each in borrowed),
         versions=(versions - 1) * weights,
         optimiser=moments * weights,
         gradients=gradients,
         activations=activations,
-        communication=_messages(held, shape) + lent * tied.nbytes + round(exchanged),
+        communication=_messages(held, shape) + lent + round(exchanged),
     )
+
+
+def bytes_by_link(
+    tied: Sequence[TiedSize], blocks: Sequence[str], counts: Sequence[int], *, workers: int
+) -> dict[TieLink, int]:
+    """The bytes of tied parameters that one worker lends another, for blocks of these names cut into `counts`."""
+    stages = (stage for stage, count in enumerate(counts) for _ in range(count))
+    worker = {name: worker_of(stage, workers) for name, stage in zip(blocks, stages, strict=True)}
+    sent = {(worker[each.owner], worker[each.borrower], each.name): each.nbytes for each in tied if not each.frozen}
+    found = Counter[TieLink]()
+    for (owner, borrower, _), nbytes in sorted(sent.items()):
+        if owner != borrower:
+            found[owner, borrower] += nbytes
+    return dict(found)
 
 
 def _held(

@@ -7,7 +7,7 @@ state[parameter]    momentum_buffer                  SGD, where it has momentum
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -42,6 +42,16 @@ def reset(states: Iterable[tuple[Tensor, OptimizerDict]]) -> None:
             state[STEP].zero_()
         elif STEP in state:
             state[STEP] = 0
+
+
+def fill_missing(states: Sequence[tuple[Tensor, OptimizerDict]]) -> None:
+    """Gives each (parameter, its state) without a state one of zeros, with the keys that another parameter's has."""
+    other, example = next((each for each in states if each[1]), (None, {}))
+    for parameter, state in states:
+        if other is not None and not state:
+            for key, value in example.items():
+                like = parameter.detach() if is_momentum(key, value, other) else value
+                state[key] = torch.zeros_like(like) if isinstance(like, Tensor) else 0
 
 
 def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:

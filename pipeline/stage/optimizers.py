@@ -7,7 +7,9 @@ All that describes a rule is plain values, so that another process can be told t
 
 from __future__ import annotations
 
+import inspect
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -16,6 +18,23 @@ from pipeline.stage.elementwise import Adagrad, SignMomentum
 from pipeline.stage.lamb import Lamb
 from pipeline.stage.lars import Lars, lbsgd_rates
 from pipeline.stage.stage import OptimizerFactory
+
+
+class Sgd(torch.optim.SGD):
+    """torch's SGD, whose fused step fails when one parameter gets its first gradient later than another."""
+
+    def step(self, closure: Any = None) -> Any:
+        for group in self.param_groups:
+            if group["fused"] and group["momentum"]:
+                moving = [parameter for parameter in group["params"] if parameter.grad is not None]
+                new = [parameter for parameter in moving if self.state[parameter].get("momentum_buffer") is None]
+                for parameter in new if len(new) < len(moving) else ():  # without dampening, 0 gives the first step
+                    self.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+        with torch.no_grad():
+            return _SGD_STEP(self, closure)
+
+
+_SGD_STEP = inspect.unwrap(torch.optim.SGD.step)  # without its hooks, which `Sgd.step` has, and the compiler's import
 
 
 def make_optimizer(
@@ -43,9 +62,7 @@ def make_optimizer(
     Raises:
         UserError: an unknown name.
     """
-    sgd = partial(
-        torch.optim.SGD, lr=learning_rate, momentum=momentum, nesterov=nesterov, weight_decay=weight_decay, fused=fused
-    )
+    sgd = partial(Sgd, lr=learning_rate, momentum=momentum, nesterov=nesterov, weight_decay=weight_decay, fused=fused)
     adam = partial(torch.optim.Adam, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused)
     adamw = partial(torch.optim.AdamW, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused)
     lars = partial(Lars, lr=learning_rate, momentum=momentum, weight_decay=weight_decay)

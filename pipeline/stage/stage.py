@@ -9,10 +9,10 @@ Where a worker holds several stages of the model, each is a `Chunk`; weights, op
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property
 from threading import RLock
 from typing import Any
 
@@ -20,86 +20,24 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.core.draw import draw
-from pipeline.models.criterion import Criterion
+from pipeline.errors import UserError
+from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
+from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
 from pipeline.stage.bare_optimizer import bare_optimizer
-from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm
+from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepared
+from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.loss_scaling import LossScaler
-from pipeline.stage.optimizer_state import momenta, reset
-from pipeline.stage.seeding import Draws, generators_of
+from pipeline.stage.optimizer_state import fill_missing, momenta, reset
+from pipeline.stage.seeding import GENERATOR_LOCK, Draws, generators_of
 from pipeline.stage.state import KeptBuffers, buffer_names, copied, floating_buffers, model_state
-from pipeline.stage.tied import borrow
-from pipeline.stage.weights import Version, Weights
+from pipeline.stage.tied import Tie, borrow
+from pipeline.stage.weights import Version, Weights, homes_of
 from pipeline.transport.protocol import Tensors
+
+__all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
 
 ParamGroups = Iterable[Tensor] | Iterable[dict[str, Any]]
 OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
-MOST_VARIANTS = 128  # of a compiled block class: blocks of different shapes, times training or not, times batch sizes
-
-
-@dataclass(frozen=True, kw_only=True)
-class StageOptions:
-    """How a stage computes.
-
-    amp: autocast dtype, or None for full precision; with float16 the loss is scaled by loss_scale at first, and by
-    twice as much after every loss_scale_growth updates without an overflow. recompute: keep only the inputs of
-    micro-batches in flight and run their forward again before the backward. deferred_batchnorm: running statistics of
-    whole batches. decay_norm_and_bias: whether weight decay touches one-dimensional parameters. max_norm: clip the
-    gradient's norm.
-    """
-
-    seed: int = 0
-    pipeline: int = 0
-    amp: torch.dtype | None = None
-    loss_scale: float = 65536.0
-    loss_scale_growth: int = 2000
-    recompute: bool = False
-    channels_last: bool = False
-    compile: bool = False
-    compile_backend: str = "inductor"
-    deferred_batchnorm: bool = False
-    decay_norm_and_bias: bool = True
-    max_norm: float | None = None
-
-
-@dataclass(frozen=True)
-class BlockModule:
-    """A built block: its number in the whole model, and the prefix of its parameters' names."""
-
-    index: int
-    prefix: str
-    module: nn.Module
-
-
-@dataclass(slots=True)
-class _InFlight:
-    """A micro-batch between forward and backward."""
-
-    inputs: Tensors
-    outputs: Tensors  # with their graph; empty while they wait to be recomputed
-    version: Version
-    targets: Tensors = ()
-    counts: Any = None
-
-
-@dataclass
-class Chunk:
-    """The blocks of one of the stages held here, and its micro-batches between forward and backward.
-
-    blocks: in order, already on their device. first: the first stage needs no gradient of its inputs. criterion: of the
-    last stage, None elsewhere. window: most micro-batches in flight; one is not worth a recomputation.
-    """
-
-    blocks: Sequence[BlockModule]
-    first: bool = True
-    criterion: Criterion | None = None
-    window: int = 1
-    in_flight: dict[int, _InFlight] = field(default_factory=dict, init=False)
-    steps: list[tuple[int, Callable[..., Any]]] = field(default_factory=list, init=False)  # blocks as they are called
-    statistics: KeptBuffers | None = field(default=None, init=False)  # where forwards are run again
-
-    @property
-    def modules(self) -> list[tuple[str, nn.Module]]:
-        return [(block.prefix, block.module) for block in self.blocks]
 
 
 @dataclass
@@ -124,7 +62,9 @@ class Stage:
         chunks: one per stage of the model that is held here, in order.
         optimizer: makes a torch optimiser of one or two parameter groups.
         borrowed: full name here -> full name of the owner, for parameters another worker owns.
-        aliases: names that are other names of tied parameters; never part of `state()`.
+        aliases: names that are other names of tied parameters; never part of `model_state()`.
+        owners: such a name -> the name under which the parameter is part of `model_state()`.
+        ties: what the workers of the pipeline lend to each other.
     """
 
     def __init__(
@@ -135,16 +75,26 @@ class Stage:
         device: torch.device,
         borrowed: dict[str, str] | None = None,
         aliases: frozenset[str] = frozenset(),
+        owners: Mapping[str, str] | None = None,
+        ties: Sequence[Tie] = (),
         options: StageOptions | None = None,
     ) -> None:
         self.options = options or StageOptions()
-        self.device, self.chunks = device, chunks
+        self.device, self.chunks, self.ties = device, chunks, tuple(ties)
         for chunk in chunks:
             self._prepare(chunk)
         self.modules = [module for chunk in chunks for module in chunk.modules]
+        self.train(True)  # from_pretrained gives eval mode; and a module's own `train` may freeze parameters
         self.borrowed = borrow(self.modules, borrowed or {})
-        self._aliases = aliases | frozenset(borrowed or {})
-        self.weights = Weights(self.modules, exclude=frozenset(borrowed or {}))
+        self._aliases = aliases.union(borrowed or {}, owners or {})
+        fixed = {tie.owner_name for tie in ties if tie.frozen}  # other workers have copies that are never renewed
+        unfreezable = {
+            name for name in self._parameters_of(may_unfreeze) if (owners or {}).get(name, name) not in fixed
+        }
+        self.weights = Weights(
+            self.modules, exclude=frozenset(borrowed or {}), owners=owners or {}, unfreezable=unfreezable
+        )
+        self._recomputes = any(may_recompute(module) for _, module in self.modules)
         self._groups = _decay_groups(self.weights, self.options.decay_norm_and_bias)
         leaves = self.weights.newest.leaves
         self.optimizer, self._apply_gradients = bare_optimizer(
@@ -156,7 +106,7 @@ class Stage:
         self._sums = _RunningSums()
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
         self.scaler = LossScaler(scale=scale, growth_interval=self.options.loss_scale_growth)
-        self._deferred = _deferred(self.modules)
+        self._deferred = deferred_norms(self.modules)
         self._still = RLock()  # held while running statistics are written, and while somebody copies them
         self.name_of: Callable[[int], int] = lambda microbatch: microbatch  # by which random numbers are drawn
         self.updates = 0
@@ -167,11 +117,30 @@ class Stage:
     def _prepare(self, chunk: Chunk) -> None:
         """Changes its blocks as the options ask, and settles how they are called."""
         options = self.options
-        chunk.blocks = [_prepared(block, options) for block in chunk.blocks]
-        wrap = _compiler(options.compile_backend) if options.compile else (lambda module: module)
-        chunk.steps = [(block.index, wrap(block.module)) for block in chunk.blocks]
+        chunk.blocks = [prepared(block, options) for block in chunk.blocks]
+        wrap = compiler(options.compile_backend) if options.compile else (lambda module: module)
+        chunk.steps = [
+            (block.index, caller(block.module, sequential=block.sequential, function=wrap(block.module)))
+            for block in chunk.blocks
+        ]
         if options.recompute and chunk.window > 1:
             chunk.statistics = KeptBuffers(chunk.modules)
+
+    def _parameters_of(self, chosen: Callable[[nn.Module], bool]) -> set[str]:
+        """The full names of the parameters of the chosen blocks."""
+        return {name for name, _, _ in homes_of(each for each in self.modules if chosen(each[1]))}
+
+    @cached_property
+    def late_gradients(self) -> frozenset[str]:
+        """Slots whose gradient is not final when autograd first announces it, so that it must not leave early.
+
+        Borrowers add to that of a tied parameter, a recomputation may announce one twice, and a sparse one is made
+        dense after the backward.
+        """
+        names = self._parameters_of(may_recompute) | self._parameters_of(may_be_sparse)
+        names |= {tie.owner_name for tie in self.ties if not tie.frozen}
+        slot_of, slots = self.weights.slot_of, self.weights.slots
+        return frozenset(slots[slot_of[name]].name for name in names if name in slot_of)
 
     # --- training
 
@@ -186,58 +155,72 @@ class Stage:
         inputs = tuple(self._placed(tensor, here) for tensor in inputs)
         if not here.first:
             inputs = tuple(_leaf(tensor) for tensor in inputs)
-        entry = _InFlight(inputs, (), self.weights.hold(), targets, counts)
+        entry = InFlight(inputs, (), self.weights.hold(), [loan.leaf for loan in self.borrowed], targets, counts)
         here.in_flight[microbatch] = entry
         if here.statistics is not None:
-            with torch.no_grad():
-                return self._compute(here, microbatch, entry)
-        entry.outputs = self._compute(here, microbatch, entry)
+            with torch.no_grad():  # on copies, since an in-place operation must not be applied twice
+                return self._compute(here, microbatch, entry, tuple(tensor.clone() for tensor in inputs))
+        entry.outputs = self._compute(here, microbatch, entry, inputs)
         return tuple(output.detach() for output in entry.outputs)
 
     def backward(self, microbatch: int, gradients: Tensors = (), *, chunk: int = 0) -> Tensors:
-        """Gradients of the floating inputs, given those of the floating outputs (none on the last stage)."""
+        """Gradients of the floating inputs, given those of the floating outputs (none on the last stage).
+
+        A tensor without elements stands for no gradient: the loss does not depend on that input or output.
+        """
         here = self.chunks[chunk]
         entry = here.in_flight.pop(microbatch)
-        if here.statistics is not None:
-            self._forward_again(here, here.statistics, microbatch, entry)
-        outputs, given = self._roots(here, entry, gradients)
-        self.weights.lend_gradients(entry.version)
-        for loan in self.borrowed:
-            loan.leaf.grad = loan.gradient
-        if outputs:  # else all that leads to them is frozen
-            torch.autograd.backward(outputs, given)
-        for loan in self.borrowed:
-            loan.gradient, loan.leaf.grad = loan.leaf.grad, None
+        with self._weights_of(entry):  # for --recompute, and for torch.utils.checkpoint inside a block
+            if here.statistics is not None:
+                self._forward_again(here, here.statistics, microbatch, entry)
+            outputs, given = self._roots(here, entry, gradients)
+            self.weights.lend_gradients(entry.version)
+            if outputs:  # else all that leads to them is frozen
+                with GENERATOR_LOCK if self._recomputes else nullcontext():  # checkpoint sets the generators back
+                    torch.autograd.backward(outputs, given)
         self.weights.collect_gradients(entry.version)
         self.weights.release(entry.version)
         if here.first:
             return ()
         return tuple(_gradient_of(tensor) for tensor in entry.inputs if tensor.requires_grad)
 
-    def _roots(self, here: Chunk, entry: _InFlight, gradients: Tensors) -> tuple[list[Tensor], list[Tensor | None]]:
+    @contextmanager
+    def _weights_of(self, entry: InFlight) -> Iterator[None]:
+        """Puts the weights of a micro-batch's forward into the modules, and collects the borrowed ones' gradients."""
+        for loan, leaf in zip(self.borrowed, entry.loans, strict=True):
+            leaf.grad = loan.gradient
+            loan.install(leaf)
+        with self.weights.installed(entry.version):
+            yield
+        for loan, leaf in zip(self.borrowed, entry.loans, strict=True):
+            loan.gradient, leaf.grad = leaf.grad, None
+            loan.install(loan.leaf)
+
+    def _roots(self, here: Chunk, entry: InFlight, gradients: Tensors) -> tuple[list[Tensor], list[Tensor | None]]:
         if here.criterion is not None:
             scale = self.scaler.scale
             if not entry.outputs[0].requires_grad:
                 return [], []
             return [entry.outputs[0] if scale == 1.0 else entry.outputs[0] * scale], [None]
-        floating = [tensor for tensor in entry.outputs if tensor.is_floating_point()]
-        pairs = [(out, grad) for out, grad in zip(floating, gradients, strict=True) if out.requires_grad]
+        floating = [tensor for tensor in entry.outputs if is_differentiable(tensor)]
+        pairs = [
+            (out, grad) for out, grad in zip(floating, gradients, strict=True) if out.requires_grad and grad.numel()
+        ]
         return [out for out, _ in pairs], [grad for _, grad in pairs]
 
-    def _forward_again(self, here: Chunk, statistics: KeptBuffers, microbatch: int, entry: _InFlight) -> None:
+    def _forward_again(self, here: Chunk, statistics: KeptBuffers, microbatch: int, entry: InFlight) -> None:
         """Recomputes with the weights and random numbers of the first time; statistics are not counted twice."""
         with self._still:
             statistics.keep()
             sums, self._sums = self._sums, _RunningSums()
-            with self.weights.installed(entry.version):
-                entry.outputs = self._compute(here, microbatch, entry)
+            entry.outputs = self._compute(here, microbatch, entry, entry.inputs)
             self._sums = sums
             statistics.restore()
 
-    def _compute(self, here: Chunk, microbatch: int, entry: _InFlight) -> Tensors:
+    def _compute(self, here: Chunk, microbatch: int, entry: InFlight, inputs: Tensors) -> Tensors:
         name = self.name_of(microbatch)
         with self._still, self._autocast():
-            outputs = self._chain(here, entry.inputs, name)
+            outputs = self._chain(here, inputs, name)
             if here.criterion is None:
                 return outputs
             after = here.blocks[-1].index + 1
@@ -246,14 +229,12 @@ class Stage:
         return (loss,)
 
     def _chain(self, here: Chunk, tensors: Tensors, microbatch: int | None) -> Tensors:
-        result: Any = tensors
-        for index, module in here.steps:
+        value = from_inputs(tensors) if here.first else unpack(tuple(map(writable, tensors)))
+        for index, call in here.steps:
             if self.weights.late:
                 self.waited_s += self.weights.reach(self._slots_of[index])
-            result = module(*result) if microbatch is None else self._call(index, microbatch, module, *result)
-            if not isinstance(result, tuple):
-                result = (result,)
-        return result  # type: ignore[no-any-return]
+            value = call(value) if microbatch is None else self._call(index, microbatch, call, value)
+        return pack(value, str(here.blocks[-1].index)) if here.criterion is None else to_outputs(value)
 
     @cached_property
     def _slots_of(self) -> dict[int, list[int]]:
@@ -319,6 +300,7 @@ class Stage:
     def update(self, learning_rate: float) -> None:
         """One step of the optimiser on the newest weights; forgets the gradients."""
         weights = self.weights
+        self._check_still_frozen()
         self.make_writable()
         leaves, gradients = weights.newest.leaves, tuple(weights.gradients)
         for group in self.optimizer.param_groups:
@@ -335,6 +317,16 @@ class Stage:
         weights.forget_gradients()
         self._commit()
         self.updates += 1
+
+    def _check_still_frozen(self) -> None:
+        """A parameter that was frozen at the start has no place in the optimiser and in what replicas exchange."""
+        graded = [name for name, parameter in self.weights.frozen.items() if parameter.grad is not None]
+        graded += [loan.name for loan in self.borrowed if loan.gradient is not None]  # which no link has carried
+        if graded:
+            raise UserError(
+                f"{graded[0]} was frozen when training began, and has a gradient now; build it with "
+                "requires_grad=True, and detach it in the forward until it is to be trained"
+            )
 
     def _commit(self) -> None:
         with self._still:
@@ -370,8 +362,13 @@ class Stage:
         return self._states
 
     def optimizer_tensors(self) -> list[Tensor]:
-        """The optimiser's state that is shaped like its parameter (momentum, moments), in the order of parameters."""
-        return [tensor for leaf, state in self._parameter_states() for tensor in momenta(state, leaf)]
+        """The optimiser's state that is shaped like its parameter (momentum, moments), in the order of parameters.
+
+        A parameter that has had no gradient yet gets zeros, since another replica may have used it.
+        """
+        states = self._parameter_states()
+        fill_missing(states)
+        return [tensor for leaf, state in states for tensor in momenta(state, leaf)]
 
     def reset_momentum(self) -> None:
         """Makes the optimiser forget what it has learnt of the gradients."""
@@ -428,8 +425,16 @@ class Stage:
 
     def model_state(self) -> dict[str, Tensor]:
         """Parameters and persistent buffers under 'model.' and the unsplit model's names; views of the live tensors."""
-        self.weights.reach()
-        return model_state(self.modules, self._aliases)
+        weights, leaves = self.weights, self.weights.newest.leaves
+        state = model_state(self.modules, self._aliases)
+        # A backward may have an older version in the modules, and a tied parameter may have its name elsewhere.
+        owners = {tie.owner_name for tie in self.ties}
+        values = {name: leaves[slot] for name, slot in weights.slot_of.items()} | weights.frozen
+        return state | {
+            f"model.{name}": value.detach()
+            for name, value in values.items()
+            if name in owners or f"model.{name}" in state
+        }
 
     def snapshot(self, live: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Copies, on the CPU, of these tensors of a state, for another thread that keeps updates away meanwhile.
@@ -445,26 +450,10 @@ class Stage:
         """Where to put a borrowed parameter when weights are loaded: 'model.' + its owner's name."""
         return {f"model.{loan.owner_name}": loan.leaf.detach() for loan in self.borrowed}
 
-
-def _prepared(block: BlockModule, options: StageOptions) -> BlockModule:
-    module = defer_batch_norm(block.module) if options.deferred_batchnorm else block.module
-    if options.channels_last:
-        module = module.to(memory_format=torch.channels_last)
-    return BlockModule(block.index, block.prefix, module)
-
-
-def _deferred(modules: Sequence[tuple[str, nn.Module]]) -> list[DeferredBatchNorm]:
-    return [part for _, module in modules for part in module.modules() if isinstance(part, DeferredBatchNorm)]
-
-
-def _compiler(backend: str) -> Callable[[nn.Module], Callable[..., Any]]:
-    """torch.compile for blocks. Each shape gets code of its own: blocks of one class would make each other dynamic.
-
-    Such blocks share one limit of variants, beyond which they would silently not be compiled, so it is raised.
-    """
-    config: Any = torch._dynamo.config
-    config.recompile_limit = max(config.recompile_limit, MOST_VARIANTS)
-    return partial(torch.compile, dynamic=False, backend=backend)
+    def frozen_copies(self) -> dict[str, Tensor]:
+        """The part of `borrowed_state` that the owner never sends, and that a joining replica has to be given."""
+        frozen = {f"model.{tie.owner_name}" for tie in self.ties if tie.frozen}
+        return {name: tensor for name, tensor in self.borrowed_state().items() if name in frozen}
 
 
 def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str, Any]]:
@@ -478,8 +467,8 @@ def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str,
 
 
 def _leaf(tensor: Tensor) -> Tensor:
-    return tensor.detach().requires_grad_() if tensor.is_floating_point() else tensor
+    return tensor.detach().requires_grad_() if is_differentiable(tensor) else tensor
 
 
 def _gradient_of(tensor: Tensor) -> Tensor:
-    return torch.zeros_like(tensor) if tensor.grad is None else tensor.grad
+    return tensor.new_empty(0) if tensor.grad is None else tensor.grad.to_dense()

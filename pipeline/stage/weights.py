@@ -8,7 +8,7 @@ version, and into a copy when somebody does (copy on write), so gpipe and 1f1b k
 `stages - stage`, without being told. Gradients from an old version are applied to the newest (PipeDream, section 3.3).
 
 There is one flat buffer per dtype, as a rule one. A frozen parameter (`requires_grad=False`) has no versions: it stays
-where its module has it, and nobody writes to it.
+where its module has it, and nobody writes to it, unless its block's own code may unfreeze it later.
 
 Each version has its own leaf tensors; installing a version puts them where the modules look for their parameters.
 autograd keeps the leaves of the version a forward ran with, and notices if an update wrote to one of them since. An
@@ -17,14 +17,20 @@ update whose gradients are still on their way moves each leaf when a forward com
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from threading import Lock
+from types import MappingProxyType
 
 import torch
 from torch import Tensor, nn
 
+from pipeline.errors import UserError
 from pipeline.stage.late import ForParameters, LateChange
+
+Home = tuple[nn.Module, str]  # where a module looks for a parameter
 
 
 @dataclass(frozen=True)
@@ -32,7 +38,7 @@ class Slot:
     """Where one parameter lies: its full name, the modules that look for it, and its place in its dtype's buffer."""
 
     name: str
-    homes: tuple[tuple[nn.Module, str], ...]
+    homes: tuple[Home, ...]
     shape: torch.Size
     stride: tuple[int, ...]
     dtype: torch.dtype
@@ -48,10 +54,30 @@ class Slot:
 class Version:
     """One set of values of all parameters: a buffer per dtype, a leaf tensor per parameter, and who still needs it."""
 
-    def __init__(self, flats: Mapping[torch.dtype, Tensor], slots: Sequence[Slot]) -> None:
+    def __init__(self, flats: Mapping[torch.dtype, Tensor], slots: Sequence[Slot], like: Sequence[Tensor]) -> None:
         self.flats = dict(flats)
-        self.leaves = [nn.Parameter(slot.view(self.flats).data) for slot in slots]  # autograd counts writes to each
+        self.leaves = [  # `.data` gives each a version counter of its own
+            new_leaf(slot.view(self.flats).data, like=other) for slot, other in zip(slots, like, strict=True)
+        ]
         self.holders = 0
+
+
+def new_leaf(value: Tensor, *, like: Tensor) -> nn.Parameter:
+    """A parameter over the memory of `value` that stands in for `like`: its flag, attributes and gradient hooks."""
+    leaf = nn.Parameter(value)
+    vars(leaf).update(vars(like))
+    for hook in (like._backward_hooks or {}).values():
+        if getattr(hook, "func", None) is not _refuse_stale_reference:
+            leaf.register_hook(hook)  # type: ignore[no-untyped-call]
+    leaf.requires_grad_(like.requires_grad)
+    return leaf
+
+
+def _refuse_stale_reference(name: str, gradient: Tensor) -> None:
+    raise UserError(
+        f"the model uses {name} through a reference that it has kept (in a list, a closure or the like), which "
+        "training cannot update; read it from its module in every forward, or hold it in an nn.ParameterList"
+    )
 
 
 class Weights:
@@ -60,8 +86,11 @@ class Weights:
     Args:
         modules: (prefix, module) pairs; a parameter's full name is prefix + local name.
         exclude: full names of parameters that live elsewhere (borrowed ones).
+        owners: other name of a tied parameter -> the name of its slot.
+        unfreezable: full names of frozen parameters that get a slot all the same.
 
     Attributes:
+        slot_of: every name of a trained parameter -> the number of its slot.
         versions: how many versions have been allocated; the most that were needed at one time.
         frozen: full name -> parameter, of those that are not trained.
         gradients: what has been accumulated per slot since the last update, None where nothing was.
@@ -70,19 +99,35 @@ class Weights:
         late: whether a part of the newest version is still to be changed.
     """
 
-    def __init__(self, modules: Sequence[tuple[str, nn.Module]], *, exclude: frozenset[str] = frozenset()) -> None:
-        self.slots = _lay_out(modules, exclude)
-        self.frozen = {name: p for name, _, p in _named_parameters(modules, exclude) if not p.requires_grad}
+    def __init__(
+        self,
+        modules: Sequence[tuple[str, nn.Module]],
+        *,
+        exclude: frozenset[str] = frozenset(),
+        owners: Mapping[str, str] = MappingProxyType({}),
+        unfreezable: Collection[str] = (),
+    ) -> None:
+        found = [each for each in homes_of(modules) if each[0] not in exclude]
+        trained = {id(parameter) for name, _, parameter in found if parameter.requires_grad or name in unfreezable}
+        self.slots = _lay_out([each for each in found if id(each[2]) in trained], owners)
+        self.frozen = {
+            owners.get(name, name): parameter for name, _, parameter in found if id(parameter) not in trained
+        }
+        originals = [getattr(module, name) for module, name in (slot.homes[0] for slot in self.slots)]
+        numbers = {id(parameter): number for number, parameter in enumerate(originals)}
+        self.slot_of = {name: numbers[id(parameter)] for name, _, parameter in found if id(parameter) in trained}
+        self.slot_of |= {slot.name: number for number, slot in enumerate(self.slots)}
         self.device = _device_of(modules)
         flats = {
             dtype: torch.zeros(size, dtype=dtype, device=self.device) for dtype, size in _sizes(self.slots).items()
         }
         with torch.no_grad():
-            for slot in self.slots:
-                module, name = slot.homes[0]
-                slot.view(flats).copy_(module._parameters[name])  # type: ignore[arg-type]
+            for slot, original in zip(self.slots, originals, strict=True):
+                slot.view(flats).copy_(original)
         self._on_leaf: Callable[[int, nn.Parameter], object] | None = None
-        self._newest = Version(flats, self.slots)
+        self._newest = Version(flats, self.slots, originals)
+        self._pinned = False  # whether the modules keep their version, whatever becomes the newest
+        self._installing = Lock()
         self._late: LateChange | None = None
         self._free: list[Version] = []
         self.versions = 1
@@ -91,6 +136,9 @@ class Weights:
         self._empty = True  # whether all gradients are None
         self._homes = [(home[0]._parameters, home[1], i) for i, slot in enumerate(self.slots) for home in slot.homes]
         self._install(self._newest)
+        for slot, original in zip(self.slots, originals, strict=True):
+            if original.requires_grad:  # it is freed now, unless the model has another reference to it
+                original.register_hook(partial(_refuse_stale_reference, slot.name))  # type: ignore[no-untyped-call]
 
     def on_new_leaf(self, hook: Callable[[int, nn.Parameter], object]) -> None:
         """Calls `hook(index, leaf)` for every leaf tensor there is and will be."""
@@ -101,7 +149,9 @@ class Weights:
     def _announce(self, version: Version) -> None:
         if self._on_leaf is not None:
             for index, leaf in enumerate(version.leaves):
-                self._on_leaf(index, leaf)
+                trained = leaf.requires_grad
+                self._on_leaf(index, leaf.requires_grad_())  # autograd takes no hook on a frozen leaf
+                leaf.requires_grad_(trained)
 
     def _install(self, version: Version) -> None:
         leaves = version.leaves
@@ -157,11 +207,17 @@ class Weights:
     @contextmanager
     def installed(self, version: Version) -> Iterator[None]:
         """Has the modules compute with `version` instead of the newest, for recomputation."""
-        self._install(version)
+        with self._installing:
+            self._pinned = True
+            if version is not self._newest:
+                self._install(version)
         try:
             yield
         finally:
-            self._install(self._newest)
+            with self._installing:
+                self._pinned = False
+                if version is not self._newest:
+                    self._install(self._newest)
 
     def lend_gradients(self, version: Version) -> None:
         """Before a backward through `version`: it adds to what other versions have accumulated."""
@@ -174,8 +230,10 @@ class Weights:
         """After a backward through `version`: takes over what its leaves have accumulated."""
         gradients = self.gradients
         for index, leaf in enumerate(version.leaves):
-            gradients[index] = leaf.grad
-            leaf.grad = None
+            gradient, leaf.grad = leaf.grad, None
+            if gradient is not None and gradient.is_sparse:
+                gradient = gradient.to_dense()
+            gradients[index] = gradient
         self._empty = False
 
     def add_gradient(self, slot: int, gradient: Tensor) -> None:
@@ -203,15 +261,20 @@ class Weights:
         with torch.no_grad():
             for dtype, flat in version.flats.items():
                 flat.copy_(newest.flats[dtype])
-        self._newest = version
-        self._install(version)
+        for leaf, before in zip(version.leaves, newest.leaves, strict=True):
+            leaf.requires_grad = before.requires_grad  # the model may have frozen or unfrozen it
+        with self._installing:
+            self._newest = version
+            if not self._pinned:
+                self._install(version)
         return True
 
     def _spare(self) -> Version:
         if self._free:
             return self._free.pop()
         self.versions += 1
-        version = Version({dtype: torch.empty_like(f) for dtype, f in self._newest.flats.items()}, self.slots)
+        flats = {dtype: torch.empty_like(flat) for dtype, flat in self._newest.flats.items()}
+        version = Version(flats, self.slots, self._newest.leaves)
         self._announce(version)
         return version
 
@@ -219,7 +282,7 @@ class Weights:
         """The newest value of a parameter, by its full name; a view, not a copy."""
         if name in self.frozen:
             return self.frozen[name].detach()
-        slot = next(number for number, slot in enumerate(self.slots) if slot.name == name)
+        slot = self.slot_of[name]
         self.reach([slot])
         return self._newest.leaves[slot].detach()
 
@@ -231,26 +294,22 @@ def _device_of(modules: Sequence[tuple[str, nn.Module]]) -> torch.device:
     return torch.device("cpu")
 
 
-def _named_parameters(
-    modules: Sequence[tuple[str, nn.Module]], exclude: frozenset[str]
-) -> Iterator[tuple[str, tuple[nn.Module, str], nn.Parameter]]:
-    """(full name, home, parameter) in the order of the modules; one with two homes comes twice."""
+def homes_of(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[str, Home, nn.Parameter]]:
+    """(full name, home, parameter) in the order of the modules; a parameter comes once for each of its names."""
     for prefix, module in modules:
-        for path, child in module.named_modules():
+        for path, child in module.named_modules(remove_duplicate=False):
             for local, parameter in child._parameters.items():
-                name = f"{prefix}{path}.{local}" if path else f"{prefix}{local}"
-                if parameter is not None and name not in exclude:
-                    yield name, (child, local), parameter
+                if parameter is not None:
+                    yield f"{prefix}{path}.{local}" if path else f"{prefix}{local}", (child, local), parameter
 
 
-def _lay_out(modules: Sequence[tuple[str, nn.Module]], exclude: frozenset[str]) -> tuple[Slot, ...]:
-    """One slot per distinct trained parameter, in the order of the modules; one with two homes gets one slot."""
-    homes: dict[int, list[tuple[nn.Module, str]]] = {}
+def _lay_out(parameters: Iterable[tuple[str, Home, nn.Parameter]], owners: Mapping[str, str]) -> tuple[Slot, ...]:
+    """One slot per distinct parameter, in this order."""
+    homes: dict[int, list[Home]] = {}
     first: dict[int, tuple[str, nn.Parameter]] = {}
-    for name, home, parameter in _named_parameters(modules, exclude):
-        if parameter.requires_grad:
-            homes.setdefault(id(parameter), []).append(home)
-            first.setdefault(id(parameter), (name, parameter))
+    for name, home, parameter in parameters:
+        homes.setdefault(id(parameter), []).append(home)
+        first.setdefault(id(parameter), (owners.get(name, name), parameter))
     slots: list[Slot] = []
     ends: dict[torch.dtype, int] = {}
     for key, (name, parameter) in first.items():

@@ -115,8 +115,7 @@ def make_companions(
             uneven=uneven,
         )
     assert isinstance(collectives, FixedCollectives)
-    late = late_parameters(plan, collectives.world.stage)
-    return Companions(FixedReplicas(collectives, stage, batches, segments, late=late))
+    return Companions(FixedReplicas(collectives, stage, batches, segments, late=stage.late_gradients))
 
 
 def _elastic(
@@ -198,28 +197,21 @@ def _make_reducer(
     if not sync.sends_early:
         return make()
     background = OwnThread("exchanging gradients", longest_s=longest_s)
-    early = _early(plan, stage, vector, collectives, background)
+    early = _early(stage, vector, background)
     beside = background if _takes_early(stage, sync) else None
     return make(early, beside)
 
 
-def _early(
-    plan: RunPlan, stage: Stage, vector: StageVector, collectives: Collectives, background: Background
-) -> MakeEarly:
-    late = late_parameters(plan, collectives.world.stage)
-    return lambda send: EarlyGradients(stage.weights, vector, late=late, send=send, background=background)
+def _early(stage: Stage, vector: StageVector, background: Background) -> MakeEarly:
+    return lambda send: EarlyGradients(
+        stage.weights, vector, late=stage.late_gradients, send=send, background=background
+    )
 
 
 def _takes_early(stage: Stage, sync: Synchroniser) -> bool:
     """Whether parameters can be changed one after another, as what the synchroniser gives them comes."""
     known = state_keys(stage.optimizer) is not None  # a rule that looks at each parameter alone
     return sync.gives_early and known and len(stage.weights.newest.flats) == 1
-
-
-def late_parameters(plan: RunPlan, stage: int) -> frozenset[str]:
-    """Those of a stage that receive gradient after its backward, from whoever borrows them."""
-    tie = plan.tie
-    return frozenset({tie.owner_name}) if tie and tie.owner == stage else frozenset()
 
 
 def _make_mixer(
@@ -241,7 +233,7 @@ def _make_mixer(
         guard=guard,
         background=background,
         momentum=_momentum_policy(plan.settings, sync, stage),
-        early=_early(plan, stage, vector, collectives, background) if pushes else None,
+        early=_early(stage, vector, background) if pushes else None,
     )
 
 

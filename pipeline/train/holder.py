@@ -41,12 +41,15 @@ class StageHolder:
 
     def give(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         with self._guard:
-            return self._stage.snapshot(self._states.tensors()), self._states.values()
+            return self._stage.snapshot(self._tensors()), self._states.values()
 
     def take(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         with self._guard:
             self._states.adopt(tensors, values)
-        return self._states.tensors()
+        return self._tensors()
+
+    def _tensors(self) -> dict[str, Tensor]:
+        return self._states.tensors() | self._stage.frozen_copies()
 
     def replaced(self, microbatch: int) -> None:
         self._executor.share_tied_weight(microbatch)

@@ -1,6 +1,6 @@
 """What is trained on what, and everything that follows from the settings before anything is started.
 
-settings, task ─► cut, tie ─► data ─► calendar ─► shape ─► schedule, proved ─► RunPlan, the same on every rank
+settings, task ─► cut, ties ─► data ─► calendar ─► shape ─► schedule, proved ─► RunPlan, the same on every rank
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from pipeline.schedules.simulate import validate
 from pipeline.settings import Settings
 from pipeline.simulation.clocks import Waiting
 from pipeline.simulation.profile import Slowdowns
-from pipeline.stage.build import tie_of
+from pipeline.stage.build import ties_of
 from pipeline.stage.seeding import GENERATOR_LOCK
-from pipeline.stage.tied import Tie
+from pipeline.stage.tied import Tie, links_of
 from pipeline.sync import make_synchroniser
 from pipeline.train.resuming import Begun
 from pipeline.train.sgd_defaults import with_sgd_defaults
@@ -104,7 +104,7 @@ class RunPlan:
     schedule: Schedule
     shape: Shape
     calendar: Calendar
-    tie: Tie | None
+    ties: tuple[Tie, ...]
     pipelines: int
     least: int = 1  # samples in a micro-batch
     begun: Begun | None = None  # where it goes on from
@@ -145,7 +145,7 @@ def plan_run(
         if warning := staleness_warning(settings, stages=len(counts)):
             say(warning)
     with GENERATOR_LOCK:  # blocks are built for a look at them
-        tie = tie_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
+        ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
         least = least_in_microbatch(settings, task, position, pipelines=pipelines)
     size = samples_read(settings, task.train.size, pipelines=pipelines)
     if size < (there := task.train.size):
@@ -161,7 +161,7 @@ def plan_run(
     if elastic and _runs_across_epochs(settings, calendar, stale=len(counts) > 1 and not schedule.splits_batches):
         calendar = replace(calendar, agrees=False)
     check_parts(settings, task, elastic=elastic)
-    shape = _shape(settings, counts, data, calendar, tie=tie, pipelines=pipelines, elastic=elastic)
+    shape = _shape(settings, counts, data, calendar, ties=ties, pipelines=pipelines, elastic=elastic)
     validate(schedule, shape, (calendar.total_batches - calendar.start) * settings.num_microbatches)
     if shape.norm and not schedule.splits_batches and shape.workers > 1:
         say(f"--pipeline {schedule.name} agrees on a norm at every update: stages wait for each other")
@@ -171,7 +171,7 @@ def plan_run(
         schedule=schedule,
         shape=shape,
         calendar=calendar,
-        tie=tie,
+        ties=ties,
         pipelines=pipelines,
         least=least,
         begun=begun,
@@ -223,7 +223,7 @@ def _shape(
     data: Plan,
     calendar: Calendar,
     *,
-    tie: Tie | None,
+    ties: tuple[Tie, ...],
     pipelines: int,
     elastic: bool,
 ) -> Shape:
@@ -242,7 +242,7 @@ def _shape(
         first_come=sync.partners == "partial",
         paced=elastic and sync.paced,
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
-        tie=(tie.owner, tie.borrower) if tie else None,
+        ties=links_of(ties),
     )
 
 

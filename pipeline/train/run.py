@@ -25,6 +25,7 @@ from pipeline.core.printing import print_line
 from pipeline.errors import Fenced, UserError, attempt
 from pipeline.models.partition import cut_points, cut_table, needs_profile
 from pipeline.models.profile_file import BlockCost, profile_of, save_profile
+from pipeline.models.shared import with_all_ties
 from pipeline.placement import Place
 from pipeline.replicas.collectives import Collectives, FixedCollectives
 from pipeline.replicas.coordinated import CoordinatedCollectives
@@ -81,6 +82,7 @@ def train(settings: Settings, task: Task, world: World) -> None:
     settings, task = drop_ignored_options(settings, say_on_rank_zero(world)), with_log_lines(task, settings)
     settings = with_macrobatch(settings, pipelines=world.num_pipelines, say=say_on_rank_zero(world))
     elastic = settings.elastic and (world.num_pipelines > 1 or settings.synchroniser in SERVED)
+    task = replace(task, model=with_all_ties(task.model))
     if settings.dry_run:
         if world.rank == 0:
             look_ahead(settings, task, world, elastic=elastic)
@@ -289,9 +291,12 @@ def describe_run(plan: RunPlan, world: World) -> str:
     ]
     if shape.microbatches > 1:
         parts.append(f"{shape.microbatches} micro-batches a batch")
-    if plan.tie is not None:
-        end = "stage" if several == 1 else "worker"
-        parts.append(f"{plan.tie.owner_name} of {end} {plan.tie.owner} lent to {end} {plan.tie.borrower}")
+    end = "stage" if several == 1 else "worker"
+    for owner, borrower in shape.links:
+        first, *more = (
+            tie.owner_name for tie in plan.ties if (tie.owner, tie.borrower) == (owner, borrower) and not tie.frozen
+        )
+        parts.append(f"{first}{f' and {len(more)} more' if more else ''} of {end} {owner} lent to {end} {borrower}")
     if world.device.type == "cpu" and "nccl" in (plan.settings.kvstore or ""):
         parts.append(f"--kvstore {plan.settings.kvstore} on a CPU: gradients are averaged without NCCL")
     said = make_synchroniser(plan.settings).says(shape.workers, world.num_pipelines)

@@ -20,10 +20,10 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.partition import cut_points, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.placement import Placement
+from pipeline.schedules.shape import TieLink
 from pipeline.settings import Settings
 from pipeline.simulation.emulation import parse_emulate
-from pipeline.stage.build import worker_with
-from pipeline.stage.tied import Tie
+from pipeline.stage.memory import bytes_by_link
 from pipeline.train.plan import samples_at_once
 
 EMULATED_BYTES = 8  # of a sample between two emulated stages
@@ -36,7 +36,7 @@ class StageCosts:
     """Of a micro-batch.
 
     blocks: of the whole model. counts: blocks per stage. seconds: by host, of each stage. input_bytes: as the first
-    stage gets it. tied: a parameter that two blocks share.
+    stage gets it. tied: the parameters that blocks share.
     recompute: forwards are run again, which `seconds` do not include. cores: of hosts whose workers share them.
     """
 
@@ -44,7 +44,7 @@ class StageCosts:
     counts: Sequence[int]
     seconds: Mapping[str, Sequence[Seconds]]
     input_bytes: int
-    tied: TiedSize | None = None
+    tied: Sequence[TiedSize] = ()
     recompute: bool = False
     cores: Mapping[str, SharedCores] = field(default_factory=dict)
 
@@ -56,17 +56,15 @@ class StageCosts:
     @property
     def parameter_bytes(self) -> tuple[int, ...]:
         """That each stage trains, and its replicas exchange: a tied parameter is its owner's."""
-        borrowed = {} if self.tied is None else {self.tied.borrower: self.tied.nbytes}
-        own = [block.parameter_bytes - borrowed.get(block.name, 0) for block in self.blocks]
+        own = [
+            block.parameter_bytes - sum(each.nbytes for each in self.tied if each.borrower == block.name)
+            for block in self.blocks
+        ]
         return tuple(sum(own[first:end]) for first, end in stage_ranges(self.counts))
 
-    def tie(self, workers: int) -> Tie | None:
-        """Where the two ends of the tied parameter are on different ones of so many workers."""
-        if self.tied is None:
-            return None
-        names, ends = [block.name for block in self.blocks], (self.tied.owner, self.tied.borrower)
-        owner, borrower = (worker_with(names.index(name), self.counts, workers=workers) for name in ends)
-        return None if owner == borrower else Tie(owner, borrower, *ends)
+    def link_bytes(self, workers: int) -> dict[TieLink, int]:
+        """What so many workers lend to each other of tied parameters."""
+        return bytes_by_link(self.tied, [block.name for block in self.blocks], self.counts, workers=workers)
 
 
 def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:

@@ -204,7 +204,7 @@ class OptimizerState:
         return kind in self.kinds or (self._keys is None and kind.startswith("optim."))
 
     def room(self, shapes: Shapes) -> dict[str, Tensor]:
-        parameters = {slot.name: index for index, slot in enumerate(self._stage.weights.slots)}
+        parameters = self._stage.weights.slot_of  # a tied parameter may be stored under any of its names
         memory = {}
         for name, shape in shapes.items():
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
@@ -214,13 +214,12 @@ class OptimizerState:
         return memory
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        states = {}
-        for slot, state in zip(self._stage.weights.slots, self._stage.optimizer_states, strict=True):
+        states = self._stage.optimizer_states
+        for state in states:
             state.clear()
-            states[slot.name] = state
         for name, tensor in tensors.items():
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
-            states[parameter][key] = tensor
+            states[self._stage.weights.slot_of[parameter]][key] = tensor
 
 
 class _Numbers:

@@ -172,7 +172,7 @@ class Trainer:
             reducer=self.replicas.reducer,
             mixer=self.replicas.mixer,
             guard=self.guard,
-            tie=self.plan.tie,
+            ties=self.plan.ties,
             wrap=partial(_slowed_down, device=device, straggler=straggler),
             look_ahead=look_ahead_of(self.stages),
             clock=self.clock,

@@ -47,6 +47,8 @@ class NcclCarrier:
 
     def send(self, tensor: Tensor, to: int, channel: str) -> None:
         """Sends once the computing stream has made `tensor`."""
+        if not tensor.nbytes:
+            return
         while self._pending and self._pending[0][0].is_completed():
             self._pending.popleft()
         edge = (self._worker, to, channel)
@@ -60,6 +62,8 @@ class NcclCarrier:
 
     def recv(self, layout: Layout, source: int, channel: str) -> Tensor:
         """Memory that the computing stream may use as soon as it gets to it."""
+        if not layout.nbytes:
+            return torch.empty(layout.shape, dtype=layout.dtype, device=self._device)
         edge = (source, self._worker, channel)
         stream = self._streams[edge]
         with torch.cuda.stream(stream):
