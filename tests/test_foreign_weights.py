@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import re
+import runpy
 from collections import OrderedDict
 from functools import partial
 
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import save_file, save_model
 from test_initial import IMAGES, bert, logits, ours, stages_of, start, tokens, transformers_model
 from torch import nn
 
 from pipeline.errors import UserError
+from pipeline.models import make_model
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.mxnet.params import named_as_mxnet, to_bytes
 from pipeline.train.weight_names import pair_names
@@ -209,3 +211,23 @@ def test_two_aliases_that_differ_are_refused_also_without_their_owner(tmp_path):
     torch.save(state, tmp_path / "w")
     with pytest.raises(UserError, match=r"2.weight and 4.weight differ"):
         start(model, (6,), tmp_path / "w")
+
+
+SHARING = """
+from torch import nn
+
+def net():
+    norm, layers = nn.BatchNorm1d(6), [nn.Linear(6, 6) for _ in range(3)]
+    layers[1].weight = layers[2].weight = layers[0].weight
+    return nn.Sequential(layers[0], nn.Tanh(), layers[1], norm, layers[2], norm)
+"""
+
+
+@pytest.mark.parametrize("counts", [(6,), (2, 1, 3)])
+def test_an_own_model_that_shares_tensors_loads_from_a_file_that_holds_each_once(tmp_path, counts):
+    (tmp_path / "mine.py").write_text(SHARING)
+    source = runpy.run_path(str(tmp_path / "mine.py"))["net"]()
+    source(POINTS)  # moves the running statistics
+    save_model(source, str(tmp_path / "w"))
+    model = make_model(f"{tmp_path / 'mine.py'}:net", example=(POINTS[0],))
+    assert_computes(start(model, counts, tmp_path / "w")[0], source.eval())

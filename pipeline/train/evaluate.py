@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from pipeline.cluster.world import World
 from pipeline.errors import UserError
+from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
@@ -30,6 +31,7 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
     if task.val is None:
         raise UserError("to validate takes samples: give data with a part for validation")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
+    task = replace(task, model=with_all_ties(task.model))
     others, say = FixedCollectives(world), say_on_rank_zero(world)
     counts = choose_cut(settings, task, others, say, profile=GivenProfile(settings, task, world.device))
     begun = find_begun_for_all(settings, others, samples=None)

@@ -219,8 +219,8 @@ class Names(NamedTuple):
 def names_of(model: LayeredModel) -> Names:
     """Return the names of a model's tensors, with the tied ones as pairs."""
     names = Names({}, {}, list(model.ties.items()))
+    first: dict[int, str] = {}
     for index, block in enumerate(model.blocks):
-        first: dict[int, str] = {}
         for local, tensor in skeleton(model, index).state_dict(keep_vars=True).items():
             name = block.prefix + local
             names.shapes[name], names.blocks[name] = tensor.shape, index
