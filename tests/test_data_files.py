@@ -68,11 +68,12 @@ def test_a_bert_config_is_read_with_all_keys_that_transformers_saves(save):
         (f'{{"vocab_size": {10**400}}}', "at most 10,000,000"),
         (f'{{"layer_norm_eps": {10**400}}}', "finite"),
         ('{"layer_norm_eps": NaN}', "finite"),
+        ('{"vocab_size": 9, "vocab_size": 8}', "vocab_size.*twice"),
         ('{"pruned_heads": {"0": [1]}}', "only {} can be built"),
         (json.dumps({"hidden_size": "x" * 9999}), "must be of type int"),
         ("{}" + " " * 17_000_000, "larger than the limit"),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_a_bert_config_past_the_limits_is_refused_in_a_short_line(text, message, tmp_path):
     (tmp_path / "config.json").write_text(text)

@@ -274,6 +274,14 @@ def test_a_fingerprint_tells_other_labels_from_rounding():
     assert same_labels(fingerprint(labelled(fractions)), fingerprint(labelled(fractions * (1 + 2e-7))))
 
 
+@pytest.mark.parametrize("kind", ["images", "tokens"])
+def test_a_built_in_data_set_is_not_wrapped_and_its_fingerprint_follows_its_labels(kind):
+    one, again, other = (datasets.load("synthetic", kind=kind, seed=seed) for seed in (0, 0, 1))
+    task = replace(tiny_task(), train=one.train, val=one.val)
+    assert with_seeded_samples(task, 0) is task
+    assert fingerprint(one.train) == fingerprint(again.train) != fingerprint(other.train)
+
+
 def compare(reference, mine):
     """Run the check on rank 0, then on rank 1, with the first one's value sent as JSON."""
     sent = []

@@ -124,7 +124,7 @@ def read_shape(spec: str) -> BertShape:
     where = "the inline BERT config" if inline else spec
     text = spec if inline else _read(spec)
     try:
-        config = parse_json(text)
+        config = parse_json(text, unique_keys=True)
     except ValueError as error:
         raise UserError(f"{where} is {error}") from None
     if not isinstance(config, dict):
