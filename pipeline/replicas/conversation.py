@@ -24,6 +24,7 @@ from pipeline.core.group import Group
 from pipeline.core.peers import Peer, is_server, named
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.arriving import Arriving
+from pipeline.replicas.carrier import Carrier
 from pipeline.replicas.mesh.talking import Talking
 from pipeline.sync.dialogue import (
     AskServers,
@@ -136,6 +137,7 @@ class Contacts:
     """How a stage reaches its replicas: whoever forms groups, and the wires to their members.
 
     stages: workers of a pipeline. shares: the part of this stage that each server keeps. copies: of everything there.
+    carrier: moves the tensors of a group's rounds in place of `wires`.
     """
 
     groups: Groups
@@ -146,6 +148,7 @@ class Contacts:
     stages: int = 1
     shares: tuple[float, ...] = ()
     copies: int = 1
+    carrier: Carrier | None = None
 
     @property
     def standing(self) -> Standing:
@@ -166,10 +169,11 @@ class Contacts:
             GroupBroken, Fenced, CoordinatorLost: as their docstrings say.
             PeerLost: a partner did not answer before the deadline.
         """
+        carrier: Carrier = self.carrier or self.wires
         match request:
             case Average(group, x, part):
                 self._check_live()
-                return self.wires.average(x, group.members, group.round, part=part, generations=group.generations)
+                return carrier.average(x, group.members, group.round, part=part, generations=group.generations)
             case Locate():
                 return self.standing
             case Join(step):
@@ -188,9 +192,9 @@ class Contacts:
         if isinstance(request, Broadcast):
             group = request.group
             members, generations = group.members, group.generations
-            return self.wires.broadcast_from(request.x, members, group.round, request.root, generations=generations)
+            return carrier.broadcast_from(request.x, members, group.round, request.root, generations=generations)
         generations = request.generations
-        theirs = self.wires.exchange(request.payloads, request.stream, request.number, generations=generations)
+        theirs = carrier.exchange(request.payloads, request.stream, request.number, generations=generations)
         if generations is None:  # else it is in a group, which was counted when it met
             came = [peer for peer, payload in theirs.items() if payload is not None]
             if came:

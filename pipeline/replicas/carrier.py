@@ -1,0 +1,60 @@
+"""The data plane of elastic replicas: what moves tensors between the members of a round.
+
+The TCP mesh (`mesh/talking.py`) is the default carrier. Control messages, state for joiners, parameter servers and
+whatever a background thread sends always use the mesh, whichever carrier serves the rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from torch import Tensor
+
+from pipeline.core.peers import Peer
+from pipeline.sync.dialogue import Payload
+
+
+class Carrier(Protocol):
+    """Moves the tensors of one replica's rounds. All members of a round make the same call, with ascending rounds.
+
+    `generations` are those of the members when their group was formed. Every method raises `GroupBroken` if a member
+    was lost since, and `PeerLost` if one does not answer before the deadline. No method writes its input.
+    """
+
+    def average(
+        self,
+        x: Tensor,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> Tensor:
+        """The mean of the members' x, (n,), in new memory on x's device.
+
+        It is summed in the order of `members`, in at least float32, divided, and rounded to x's dtype once, so all
+        members and all carriers get the same bits. `part` tells apart several tensors of one round.
+        """
+
+    def broadcast_from(
+        self,
+        x: Tensor,
+        members: Sequence[int],
+        round: int,
+        root: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> Tensor:
+        """The x of `root`, in new memory on x's device."""
+
+    def exchange(
+        self,
+        payloads: Mapping[Peer, Payload],
+        stream: str,
+        number: int | None = None,
+        *,
+        generations: Mapping[int, int] | None = None,
+    ) -> Mapping[Peer, Payload | None]:
+        """Give each peer its payload and return theirs, in new memory on the host or on this replica's device."""
