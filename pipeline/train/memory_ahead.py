@@ -29,6 +29,7 @@ from pipeline.stage.bare_optimizer import bare_optimizer
 from pipeline.stage.memory import WorkerMemory, memory_of
 from pipeline.stage.optimizer_state import STEP, state_keys
 from pipeline.stage.seeding import GENERATOR_LOCK
+from pipeline.sync.from_settings import momentum_comes_first
 from pipeline.train.footprint import footprint_of
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.optim import optimizer_of
@@ -162,6 +163,8 @@ def memories(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[Work
 
 def num_moments(settings: Settings) -> int:
     """How many values the optimiser keeps for every weight."""
+    if momentum_comes_first(settings):  # the synchroniser keeps it in the optimiser's place
+        return int(settings.momentum > 0)
     optimizer, _ = bare_optimizer(optimizer_of(settings), [nn.Parameter(torch.zeros(1))])
     known = state_keys(optimizer)
     return 1 if known is None else len(known - {STEP})
