@@ -34,8 +34,8 @@ def passive_neighbours(live: Sequence[int], pipeline: int) -> tuple[int, ...]:
 
 
 def correction(mine: Tensor, theirs: Tensor) -> Tensor:
-    """What each side adds to its weights after a swap."""
-    return (theirs - mine).mul_(0.5)
+    """What each side adds to its weights after a swap; `theirs` may be in host memory while `mine` is on a GPU."""
+    return (theirs.to(mine.device) - mine).mul_(0.5)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -37,6 +37,7 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
         raise UserError("--checkpoint and --export of several stages need processes; leave out --launcher threads")
     torch.set_num_threads(1)
     placement = world.placement
+    worlds = [_world_of(world, rank) for rank in range(placement.size)]
     transports = [
         transport
         for pipeline in range(placement.num_pipelines)
@@ -45,11 +46,14 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
             pipeline=pipeline,
             laps=settings.num_stages_per_worker,
             timeout_s=world.timeout_s,
+            devices=[each.device for each in worlds if each.pipeline == pipeline],
         )
     ]
 
     def work(rank: int) -> None:
-        train_rank(settings, task, _others_of(world, settings, rank), transports[rank])
+        if worlds[rank].device.type == "cuda":  # every thread has its own current device
+            torch.cuda.set_device(worlds[rank].device)
+        train_rank(settings, task, CoordinatedCollectives(worlds[rank], settings), transports[rank])
 
     run_together([partial(work, rank) for rank in range(placement.size)])
 
@@ -91,10 +95,9 @@ def is_consequence(error: BaseException) -> bool:
     return isinstance(error, Fenced | GroupBroken | TooFewReplicas) or is_secondary(error)
 
 
-def _others_of(world: World, settings: Settings, rank: int) -> CoordinatedCollectives:
+def _world_of(world: World, rank: int) -> World:
     placement = world.placement
     me = dataclasses.replace(
         world.identity, rank=rank, size=placement.size, local_rank=rank, local_size=placement.size, mpi=False
     )
-    one = World(me, placement, timeout_s=world.timeout_s, control=world.control)
-    return CoordinatedCollectives(one, settings)
+    return World(me, placement, timeout_s=world.timeout_s, control=world.control)

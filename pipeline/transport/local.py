@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from queue import Empty, Queue
 
+import torch
 from torch import Tensor
 
-from pipeline.transport.protocol import Tensors, Unbuffered, Who, channels_of
+from pipeline.transport.protocol import HOST_CHANNELS, Tensors, Unbuffered, Who, channels_of
 
 Queues = dict[tuple[int, int, str], "Queue[tuple[int, Tensors]]"]
 
 
 class LocalTransport(Unbuffered):
-    """One stage's end. Tensors are copied on the way, since the sender's graph still refers to its own."""
+    """One stage's end. Tensors are copied on the way, since the sender's graph still refers to its own.
 
-    def __init__(self, who: Who, queues: Queues, *, timeout_s: float) -> None:
-        self._who = who
+    Args:
+        device: where received tensors are put; None leaves them on the sender's device.
+    """
+
+    def __init__(self, who: Who, queues: Queues, *, timeout_s: float, device: torch.device | None = None) -> None:
+        self._who, self._device = who, device
         self._queues, self._timeout_s = queues, timeout_s
         self.bytes_sent = 0
 
@@ -33,7 +39,9 @@ class LocalTransport(Unbuffered):
             raise self._who.lost(source, channel, microbatch, self._timeout_s) from None
         if number != microbatch:
             raise self._who.wrong(source, channel, microbatch, number)
-        return tensors
+        if self._device is None or channel in HOST_CHANNELS:
+            return tensors
+        return tuple(tensor.to(self._device) for tensor in tensors)
 
     def flush(self) -> None:
         return None
@@ -47,11 +55,25 @@ def _copy(tensor: Tensor) -> Tensor:
 
 
 def local_transports(
-    workers: int, *, pipeline: int = 0, hosts: tuple[str, ...] = (), laps: int = 1, timeout_s: float = 300.0
+    workers: int,
+    *,
+    pipeline: int = 0,
+    hosts: tuple[str, ...] = (),
+    laps: int = 1,
+    timeout_s: float = 300.0,
+    devices: Sequence[torch.device] = (),
 ) -> list[LocalTransport]:
-    """One transport per worker, joined to each other; `laps`: stages that each of them holds."""
+    """One transport per worker, joined to each other; `laps`: stages that each of them holds.
+
+    `devices`: one per worker; without them, tensors stay on the sender's device.
+    """
     everybody = range(workers)
     queues: Queues = {
         (source, to, channel): Queue() for source in everybody for to in everybody for channel in channels_of(laps)
     }
-    return [LocalTransport(Who(worker, pipeline, hosts, laps), queues, timeout_s=timeout_s) for worker in everybody]
+    return [
+        LocalTransport(
+            Who(worker, pipeline, hosts, laps), queues, timeout_s=timeout_s, device=devices[worker] if devices else None
+        )
+        for worker in everybody
+    ]
