@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 from functools import cached_property, lru_cache
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -219,21 +219,19 @@ class RowPlan(Plan):
 
     Attributes:
         team: pipelines that share a ticket; `pipeline` is the place of this one among them.
+        keep_tail: samples that are left when the last row is split evenly go to its first batches, one each.
     """
 
     team: int = 1
+    keep_tail: bool = False
 
     @property
     def _teams(self) -> int:
         return self.pipelines // self.team
 
-    def _plan_of(self, batch: int) -> Plan:
-        values = {field.name: getattr(self, field.name) for field in fields(Plan)}
-        return Plan(**{**values, "pipeline": batch % self._teams * self.team + self.pipeline})
-
     @cached_property
     def _rows(self) -> Plan:
-        return self._plan_of(0)
+        return Plan(**_plan_values(self))
 
     @cached_property
     def batches_per_epoch(self) -> int:
@@ -254,18 +252,34 @@ class RowPlan(Plan):
     def _before(self, batch: int) -> int:
         return self._rows._before(batch // self._teams)
 
+    def _span(self, batch: int) -> tuple[int, int]:
+        """Where this pipeline's samples of a batch start in the order of the epoch, and how many they are."""
+        before, reader = self._before(batch), batch % self._teams * self.team + self.pipeline
+        length, longer = divmod(min(self.batch_size * self.pipelines, self.size - before), self.pipelines)
+        longer = longer if self.keep_tail else 0
+        return before + reader * length + min(reader, longer), length + (reader < longer)
+
+    def batch_length(self, batch: int) -> int:
+        return self._span(batch)[1]
+
     def indices(self, batch: int) -> list[int]:
-        return self._plan_of(batch).indices(batch // self._teams)
+        start, length = self._span(batch)
+        order = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
+        chosen: list[int] = order[start : start + length].tolist()
+        return chosen
 
     def name(self, microbatch: int) -> int:
         batch, part = divmod(microbatch, self.microbatches)
-        return self._plan_of(batch).name(batch // self._teams * self.microbatches + part)
+        return self.epoch(batch) * self.size + self._span(batch)[0] + self._bounds(batch, part)[0]
 
 
-def in_rows(plan: Plan, *, team: int = 1) -> RowPlan:
+def in_rows(plan: Plan, *, team: int = 1, keep_tail: bool = False) -> RowPlan:
     """The batches of all pipelines of `plan` as tickets, for its pipeline's place in a team of this size."""
-    values = {field.name: getattr(plan, field.name) for field in fields(Plan)}
-    return RowPlan(**{**values, "pipeline": plan.pipeline % team}, team=team)
+    return RowPlan(**{**_plan_values(plan), "pipeline": plan.pipeline % team}, team=team, keep_tail=keep_tail)
+
+
+def _plan_values(plan: Plan) -> dict[str, Any]:
+    return {field.name: getattr(plan, field.name) for field in fields(Plan)}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from pipeline.stage.kept_gradients import KeptGradients
+from pipeline.stage.optimizer_state import momenta
 from pipeline.stage.stage import Stage
 from pipeline.sync.protocol import Part
 
@@ -33,7 +34,7 @@ class StageVector:
         self._kept: Callable[[], list[Tensor]] = (
             keeper.kept if gradients and isinstance(keeper, KeptGradients) else list
         )
-        self._state: Callable[[], list[Tensor]] = stage.optimizer_tensors if state else list
+        self._state: Callable[[], list[Tensor]] = self._optimizer_state if state else list
         self._buffers = stage.floating_buffers() if buffers else []
         flats = stage.weights.newest.flats
         self._sizes = {dtype: flat.numel() for dtype, flat in flats.items()}
@@ -128,6 +129,16 @@ class StageVector:
             if name in parts:
                 part.copy_(parts[name])
         return x
+
+    def _optimizer_state(self) -> list[Tensor]:
+        """Momenta; zeros stand in for those of a parameter that was not used yet, which other replicas may have."""
+        leaves = self._stage.weights.newest.leaves
+        found = [momenta(state, leaf) for state, leaf in zip(self._stage.optimizer_states, leaves, strict=True)]
+        count = max(map(len, found), default=0)
+        filled = (
+            own or [torch.zeros_like(leaf) for _ in range(count)] for own, leaf in zip(found, leaves, strict=True)
+        )
+        return [tensor for tensors in filled for tensor in tensors]
 
     def _extras(self) -> list[Tensor]:
         return [*self._kept(), *self._state(), *self._buffers]

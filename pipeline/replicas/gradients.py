@@ -206,6 +206,11 @@ def _append_flags(bucket: _Bucket, count: int) -> Tensor:
     return bucket.flat[size:]
 
 
+def averages_gradients(sync: Synchroniser) -> bool:
+    """Whether every update uses a mean of the replicas' gradients, compressed or not; a vote is none."""
+    return sync.acts_on == {"gradients"} and not getattr(sync, "one_vote_each", False)
+
+
 class DialogueReducer:
     """Makes the gradients of an update by a synchroniser's dialogue (`Synchroniser.combine`), through the mesh.
 
@@ -222,6 +227,7 @@ class DialogueReducer:
         now: the time, of which is counted what is waited.
         find_unused_parameters: leave None as the gradient of parameters that no replica used, instead of zeros.
         uneven: whether batches of equally many samples may have different normalisers (`Criterion.uneven`).
+        ends_epoch: whether an update, from 1, is the last of an epoch, whose batches may differ in size.
     """
 
     def __init__(
@@ -237,9 +243,10 @@ class DialogueReducer:
         *,
         find_unused_parameters: bool = False,
         uneven: bool = True,
+        ends_epoch: Callable[[int], bool] = lambda step: False,
     ) -> None:
         self._parts = vector.parts if find_unused_parameters else ()
-        self._uneven = uneven
+        self._uneven, self._ends_epoch = uneven, ends_epoch
         self._weights, self._vector, self._sync, self._contacts = weights, vector, sync, contacts
         self._mixer = mixer
         self._early = None if early is None else early(self._send_early)
@@ -262,12 +269,12 @@ class DialogueReducer:
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """The mean of the normalisers, scalars, over those with whom the next update's gradients are combined.
 
-        So the plain mean of their gradients weights each by its samples. Equal batches need no exchange, and batches
-        are equal until a pipeline is lost: then a short one may meet a full one.
+        So the plain mean of their gradients weights each by its samples. Equal batches need no exchange; they can
+        differ at the end of an epoch, and in any update once a pipeline has been lost.
         """
-        if "parameters" in self._sync.acts_on:
+        if not averages_gradients(self._sync):
             return self._share_in_team(counts)
-        if not self._uneven and not any(self._contacts.groups.generations.values()):
+        if not (self._uneven or self._ends_epoch(self._step) or any(self._contacts.groups.generations.values())):
             return counts
         if self._uneven and not self._sync.joins:
             group = self._group = self._join()
@@ -282,7 +289,7 @@ class DialogueReducer:
             return counts
 
     def _share_in_team(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """Where replicas mix weights, only the members of a team average gradients."""
+        """Where replicas mix weights or vote, only the members of a team average gradients."""
         if not self._uneven or not isinstance(self._sync, BetweenTeams):
             return counts
         mean = converse(self._sync.mean_of_counts(torch.stack(counts)), self._contacts)
@@ -299,7 +306,8 @@ class DialogueReducer:
         finally:
             self._contacts.stats.spent(waiting_s=self._now() - started)
 
-    def finish(self) -> None:
+    def finish(self, decay_only: Collection[str] = ()) -> None:
+        """Leaves the combined gradients; the parameters in `decay_only` have one, but were not used here."""
         group, self._group = self._group, None
         if self._sync.joins:
             group = None  # it asks for one when it has said what the others need
@@ -309,7 +317,7 @@ class DialogueReducer:
         slots, gradients = self._weights.slots, self._weights.gradients
         there = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
         flat = self._vector.joined(there) if self._early is None else self._early.finish()
-        unused = [part for part in self._parts if part.name not in there]
+        unused = [part for part in self._parts if part.name not in there or part.name in decay_only]
         if self._beside is not None and not unused:  # else the update has to know first which parameters to skip
             self._take(self._begun(self._sync.combine(flat, self._step, group), flat, self._beside), ())
         else:

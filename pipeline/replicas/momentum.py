@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from pipeline.replicas.flat_state import StageVector
-from pipeline.stage.executor import Reducer
+from pipeline.replicas.gradients import DialogueReducer
 from pipeline.stage.stage import Stage
 
 BUFFER = "momentum_buffer"  # SGD's, which becomes b m + gradient in an update
@@ -79,15 +79,20 @@ class QuasiGlobalMomentum:
 class DecayFirstReducer:
     """Adds L2 weight decay to this replica's gradients before `reducer` combines them; otherwise it is `reducer`."""
 
-    def __init__(self, reducer: Reducer, stage: Stage, *, weight_decay: float) -> None:
+    def __init__(self, reducer: DialogueReducer, stage: Stage, *, weight_decay: float) -> None:
         self._reducer, self._stage, self._weight_decay = reducer, stage, weight_decay
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._reducer, name)
 
     def finish(self) -> None:
-        gradients, everywhere = self._stage.weights.gradients, self._stage.options.decay_norm_and_bias
-        for index, (gradient, leaf) in enumerate(zip(gradients, self._stage.weights.newest.leaves, strict=True)):
-            if gradient is not None and (everywhere or leaf.dim() > 1):
-                gradients[index] = gradient.add(leaf.detach(), alpha=self._weight_decay)
-        self._reducer.finish()
+        """A parameter that was not used here gets its decay too, so that the mean has all of it if another used it."""
+        weights, everywhere = self._stage.weights, self._stage.options.decay_norm_and_bias
+        unused = set()
+        for index, (gradient, leaf) in enumerate(zip(weights.gradients, weights.newest.leaves, strict=True)):
+            if everywhere or leaf.dim() > 1:
+                if gradient is None:
+                    gradient = torch.zeros_like(leaf)
+                    unused.add(weights.slots[index].name)
+                weights.gradients[index] = gradient.add(leaf.detach(), alpha=self._weight_decay)
+        self._reducer.finish(unused)

@@ -7,6 +7,7 @@ messages that its synchroniser sends anyway, so finding out costs no round trip.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import product
 from typing import Any, TypeVar
 
 import torch
@@ -85,10 +86,14 @@ class UnusedParameters:
 
     def restore_state(self, sync: Synchroniser) -> None:
         """Puts those copies back for the parameters that nobody used, so that `sync` skips them like the optimiser."""
-        state, unused, changed = sync.state() if self._saved else {}, set(self.parts), set[str]()
-        for (key, part), saved in self._saved.items():
-            if part in unused and key in state and not torch.equal(_of(state[key], part), saved):
-                _of(state[key], part).copy_(saved)
+        if not self._unused:
+            return
+        state, changed = sync.state(), set[str]()
+        for key, part in product(state, self.parts):
+            now = _of(state[key], part)
+            before = self._saved[key, part] if (key, part) in self._saved else torch.zeros_like(now)
+            if not torch.equal(now, before):
+                now.copy_(before)
                 changed.add(key)
         if any(sync.state()[key] is not state[key] for key in changed):  # it gave copies, not its live tensors
             sync.load_state(state)

@@ -51,6 +51,7 @@ class Signum(Plain):
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
     partners: Partners = "all"
     even: bool = True
+    one_vote_each: bool = True  # whatever its batch holds: gradients are not weighted by their samples
 
     def __init__(self, *, momentum: float = 0.9, afterwards: float = 0.0, count: Count | None = None) -> None:
         self._beta, self._afterwards, self._count = momentum, afterwards, count or majority

@@ -20,7 +20,7 @@ from pipeline.replicas.early_gradients import EarlyGradients, MakeEarly
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.fixed import FixedReplicas
 from pipeline.replicas.flat_state import StageVector
-from pipeline.replicas.gradients import DialogueReducer
+from pipeline.replicas.gradients import DialogueReducer, averages_gradients
 from pipeline.replicas.loop import Replicas
 from pipeline.replicas.mixers import Mixer, NothingToMix, ReceivingMixer
 from pipeline.replicas.momentum import (
@@ -59,7 +59,7 @@ def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Seg
     handed_out = isinstance(collectives, CoordinatedCollectives)
     share = plan.settings.team if handed_out else pipelines  # pipelines that do a ticket together
     sync = make_synchroniser(plan.settings)
-    rows = handed_out and sync.even and sync.acts_on == {"gradients"}  # they read what all-reduce reads
+    rows = handed_out and sync.even and averages_gradients(sync)  # all take part in the last update of an epoch
     cut = pipelines if rows else share
     own = data_plan(
         plan.settings,
@@ -71,7 +71,7 @@ def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Seg
         order=task.order or own_shares(plan.settings, task.train, pipelines=pipelines, team=share if handed_out else 1),
     )
     if rows:
-        own = in_rows(own, team=share)
+        own = in_rows(own, team=share, keep_tail=plan.settings.elastic)  # all-reduce reads what processes read
     segments = Segments(
         calendar=calendar,
         pipelines=pipelines // share,
@@ -190,7 +190,15 @@ def _make_reducer(
         return NoReducer()
     contacts, longest_s = collectives.assembly.contacts, MANY * collectives.world.timeout_s
     make = partial(
-        DialogueReducer, stage.weights, vector, sync, contacts, mixer, find_unused_parameters=True, uneven=uneven
+        DialogueReducer,
+        stage.weights,
+        vector,
+        sync,
+        contacts,
+        mixer,
+        find_unused_parameters=True,
+        uneven=uneven,
+        ends_epoch=lambda step: plan.calendar.ends_epoch(plan.calendar.batch_after(step)),
     )
     if momentum_comes_first(plan.settings):
         return cast(Reducer, DecayFirstReducer(make(), stage, weight_decay=plan.settings.weight_decay))
