@@ -113,6 +113,7 @@ def test_validation_averages_over_the_labels_that_count(tmp_path):
         {"sync": "signum"},
         {"sync": "ef21"},
         {"sync": "ef_sgd", "compress_together": 1000},
+        {"sync": "ef_sgd", "momentum_order": "before", "momentum": 0.0, "pipelines": 1},
         {"sync": "motef"},
         {"sync": "local_sgd", "local_steps": 1, "sync_momentum": "average"},
         {"sync": "dist_sync", "gc_type": "2bit"},

@@ -322,7 +322,7 @@ class DialogueReducer:
             self._take(self._begun(self._sync.combine(flat, self._step, group), flat, self._beside), ())
         else:
             combined, unused = self._combine(flat, group, unused)
-            if combined is not None and combined is not flat:
+            if combined is not None and (combined is not flat or decay_only):
                 self._take(combined, {part.name for part in unused})
         self._contacts.stats.spent(mixing_s=self._now() - met)
 
