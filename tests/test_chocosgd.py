@@ -203,7 +203,7 @@ def test_the_readme_command_is_choco_on_a_ring_with_signs() -> None:
         ("--optimizer sgd", "allreduce", None),
         ("--optimizer sgd --graph_topology torus", "d_psgd", None),
         ("--optimizer sgd --local_step 8", "local_sgd", None),
-        ("--optimizer ef_sign_sgd", "ef_sgd", "sign"),
+        ("--optimizer ef_sign_sgd", "ef_sign_sgd", "sign"),
         ("--optimizer dgc --comm_op top-k --keep_ratio 0.01", "dgc", "top-k:0.01"),
         (f"{CHOCO} compress_top_k --compress_ratio 0.99", "parallel_choco", "top-k:0.01"),
         (f"{CHOCO} top-k --keep_ratio 0.01", "parallel_choco", "top-k:0.01"),
