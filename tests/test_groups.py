@@ -220,9 +220,10 @@ def formed(scheduler: GroupScheduler, *events: Ready | Final | Left | Entered) -
 
 def test_after_a_final_average_all_stages_count_meetings_alike() -> None:
     scheduler = GroupScheduler(2, 2, Rules(policy="all"))
-    formed(scheduler, Final(0, 1), Final(1, 1), Ready(0, 0, 1), Ready(1, 0, 1))
+    formed(scheduler, *(Ready(stage, pipeline, 1) for stage in (0, 1) for pipeline in (0, 1)))
+    formed(scheduler, Final(0, 1), Final(1, 1), Ready(0, 0, 2), Ready(1, 0, 2))
     assert formed(scheduler, Final(1, 0), Left((0,))) == [(0, 1), (1,)], "0 is lost between the two stages' averages"
-    assert formed(scheduler, Entered(0), Ready(0, 1, 2), Ready(0, 0, 2)) == [(0, 1)]
+    assert formed(scheduler, Entered(0), Ready(0, 1, 3), Ready(0, 0, 3)) == [(0, 1)]
 
 
 def test_a_joiner_does_not_miss_the_final_average_in_place_of_a_meeting_of_a_lost_pipeline() -> None:
