@@ -123,7 +123,7 @@ def test_what_went_wrong_once_goes_right(story: str) -> None:
     assert not broken(Case.read(ONCE_WRONG[story]))
 
 
-@pytest.mark.parametrize("seed", [7000639, 7001093, 7001122, 7001265])
+@pytest.mark.parametrize("seed", [7000639, 7001093, 7001122, 7001265, 31013092])
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
     assert not broken(random_case(seed))
 

@@ -143,7 +143,8 @@ class HetPipe(OnServers):
         return False
 
     def renew(self, x: Tensor, step: int) -> Dialogue[Tensor]:
-        if self._base is None or self._clock is None or self._pushed is None:
+        # `_contains` alone is None if the first pull of the segment was cut short by a fence
+        if self._base is None or self._clock is None or self._pushed is None or self._contains is None:
             self._base = self._clock = yield from read_clock()
             weights = yield from self._served.start(x[: self._count])
             yield from self._note(x, self._base, begun=step)
