@@ -50,6 +50,7 @@ class Mixer:
         guard: held while weights change. background: where dialogues are carried out.
         momentum: what becomes of the optimiser's when weights were replaced by a mean.
         early: makes what hands gradients over while the backward runs, where updates are made elsewhere.
+        settle: waits until the pipeline's launched transfers are complete; called before a group is asked for.
 
     Attributes:
         step: updates that were made; a synchroniser's steps count from 1.
@@ -66,7 +67,9 @@ class Mixer:
         momentum: MomentumPolicy | None = None,
         early: MakeEarly | None = None,
         now: Callable[[], float] = perf_counter,
+        settle: Callable[[], object] = lambda: None,
     ) -> None:
+        self._settle = settle
         self._weights, self._sync, self._contacts, self._guard = weights, sync, contacts, guard
         self._background, self._momentum, self._now = background, momentum or KeepMomentum(), now
         self._policy = TIMINGS[sync.timing]
@@ -162,6 +165,8 @@ class Mixer:
         """For the group of the update that is to come."""
         scope = self._sync.scope(self.step + 1)
         grouped = scope is not None and self._sync.partners != "none"
+        if grouped:
+            self._settle()
         if grouped and self._sync.partners == "partial" and self._x.is_cuda:  # whose host runs ahead of it
             torch.cuda.current_stream(self._x.device).synchronize()
         self._asked = self._contacts.groups.ready(self.step + 1, scope or "") if grouped else None

@@ -8,7 +8,7 @@ more      1. everybody sends chunk i to member i  (reduce-scatter; member i adds
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 import torch
@@ -111,6 +111,14 @@ class Round:
         """The parts of these members as they came, (bytes,) uint8 each."""
         keys = [PartKey(sender, self._number, part, self._stream) for sender in senders]
         return self._mailbox.collect(keys, self._generations, deadline=self._deadline, probe=self._mesh.is_cut)
+
+    def peek(self, sender: int, part: int) -> Tensor | None:
+        """A member's part if it has come, (bytes,) uint8; it stays for `collect_bytes`."""
+        return self._mailbox.peek(PartKey(sender, self._number, part, self._stream))
+
+    def check(self, senders: Iterable[int]) -> None:
+        """Raise `GroupBroken` if one of these members is lost, or if a member has given the round up."""
+        self._mailbox.check([PartKey(sender, self._number, 0, self._stream) for sender in senders], self._generations)
 
     def give_up(self, lost: int) -> None:
         """Tells the others, who may wait for parts that will not come."""

@@ -233,6 +233,16 @@ class Mailbox:
                 if probe(sender):  # not under the lock: it takes others
                     self.cut(sender, members[sender], members[self.pipeline])
 
+    def peek(self, key: PartKey) -> Tensor | None:
+        """The part if it has come; it stays for `collect`."""
+        with self._changed:
+            return self._parts.get(key)
+
+    def check(self, keys: Iterable[PartKey], members: Mapping[int, int]) -> None:
+        """Raise what `collect` would if these parts were missing, without waiting."""
+        with self._changed:
+            self._check(keys, members)
+
     def _wait(self, missing: set[PartKey], seconds: float) -> bool:
         """Until all have come or something else has changed; False after so many seconds."""
         self._missing.append(missing)

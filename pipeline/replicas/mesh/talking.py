@@ -116,7 +116,7 @@ class Talking(ABC):
         if tuple(members) == (self.pipeline,):
             return x.clone()
         host = _flat_on_host(x)
-        with self._round(round, members, generations) as talk:
+        with self.open_round(round, members, generations) as talk:
             mean = talk.mean(host, part)
         return mean.to(x.device)
 
@@ -133,15 +133,15 @@ class Talking(ABC):
         """The root's x, in new memory. Arguments and errors as in `average`; the root outlives lost receivers."""
         if root == self.pipeline:
             host = _flat_on_host(x)
-            with self._round(round, members, None) as talk:
+            with self.open_round(round, members, None) as talk:
                 talk.send_to_others(host, 2 * part)
             return x.clone()
-        with self._round(round, members, generations) as talk:
+        with self.open_round(round, members, generations) as talk:
             (theirs,) = talk.collect([root], 2 * part, x)
         return theirs.to(x.device)
 
     @contextlib.contextmanager
-    def _round(
+    def open_round(
         self, number: int, members: Sequence[int], generations: Mapping[int, int] | None, stream: int = 0
     ) -> Iterator[Round]:
         """A round under way; the other members hear of it when it breaks here."""
@@ -178,7 +178,7 @@ class Talking(ABC):
         if number is None:
             return dict(zip(payloads, self.ask(list(payloads.items()), stream), strict=True))
         peers = list(payloads)
-        with self._round(number, sorted((self.pipeline, *peers)), generations, stream_id(stream)) as talk:
+        with self.open_round(number, sorted((self.pipeline, *peers)), generations, stream_id(stream)) as talk:
             for peer, payload in payloads.items():
                 talk.send_pieces(peer, 0, pack(payload))
             return dict(zip(peers, map(unpack, talk.collect_bytes(peers, 0)), strict=True))
