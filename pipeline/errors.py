@@ -79,3 +79,7 @@ class GroupBroken(RuntimeError):
 
 class TooFewReplicas(RuntimeError):
     """Fewer pipelines are left than --min-replicas asks for."""
+
+
+class DeadlockError(RuntimeError):
+    """Programs that cannot finish; the message names the action at which each one stands."""

@@ -64,6 +64,7 @@ class Job:
     criterion: Criterion = field(default_factory=Classification)
     batch: Callable[[int], tuple[Tensors, Tensors]] = classification_batch
     options: StageOptions = field(default_factory=StageOptions)
+    ordered: bool = False
     reducer: Callable[[Weights], Reducer] | None = None  # of every stage; None: there is one pipeline alone
 
     @property
@@ -96,6 +97,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
         accumulate=job.accumulate,
         norm=job.options.max_norm is not None or job.options.amp is torch.float16,
         ties=links_of(ties),
+        ordered=job.ordered,
         replicas=1 if job.reducer is None else 2,
     )
     schedule = SCHEDULES[job.schedule]

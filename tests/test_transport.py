@@ -1,9 +1,8 @@
 """One contract for every transport, over threads, a real MPI world and a real Gloo world; what it says is in
 transport_worker.py.
 
-Not tested here, for want of a GPU for every rank: `NcclCarrier` (its streams and groups; that headers and tensors keep
-step is tested with a carrier over Gloo in its place) and the pinned copies of `StagedTransport` (what it does to the
-order of messages is).
+`NcclTransport` runs here over Gloo groups; its streams, and the pinned copies of `StagedTransport`, are tested on the
+simulated GPU.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import torch
@@ -29,7 +28,6 @@ from pipeline.transport import resolve_backend
 from pipeline.transport.local import local_transports
 from pipeline.transport.protocol import HOST_CHANNELS, Layout, Who, dense, describe, layout_of, undescribe
 from pipeline.transport.staged import StagedTransport
-from pipeline.transport.torch_dist import _DistOutbox
 
 TESTS = Path(__file__).resolve().parent
 LIMIT_S = 200  # for a world that should take ten; the machine may be busy
@@ -296,4 +294,3 @@ def test_numbers_for_hosts_need_no_device(channel: str) -> None:
     assert not staged.events, "a copy from the device was made and waited for"
     (received,) = ThrottledTransport(there, stage=1, limits=limits).recv(0, channel, 0)
     assert torch.equal(received, torch.ones(2))
-    assert _DistOutbox(1, channel, cast(Any, "NCCL")).carrier is None and _DistOutbox(1, "A", cast(Any, "NCCL")).carrier

@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import combinations, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -289,12 +289,28 @@ def a_killed_peer_is_missed(world: World) -> None:
 
 
 def headers_and_carried_tensors_keep_step(world: World) -> None:
-    """The tensors travel by other means than the headers, as with NCCL."""
-    carried = replace(world, make=lambda **more: world.make(carried=True, **more))
-    messages_of_several_stages_do_not_mix(carried)
-    random_messages_arrive_as_they_were(carried)
-    a_short_last_batch_and_back(carried)
-    another_microbatch_than_expected_is_an_error(carried)
+    """NCCL's transport over Gloo groups, where every exchange holds up the host until it is complete."""
+    transport, peer = world.make(carried=True, laps=2), 1 - world.stage
+
+    def message(sender: int, number: int) -> tuple[Tensor, ...]:
+        images = torch.full((number + 1, 3, 2, 2), float(sender)).to(memory_format=torch.channels_last)
+        return (images, torch.arange(12).view(3, 4)[:, ::2], torch.empty(0), torch.tensor(True))[: number % 5]
+
+    for number in range(12 if world.stage < 2 else 0):
+        senders = ((0,), (1,), (0, 1))[number % 3]
+        channels = ("A", "W", "G1")[: 1 + number // 4]
+        for channel in channels if world.stage in senders else ():
+            transport.send(peer, channel, number, message(world.stage, number))
+        transport.exchange(peer, sends=world.stage in senders, receives=peer in senders)
+        for channel in reversed(channels) if peer in senders else ():
+            got = transport.recv(peer, channel, number)
+            assert all(torch.equal(*pair) for pair in zip(got, message(peer, number), strict=True))
+            assert not got or got[0].is_contiguous(memory_format=torch.channels_last)
+        transport.send(peer, "N", number, (torch.tensor([number]),))  # needs no exchange
+        assert transport.recv(peer, "N", number)[0].tolist() == [number]
+    transport.flush()
+    world.barrier()
+    transport.close()
 
 
 def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
@@ -391,35 +407,11 @@ def mpi_world() -> World:
     return World(world.rank, make, world.Barrier, time.process_time)
 
 
-class GlooCarrier:
-    """Stands in for NcclCarrier: every tensor as a message of its own, whatever its layout, under another tag."""
-
-    def __init__(self, group: Any, channels: list[str]) -> None:
-        self._group, self._sent = group, []
-        self._tags = {channel: 99 + number for number, channel in enumerate(channels)}
-
-    def send(self, tensor: Tensor, to: int, channel: str) -> None:
-        if tensor.nbytes:
-            flat = torch.as_strided(tensor, (tensor.numel(),), (1,)).detach().view(torch.uint8)
-            self._sent.append((self._group.send([flat], to, self._tags[channel]), flat))
-
-    def recv(self, layout: Any, source: int, channel: str) -> Tensor:
-        tensor = torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype)
-        if tensor.nbytes:
-            flat = torch.as_strided(tensor, (tensor.numel(),), (1,)).view(torch.uint8)
-            self._group.recv([flat], source, self._tags[channel]).wait()
-        return tensor
-
-    def flush(self) -> None:
-        for work, _ in self._sent:
-            work.wait()
-
-
 def gloo_world(folder: Path) -> World:
     import torch.distributed as dist
 
-    from pipeline.transport.nccl import greet
-    from pipeline.transport.protocol import Who, channels_of
+    from pipeline.transport.nccl import NcclPeer, NcclTransport
+    from pipeline.transport.protocol import Who
     from pipeline.transport.torch_dist import TorchTransport
 
     stage, stages = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -429,10 +421,15 @@ def gloo_world(folder: Path) -> World:
 
     def make(*, timeout_s: float = 30.0, oversubscribed: bool = True, laps: int = 1, carried: bool = False) -> Any:
         group = dist.new_group(list(range(stages)))
-        if carried and stage < 2:
-            greet(group, source=1, to=0, device=torch.device("cpu"))
-        carrier: Any = GlooCarrier(group, channels_of(laps)) if carried else None
-        return TorchTransport(group, who=Who(stage, 4, HOSTS, laps), timeout_s=timeout_s, carrier=carrier)
+        who = Who(stage, 4, HOSTS, laps)
+        host = TorchTransport(group, who=who, timeout_s=timeout_s)
+        if not carried:
+            return host
+        pairs = {pair: dist.new_group(list(pair)) for pair in combinations(range(stages), 2)}
+        peers = {sum(pair) - stage: NcclPeer(each, sum(pair) - stage) for pair, each in pairs.items() if stage in pair}
+        transport = NcclTransport(host, peers, who=who, device=torch.device("cpu"), timeout_s=timeout_s)
+        transport.warm_up()
+        return transport
 
     def barrier() -> None:
         """Over the store, since a scenario may have broken connections."""

@@ -161,6 +161,10 @@ class World:
         self._visits: Counter[str] = Counter()
 
     @property
+    def is_connected(self) -> bool:
+        return self._connected
+
+    @property
     def is_last_stage(self) -> bool:
         return self.stage == self.num_stages - 1
 

@@ -35,6 +35,7 @@ class Traits:
     for. ends_graph: the gradients of the weights are complete, and an update may follow.
     sends, receives: the channel of its message; hop: how many stages further on its other end is, 0 for that of a tie.
     meets: the "replicas" of its worker, or all workers of its "pipeline", who do the same together.
+    launches_sends, launches_receives: it is an exchange, which launches the device transfers between two workers.
     """
 
     computes: bool = False
@@ -48,12 +49,18 @@ class Traits:
     receives: str = ""
     hop: int = 0
     meets: str = ""
+    launches_sends: bool = False
+    launches_receives: bool = False
     box: Box = OTHER
 
     @property
     def needs_others(self) -> bool:
         """Whether it lasts until others have done their part; mixing with replicas, too, waits for the last of them."""
         return self.waits or self.holds_device
+
+    @property
+    def is_exchange(self) -> bool:
+        return self.launches_sends or self.launches_receives
 
     @property
     def is_tied(self) -> bool:
@@ -101,6 +108,10 @@ class Op(str, Enum):
     RECV_TIED_GRADIENT = "RT", Traits(receives="T", waits=True)
     SEND_TIED_WEIGHT = "SW", Traits(sends="W")  # of a parameter that another worker borrows
     RECV_TIED_WEIGHT = "RW", Traits(receives="W", waits=True)
+    # under NCCL: launch the transfers to a peer, from it, or both (`schedules/launch_order.py`)
+    EXCHANGE_SEND = "XS", Traits(launches_sends=True)
+    EXCHANGE_RECV = "XR", Traits(launches_receives=True)
+    EXCHANGE_BOTH = "XB", Traits(launches_sends=True, launches_receives=True)
 
     __hash__ = str.__hash__  # the enum's own is a Python-level call in the hot loop
 
@@ -110,6 +121,7 @@ class Action(NamedTuple):
 
     stage: that it concerns; None where it concerns all that the worker holds, which is one stage as a rule.
         The transfer of tied parameters has the number of its link here, and None for link 0.
+        An exchange has its peer here, and as `microbatch` the number of exchanges that the two have made before.
     """
 
     op: Op
@@ -123,6 +135,12 @@ class Action(NamedTuple):
     def link(self) -> int:
         """Of a transfer of tied parameters: its place in `Shape.links`."""
         return self.stage or 0
+
+    @property
+    def peer(self) -> int:
+        """Of an exchange: the other worker."""
+        assert self.stage is not None
+        return self.stage
 
     def stage_on(self, worker: int) -> int:
         """The stage that it concerns when `worker` does it: the only one of a worker is called like the worker."""

@@ -62,7 +62,10 @@ class FixedReplicas:
         )
 
     def meet(self, held: Held) -> None:
-        """The same seed has given all the same weights."""
+        """The same seed has given all the same weights; NCCL is set up now, not amid the transfers of a step."""
+        world = self._collectives.world
+        if self._pipelines > 1 and world.uses_nccl:
+            dist.all_reduce(torch.zeros(1, device=world.device), group=self._collectives.column())
 
     def coming_back(self) -> AbstractContextManager[None]:
         return nullcontext()

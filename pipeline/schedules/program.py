@@ -10,10 +10,11 @@ versions of the weights there are.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from pipeline.core.actions import Action, Op
+from pipeline.schedules.launch_order import launch_order, most_received_ahead, with_exchanges
 from pipeline.schedules.orders import Program, Schedule, one_forward_one_backward
 from pipeline.schedules.passes import (
     with_borrowed_weights,
@@ -25,7 +26,7 @@ from pipeline.schedules.passes import (
     with_transfers,
     with_updates,
 )
-from pipeline.schedules.shape import Shape
+from pipeline.schedules.shape import Partner, Shape
 
 
 def updates_of(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) -> Program:
@@ -43,6 +44,34 @@ def program(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) 
     >>> render(program(SCHEDULES["pipedream"], Shape(stages=2), 1, range(2)))
     'RA0 L0 F0 B0 SG0 U0 RA1 L1 F1 B1 SG1 U1'
     """
+    return _in_launch_order(lambda each: _unordered(schedule, shape, each, feed), shape, worker)
+
+
+def programs(schedule: Schedule, shape: Shape, feed: Sequence[int]) -> list[list[Action]]:
+    """`program` of every worker, written out; the shared order is worked out once for all."""
+    unordered = [_unordered(schedule, shape, worker, feed) for worker in range(shape.workers)]
+    if not shape.ordered:
+        return [list(each) for each in unordered]
+    found: list[list[Action]] = [[] for _ in unordered]
+    for worker, action in launch_order(unordered, shape):
+        found[worker].append(action)
+    return found
+
+
+def receive_buffers(schedule: Schedule, shape: Shape, worker: int, feed: Sequence[int]) -> Mapping[Partner, int]:
+    """How many messages of each peer and channel an ordered program holds at most before it uses them."""
+    return most_received_ahead(
+        [_unordered(schedule, shape, each, feed) for each in range(shape.workers)], worker, shape
+    )
+
+
+def _in_launch_order(program_of: Callable[[int], Program], shape: Shape, worker: int) -> Program:
+    if not shape.ordered or shape.workers == 1:
+        return program_of(worker)
+    return with_exchanges([program_of(each) for each in range(shape.workers)], worker, shape)
+
+
+def _unordered(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) -> Program:
     order = updates_of(schedule, shape, worker, feed)
     for link, (owner, borrower) in enumerate(shape.links):  # sends first: two workers may borrow from each other
         if worker == borrower:
@@ -65,7 +94,9 @@ def program(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) 
 def forward_only(shape: Shape, worker: int, feed: Sequence[int]) -> Program:
     """Evaluation: the same 1F1B order, where a backward is only a receipt, so that no worker runs far ahead."""
     whole = replace(shape, microbatches=len(feed))
-    return with_transfers(one_forward_one_backward(worker, whole, feed), worker, shape)
+    return _in_launch_order(
+        lambda each: with_transfers(one_forward_one_backward(each, whole, feed), each, shape), shape, worker
+    )
 
 
 def edges(schedule: Schedule, shape: Shape) -> frozenset[tuple[int, int, str]]:

@@ -45,6 +45,7 @@ class Shape:
     two mixings of weights with other replicas, 0 for none; mixed: updates that were made before; first_come: whether
     partners are those who are ready at the same time. paced: forwards may have to wait. norm: agree on the gradient's
     norm before updates. ties: the links over which tied parameters travel; tie: the same where there is one.
+    ordered: programs launch all device transfers in one shared order (`launch_order.py`).
     """
 
     stages: int
@@ -61,6 +62,7 @@ class Shape:
     norm: bool = False
     tie: TieLink | None = None
     ties: tuple[TieLink, ...] = ()
+    ordered: bool = False
 
     def __post_init__(self) -> None:
         if self.stages % self.stages_per_worker:

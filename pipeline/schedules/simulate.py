@@ -2,6 +2,9 @@
 
 The programs are the very ones that the executor carries out. Sends never block; a receive waits for its message; a
 reduction waits for the same reduction of every replica; a norm waits for all workers of its pipeline.
+
+Programs for NCCL run under the strictest model, `blocking`: a message moves only in an exchange, which holds both
+workers until both are there, and a backward that starts an all-reduce holds its worker until all replicas have begun.
 """
 
 from __future__ import annotations
@@ -12,19 +15,18 @@ from dataclasses import dataclass, field
 
 from pipeline.core.actions import Action, Op
 from pipeline.core.trace import Span
+from pipeline.errors import DeadlockError
 from pipeline.schedules.orders import Program, Schedule
-from pipeline.schedules.program import program
+from pipeline.schedules.program import programs as programs_of
 from pipeline.schedules.shape import Shape
+
+__all__ = ["Cost", "DeadlockError", "MessageKey", "Seat", "meeting_of", "met", "simulate", "validate", "way_of"]
 
 Seat = tuple[int, int]  # (pipeline, worker)
 Cost = Callable[[int, int, Action], float]  # (pipeline, worker, action) -> seconds
 MessageKey = tuple[
     int, str, int
 ]  # of a message: its pipeline, its channel, and which boundary between stages it crosses
-
-
-class DeadlockError(RuntimeError):
-    """Programs that cannot finish; the message names the action at which each one stands."""
 
 
 def _free(pipeline: int, worker: int, action: Action) -> float:
@@ -43,10 +45,14 @@ class _Runner:
 
     def advance(self) -> None:
         self.at = next(self.actions, None)
-        self.holds_several |= self.at is not None and self.at.stage is not None and not self.at.op.traits.is_tied
+        self.holds_several |= self.at is not None and self.at.stage is not None and not _names_no_stage(self.at)
 
     def __str__(self) -> str:
         return f"{'worker' if self.holds_several else 'stage'} {self.place[1]}"
+
+
+def _names_no_stage(action: Action) -> bool:
+    return action.op.traits.is_tied or action.op.traits.is_exchange
 
 
 @dataclass
@@ -88,6 +94,9 @@ class _Run:
         queue.popleft()
         return sent_at + self.travel(*worker.place, action)
 
+    def send(self, worker: _Runner, action: Action) -> None:
+        self.messages.setdefault(way_of(worker.place, action), deque()).append((worker, action, worker.clock))
+
     def step(self, worker: _Runner) -> bool:
         """Carries out the action that `worker` stands at, if nothing holds it; says whether it did."""
         action = worker.at
@@ -102,11 +111,49 @@ class _Run:
             self.meetings.setdefault(meeting, {})[worker.place] = start
         worker.clock = start + self.cost(*worker.place, action)
         if action.op.traits.sends:
-            queue = self.messages.setdefault(way_of(worker.place, action), deque())
-            queue.append((worker, action, worker.clock))
+            self.send(worker, action)
         self.spans.append(Span(*worker.place, action, start, worker.clock))
         worker.advance()
         return True
+
+
+@dataclass
+class _BlockingRun(_Run):
+    """The same, where a message is held by its sender until both ends are at an exchange."""
+
+    shape: Shape = field(kw_only=True)
+    held: dict[tuple[Seat, int], list[Action]] = field(default_factory=dict)  # by sender and peer
+    released: dict[Seat, float] = field(default_factory=dict)  # whose exchange has taken place, and when
+
+    def ready_at(self, worker: _Runner, action: Action) -> float | None:
+        if action.op.traits.is_exchange:
+            return self.released.pop(worker.place) if worker.place in self.released else self._exchange(worker, action)
+        if action.op is Op.OPEN_REDUCE:
+            arrived = self.meetings.setdefault((action.op, worker.place[1], action.microbatch), {})
+            arrived[worker.place] = worker.clock
+            return max(arrived.values()) if len(arrived) * self.shape.workers == len(self.workers) else None
+        return super().ready_at(worker, action)
+
+    def send(self, worker: _Runner, action: Action) -> None:
+        partner = self.shape.partner(action, worker.place[1])
+        assert partner is not None
+        self.held.setdefault((worker.place, partner.worker), []).append(action)
+
+    def _exchange(self, worker: _Runner, action: Action) -> float | None:
+        peer = self.workers[worker.place[0], action.peer]
+        theirs = peer.at
+        if theirs is None or not theirs.op.traits.is_exchange or theirs.peer != worker.place[1]:
+            return None
+        if peer.place in self.released:  # it has yet to leave the exchange before
+            return None
+        now = self.released[peer.place] = max(worker.clock, peer.clock)
+        for sender, sending, receiving in ((worker, action, theirs), (peer, theirs, action)):
+            messages = self.held.pop((sender.place, sending.peer), [])
+            if not bool(messages) == sending.op.traits.launches_sends == receiving.op.traits.launches_receives:
+                raise DeadlockError(f"{worker} at {action} finds {theirs} of {peer}")
+            for sent in messages:
+                self.messages.setdefault(way_of(sender.place, sent), deque()).append((sender, sent, now))
+        return now
 
 
 def meeting_of(place: Seat, action: Action) -> tuple[Op, int, int]:
@@ -133,17 +180,28 @@ def way_of(place: Seat, action: Action) -> MessageKey:
 
 
 def simulate(
-    programs: Mapping[Seat, Program], *, cost: Cost = _free, travel: Cost = _free, early: bool = False
+    programs: Mapping[Seat, Program],
+    *,
+    cost: Cost = _free,
+    travel: Cost = _free,
+    early: bool = False,
+    blocking: Shape | None = None,
 ) -> list[Span]:
     """Runs the programs to their end and returns what happened when, in virtual seconds.
 
     `travel`: how long after its sender is through a message is there, by the action that receives it. `early`: sums
-    over replicas travel as soon as all have opened them, before the backward that they are of.
+    over replicas travel as soon as all have opened them, before the backward that they are of. `blocking`: the shape
+    of programs with exchanges, to be run with sends that block.
 
     Raises:
         DeadlockError: programs that wait for each other for ever, messages out of order or never received.
     """
-    world = _Run({place: _Runner(place, actions) for place, actions in programs.items()}, cost, travel, early)
+    workers = {place: _Runner(place, actions) for place, actions in programs.items()}
+    world = (
+        _Run(workers, cost, travel, early)
+        if blocking is None
+        else _BlockingRun(workers, cost, travel, early, shape=blocking)
+    )
     for worker in world.workers.values():
         worker.advance()
     moving = True
@@ -174,7 +232,7 @@ def validate(schedule: Schedule, shape: Shape, microbatches: int) -> None:
     """Runs all programs of a job against each other with every cost 0, before any process group exists.
 
     `microbatches`: how many each pipeline would process; a long run is judged by its first and last few batches,
-    since the programs repeat themselves in between.
+    since the programs repeat themselves in between. An `ordered` shape is proved with sends that block.
 
     Raises:
         DeadlockError: programs that cannot finish.
@@ -183,4 +241,5 @@ def validate(schedule: Schedule, shape: Shape, microbatches: int) -> None:
     few = (4 * shape.stages // batch + 3) * batch
     count = microbatches if microbatches <= 2 * few else few + microbatches % batch
     places = [(pipeline, worker) for pipeline in range(shape.replicas) for worker in range(shape.workers)]
-    simulate({place: program(schedule, shape, place[1], range(count)) for place in places})
+    programs = programs_of(schedule, shape, range(count))
+    simulate({place: iter(programs[place[1]]) for place in places}, blocking=shape if shape.ordered else None)

@@ -24,7 +24,7 @@ class Straggler:
 
     Args:
         seed: of the pauses.
-        synchronize: waits until the device is idle; None where the host computes.
+        synchronize: waits for the compute stream, not for transfers beside it; None where the host computes.
         release: lets go what is ready to be sent, before a pause; for transports that do so only when they are called.
         began: when training began, on `clock`; by default at the first op.
         waited: seconds that the op under way has waited for weights: a slow worker waits no longer.
@@ -98,5 +98,5 @@ def make_straggler(
     """The straggler of this worker; None if the profile leaves it alone."""
     if not profile.slows(place):
         return None
-    synchronize = (lambda: torch.cuda.synchronize(device)) if device.type == "cuda" else None
+    synchronize = torch.cuda.current_stream(device).synchronize if device.type == "cuda" else None
     return Straggler(profile, place, seed=seed, clock=clock, synchronize=synchronize, release=release, waited=waited)

@@ -103,6 +103,12 @@ class ThrottledTransport:
         if left_ns > 0:
             self._wait(left_ns / 1e9)
 
+    def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
+        self._inner.exchange(peer, sends=sends, receives=receives)
+
+    def settle(self) -> None:
+        self._inner.settle()
+
     def release(self) -> None:
         self._inner.release()
 

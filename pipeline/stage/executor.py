@@ -174,6 +174,7 @@ class Executor:
         self._lent = _names_by_link(ties if tie is None else stage.ties or (tie,), shape)
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
+        self._ordered = shape.ordered
         self._mail = mail_of(position, shape)
         self.logbook = Logbook(position, shape)
         self._apply = True
@@ -239,7 +240,7 @@ class Executor:
         record, updated = self.hooks.record, self.hooks.updated
         update = Op.UPDATE  # a look at an enum is a call in older versions of Python
         begin = self.logbook.begun.append
-        for action in self._announced(program):
+        for action in self._exchanged(program) if self._ordered else self._announced(program):
             op = action.op
             start = perf_counter()
             begin((action, start))
@@ -267,6 +268,19 @@ class Executor:
         in_flight = self.stage.in_flight
         books = {name: numbers for mail in self._mail.values() for name, numbers in mail.left().items()}
         return books | ({"in flight": in_flight} if in_flight else {})
+
+    def _exchanged(self, program: Program) -> Program:
+        """Carries out the exchanges of an ordered program, which traces leave out, and yields its other actions.
+
+        It must not read ahead: that may wait for a batch number which the first stage sends only after an exchange.
+        """
+        for action in program:
+            traits = action.op.traits
+            if traits.is_exchange:
+                self.logbook.begun.append((action, perf_counter()))
+                self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
+            else:
+                yield action
 
     def _announced(self, program: Program) -> Program:
         """The same actions, each when those some way ahead are known: the transport hears which messages will come."""
@@ -365,7 +379,11 @@ class Executor:
         for link, (owner, borrower) in enumerate(self._links):
             if self.position == owner:
                 self._send_tied_weight(Action(Op.SEND_TIED_WEIGHT, number, link))
+                if self._ordered:
+                    self.transport.exchange(borrower, sends=True, receives=False)
             elif self.position == borrower:
+                if self._ordered:
+                    self.transport.exchange(owner, sends=False, receives=True)
                 self._recv_tied_weight(Action(Op.RECV_TIED_WEIGHT, number, link))
 
     def _evaluate(self, action: Action) -> None:

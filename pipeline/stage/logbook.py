@@ -35,8 +35,9 @@ class Logbook:
         """Who has to do something before this action can end; "" where nobody else has a part in it."""
         traits, shape = action.op.traits, self._shape
         partner = shape.partner(action, self._worker)
-        if partner is not None:
-            return f"{'stage' if shape.stages == shape.workers else 'worker'} {partner.worker}"
+        if partner is not None or traits.is_exchange:
+            worker = action.peer if partner is None else partner.worker
+            return f"{'stage' if shape.stages == shape.workers else 'worker'} {worker}"
         if traits.meets == "pipeline":
             return "the other stages"
         return "other pipelines" if traits.needs_others else ""

@@ -11,15 +11,15 @@ communication   ┘ messages on their way, and all that the synchroniser remembe
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 
-from pipeline.core.actions import Op
+from pipeline.core.actions import Action, Op
 from pipeline.core.footprint import ALONE, Footprint
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
-from pipeline.schedules.program import peak_versions, updates_of, worth_recomputing
-from pipeline.schedules.shape import Shape, TieLink, worker_of
+from pipeline.schedules.program import peak_versions, receive_buffers, updates_of, worth_recomputing
+from pipeline.schedules.shape import Partner, Shape, TieLink, worker_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,13 +107,14 @@ def memory_of(
     links = bytes_by_link(tied, [cost.name for cost in costs], counts, workers=shape.workers)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
     lent += sum((1 + (not schedule.splits_batches)) * nbytes for (_, to), nbytes in links.items() if to == worker)
+    ahead = _received_ahead(held, links, schedule, steady, worker, feed) if shape.ordered else 0
     return WorkerMemory(
         weights=weights + sum(each.nbytes for each in borrowed),
         versions=(versions - 1) * weights,
         optimiser=moments * weights,
         gradients=gradients,
         activations=activations,
-        communication=_messages(held, shape) + lent + round(exchanged),
+        communication=_messages(held, shape) + lent + ahead + round(exchanged),
     )
 
 
@@ -167,6 +168,25 @@ def _moments(
         elif action.op is Op.UPDATE:
             yield action.op, sum(held[each].weights for each in graded), others
             graded.clear()
+
+
+def _received_ahead(
+    held: dict[int, _HeldStage],
+    links: Mapping[TieLink, int],
+    schedule: Schedule,
+    shape: Shape,
+    worker: int,
+    feed: range,
+) -> int:
+    """Bytes of the buffers that NCCL's receives fill ahead of their use, beyond the one that every channel has."""
+    sizes: dict[Partner | None, int] = {}
+    for name, stage in shape.stages_of(worker).items():
+        sizes[shape.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)] = held[stage].entering
+        sizes[shape.partner(Action(Op.RECV_GRADIENT, 0, name), worker)] = held[stage].leaving
+    sizes |= {Partner(borrower, "T"): nbytes for (owner, borrower), nbytes in links.items() if owner == worker}
+    sizes |= {Partner(owner, "W"): nbytes for (owner, borrower), nbytes in links.items() if borrower == worker}
+    buffers = receive_buffers(schedule, shape, worker, feed)
+    return sum((count - 1) * sizes.get(partner, 0) for partner, count in buffers.items())
 
 
 def _messages(held: dict[int, _HeldStage], shape: Shape) -> int:

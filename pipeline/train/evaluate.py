@@ -13,11 +13,11 @@ from pipeline.settings import Settings
 from pipeline.train.data_check import check_same_data
 from pipeline.train.given_profile import GivenProfile
 from pipeline.train.outputs import outputs_of, try_outputs
-from pipeline.train.plan import Task, plan_run
+from pipeline.train.plan import Task, plan_run, with_launch_order
 from pipeline.train.pooling import with_trained_pooling
 from pipeline.train.run import choose_cut, export, find_begun_for_all, say_on_rank_zero, start_from
 from pipeline.train.trainer import Trainer
-from pipeline.transport import choose_transport
+from pipeline.transport import choose_transport, needs_launch_order
 
 
 def evaluate(settings: Settings, task: Task, world: World) -> None:
@@ -38,6 +38,7 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
     settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=say, begun=begun)
     others.connect()
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     check_same_data(task, others)
     outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
     try_outputs([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)

@@ -162,7 +162,7 @@ def plan_run(
         calendar = replace(calendar, agrees=False)
     check_parts(settings, task, elastic=elastic)
     shape = _shape(settings, counts, data, calendar, ties=ties, pipelines=pipelines, elastic=elastic)
-    validate(schedule, shape, (calendar.total_batches - calendar.start) * settings.num_microbatches)
+    _prove(schedule, shape, calendar)
     if shape.norm and not schedule.splits_batches and shape.workers > 1:
         say(f"--pipeline {schedule.name} agrees on a norm at every update: stages wait for each other")
     return RunPlan(
@@ -176,6 +176,19 @@ def plan_run(
         least=least,
         begun=begun,
     )
+
+
+def _prove(schedule: Schedule, shape: Shape, calendar: Calendar) -> None:
+    validate(schedule, shape, (calendar.total_batches - calendar.start) * shape.microbatches)
+
+
+def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
+    """The plan with or without NCCL's shared order of transfers; with it, proved again with sends that block."""
+    if ordered == plan.shape.ordered:
+        return plan
+    plan = replace(plan, shape=replace(plan.shape, ordered=ordered))
+    _prove(plan.schedule, plan.shape, plan.calendar)
+    return plan
 
 
 def check_parts(settings: Settings, task: Task, *, elastic: bool) -> None:

@@ -49,14 +49,14 @@ from pipeline.train.measuring import costs_to_cut_by, device_costs, measure
 from pipeline.train.memory_ahead import check_memory, say_memory
 from pipeline.train.optim import scaled
 from pipeline.train.outputs import Output, outputs_of, rescue_weights, try_outputs
-from pipeline.train.plan import EVEN, RunPlan, Task, plan_run
+from pipeline.train.plan import EVEN, RunPlan, Task, plan_run, with_launch_order
 from pipeline.train.pooling import export_metadata, with_trained_pooling
 from pipeline.train.preflight import check_weights
 from pipeline.train.resuming import Begun, find_begun
 from pipeline.train.seeded_samples import with_seeded_samples
 from pipeline.train.threads import run_threads
 from pipeline.train.trainer import Trainer
-from pipeline.transport import choose_transport
+from pipeline.transport import choose_transport, needs_launch_order
 from pipeline.transport.protocol import Transport
 
 Say = Callable[[str], None]
@@ -116,6 +116,7 @@ def look_ahead(settings: Settings, task: Task, world: World, *, elastic: bool) -
     profile = GivenProfile(settings, task, world.device)
     counts = cut_alone(settings, task, world) or _balanced(settings, task, world, print_line, profile=profile)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=print_line, elastic=elastic)
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     print_line(describe_run(plan, world))
     say_memory(plan, task, world, print_line, profile=profile, elsewhere="HETURUN_ELSEWHERE" in os.environ)
 
@@ -136,9 +137,11 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     plan = plan_run(
         settings, task, counts, pipelines=world.num_pipelines, say=say, elastic=others.outlives_this, begun=begun
     )
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     say(describe_run(plan, world))
     check_memory(plan, task, world, print_line, profile=profile)
     others.connect()
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
     check_same_data(task, others)
     if not others.late:  # else the others are training already, and what they need is there
         outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)

@@ -1,6 +1,6 @@
 """Ways of moving tensors between workers; `choose_transport` picks one for a rank, and every rank of a job the same.
 
-GPUs of their own            NCCL, headers over Gloo
+GPUs of their own            NCCL, in an order that all ranks share; headers over Gloo
 CPUs, an MPI world           MPI
 otherwise                    Gloo
 GPUs over MPI or Gloo        the same through pinned host memory (ranks that share a GPU)
@@ -16,9 +16,10 @@ from pipeline.transport.protocol import Transport, Who
 
 if TYPE_CHECKING:
     from pipeline.cluster.world import World
-    from pipeline.transport.nccl import Edge, NcclCarrier
 
-__all__ = ["Transport", "Who", "choose_transport"]
+__all__ = ["Transport", "Who", "choose_transport", "needs_launch_order"]
+
+Edge = tuple[int, int, str]  # source, destination, channel
 
 
 def choose_transport(backend: str, world: World, edges: Collection[Edge], *, laps: int = 1) -> Transport:
@@ -43,15 +44,22 @@ def choose_transport(backend: str, world: World, edges: Collection[Edge], *, lap
     else:
         from pipeline.transport.torch_dist import TorchTransport
 
-        carrier = _nccl_carrier(world, edges) if name == "nccl" else None
         group = world.pipeline_group()
         assert group is not None
-        transport = TorchTransport(group, who=who, timeout_s=world.timeout_s, carrier=carrier)
-    if world.device.type == "cuda" and name != "nccl":
+        transport = TorchTransport(group, who=who, timeout_s=world.timeout_s)
+    if name == "nccl":
+        return _nccl(transport, world, who, edges)
+    if world.device.type == "cuda":
         from pipeline.transport.staged import StagedTransport
 
         return StagedTransport(transport, world.device)
     return transport
+
+
+def needs_launch_order(backend: str, world: World) -> bool:
+    """Whether the transport is NCCL's, which needs programs of an ordered shape; a guess before `World.connect`."""
+    own_gpu = world.device.type == "cuda" and not world.shares_gpu and not world.identity.threads
+    return backend in ("auto", "nccl") and world.num_stages > 1 and (world.uses_nccl if world.is_connected else own_gpu)
 
 
 def resolve_backend(backend: str, world: World) -> str:
@@ -84,19 +92,20 @@ def _mpi(world: World, who: Who) -> Transport:
     )
 
 
-def _nccl_carrier(world: World, edges: Collection[Edge]) -> NcclCarrier:
-    """Two-rank NCCL groups for every edge of every pipeline, made and connected by all ranks in the same order."""
+def _nccl(host: Transport, world: World, who: Who, edges: Collection[Edge]) -> Transport:
+    """A two-rank NCCL group for every pair of workers with an edge, made by all ranks in the same order."""
     import torch.distributed as dist
 
-    from pipeline.transport.nccl import NcclCarrier, greet
+    from pipeline.transport.nccl import NcclPeer, NcclTransport
 
-    groups: dict[Edge, dist.ProcessGroup] = {}
-    rows = world.rows_of_ranks
-    for pipeline, ranks in rows.items():
-        for source, to, channel in sorted(edges):
-            group = dist.new_group([ranks[source], ranks[to]], backend="nccl")
-            if pipeline == world.pipeline and world.stage in (source, to):
+    peers, pairs = {}, sorted({(min(source, to), max(source, to)) for source, to, _ in edges})
+    for pipeline, ranks in world.rows_of_ranks.items():
+        for low, high in pairs:
+            group = world.group([ranks[low], ranks[high]], "nccl")
+            if pipeline == world.pipeline and world.stage in (low, high):
                 assert isinstance(group, dist.ProcessGroup)
-                greet(group, source=ranks[source], to=ranks[to], device=world.device)
-                groups[source, to, channel] = group
-    return NcclCarrier(groups, worker=world.stage, ranks=rows[world.pipeline], device=world.device)
+                peer = low + high - world.stage
+                peers[peer] = NcclPeer(group, ranks[peer])
+    transport = NcclTransport(host, peers, who=who, device=world.device, timeout_s=world.timeout_s)
+    transport.warm_up()
+    return transport

@@ -1,84 +1,211 @@
-"""Tensors between GPUs over NCCL; the headers of their messages travel over Gloo (torch_dist.py)."""
+"""Tensors between GPUs over NCCL, launched in the order of `schedules/launch_order.py`.
+
+    send       queues the message; nothing is launched
+    exchange   a header over Gloo tells the peer what is queued; then one batch launches all sends and receives
+    recv       lets the compute stream wait for the batch that brings the message
+
+Each pair of workers has one communicator and one stream. The host waits for headers only, never for a send.
+"""
 
 from __future__ import annotations
 
-from collections import deque
-from typing import Any
+import time
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.transport.protocol import Layout, bytes_of
+from pipeline.errors import Overdue
+from pipeline.transport.protocol import (
+    CHANNELS,
+    HOST_CHANNELS,
+    Layout,
+    Tensors,
+    Transport,
+    Unbuffered,
+    Who,
+    bytes_of,
+    channels_of,
+    dense,
+    describe,
+    layout_of,
+    undescribe,
+)
 
-Edge = tuple[int, int, str]
+HEADER_CHANNEL = "A"
+HEADER_UNIT = 64  # numbers; headers of one length need no announcement on the host's transport
+POLL_S = 2e-4
 
 
-def greet(group: dist.ProcessGroup, *, source: int, to: int, device: torch.device) -> None:
-    """Connects the two global ranks of a new group by a first byte from one to the other.
+class NcclPeer(NamedTuple):
+    """The two-rank group with another worker, and that worker's global rank."""
 
-    For that NCCL holds up both hosts until both are there. Later, in the midst of a program, one might wait for its
-    partner on this edge while the partner waits for it on another one.
-    """
-    byte = torch.zeros(1, dtype=torch.uint8, device=device)
-    if dist.get_rank() == source:
-        dist.send(byte, dst=to, group=group)
-    else:
-        dist.recv(byte, src=source, group=group)
+    group: dist.ProcessGroup
+    rank: int
 
 
-class NcclCarrier:
-    """Moves tensors between GPUs: one NCCL group per directed edge and channel, on a stream of its own.
+class _QueuedMessage(NamedTuple):
+    channel: str
+    microbatch: int
+    tensors: Tensors
 
-    A receive is only issued once its header has come, so a kernel never waits for a message that nobody sends. The
-    computing stream waits for what it needs; the host does not.
+
+class _LaunchedBatch(NamedTuple):
+    """A launched exchange; it keeps what it sends alive."""
+
+    peer: int
+    works: Sequence[Any]
+    sent: Sequence[_QueuedMessage]
+
+
+class NcclTransport(Unbuffered):
+    """The transport of one worker with a GPU of its own; on the CPU it runs over Gloo groups, for tests.
 
     Args:
-        edges: (source worker, destination worker, channel) -> two-rank NCCL group, with this process in it.
-        worker: this one. ranks: global rank of every worker.
+        host: carries headers, norms and batch numbers.
+        peers: by worker, those that device messages go to or come from.
     """
 
     def __init__(
-        self, edges: dict[Edge, dist.ProcessGroup], *, worker: int, ranks: list[int], device: torch.device
+        self, host: Transport, peers: Mapping[int, NcclPeer], *, who: Who, device: torch.device, timeout_s: float
     ) -> None:
-        self._edges, self._worker, self._ranks, self._device = edges, worker, ranks, device
-        self._streams: dict[Edge, Any] = {edge: torch.cuda.Stream(device) for edge in edges}  # type: ignore[no-untyped-call]
-        self._pending: deque[tuple[Any, Tensor]] = deque()
+        self._host, self._peers = host, peers
+        self._who, self._device, self._timeout_s = who, device, timeout_s
+        self._channels = channels_of(who.laps)
+        self._streams: dict[int, Any] = {}
+        if device.type == "cuda":
+            self._streams = {peer: torch.cuda.Stream(device) for peer in peers}  # type: ignore[no-untyped-call]
+        self._queued = defaultdict[int, list[_QueuedMessage]](list)
+        self._arriving = defaultdict[tuple[int, str], deque[tuple[int, Tensors, Any]]](deque)
+        self._headers_sent, self._headers_received = defaultdict[int, int](int), defaultdict[int, int](int)
+        self._launched: deque[_LaunchedBatch] = deque()
+        self.bytes_sent = 0
 
-    def send(self, tensor: Tensor, to: int, channel: str) -> None:
-        """Sends once the computing stream has made `tensor`."""
-        if not tensor.nbytes:
+    def warm_up(self) -> None:
+        """Connects all peers both ways, which holds up the host; every worker calls it before the first step."""
+        for peer in sorted(self._peers):  # which is the order of pairs on all workers
+            self.send(peer, HEADER_CHANNEL, 0, (torch.zeros(1, device=self._device),))
+            self.exchange(peer, sends=True, receives=True)
+            self.recv(peer, HEADER_CHANNEL, 0)
+            self.settle()
+        self.bytes_sent = 0
+
+    def post(self, source: int, channel: str, microbatch: int) -> None:
+        return None  # receives are launched by exchanges
+
+    def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
+        self.bytes_sent += sum(tensor.nbytes for tensor in tensors)
+        if channel in HOST_CHANNELS:
+            self._host.send(to, channel, microbatch, tensors)
+        else:
+            on_device = tuple(dense(tensor.detach().to(self._device)) for tensor in tensors)
+            self._queued[to].append(_QueuedMessage(channel, microbatch, on_device))
+
+    def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
+        sent = self._queued.pop(peer, []) if sends else []
+        if sends:
+            self._send_header(peer, sent)
+        expected = list(self._receive_header(peer)) if receives else []
+        outgoing = [tensor for message in sent for tensor in message.tensors]
+        with self._on_stream_of(peer, after=outgoing):
+            incoming = [tuple(map(self._empty, layouts)) for _, _, layouts in expected]
+            works = self._launch(peer, outgoing, [tensor for tensors in incoming for tensor in tensors])
+            done = self._streams[peer].record_event() if self._streams else None
+        for (channel, microbatch, _), tensors in zip(expected, incoming, strict=True):
+            self._arriving[peer, channel].append((microbatch, tensors, done))
+        self._launched.append(_LaunchedBatch(peer, works, sent))
+        self._forget_finished()
+
+    def _send_header(self, peer: int, messages: Sequence[_QueuedMessage]) -> None:
+        numbers = [len(messages)]
+        for channel, microbatch, tensors in messages:
+            layouts = describe(tuple(map(layout_of, tensors)))
+            numbers += [self._channels.index(channel), microbatch, len(layouts), *layouts]
+        numbers += [0] * (-len(numbers) % HEADER_UNIT)
+        self._host.send(peer, HEADER_CHANNEL, self._headers_sent[peer], (torch.tensor(numbers),))
+        self._headers_sent[peer] += 1
+
+    def _receive_header(self, peer: int) -> Iterator[tuple[str, int, tuple[Layout, ...]]]:
+        (header,) = self._host.recv(peer, HEADER_CHANNEL, self._headers_received[peer])
+        self._headers_received[peer] += 1
+        count, *numbers = header.tolist()
+        for _ in range(count):
+            channel, microbatch, length, *numbers = numbers
+            yield self._channels[channel], microbatch, undescribe(numbers[:length])
+            numbers = numbers[length:]
+
+    def _empty(self, layout: Layout) -> Tensor:
+        return torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype, device=self._device)
+
+    @contextmanager
+    def _on_stream_of(self, peer: int, *, after: Sequence[Tensor]) -> Iterator[None]:
+        """Makes the peer's stream the current one, behind the computation of these tensors."""
+        if not self._streams:
+            yield
             return
-        while self._pending and self._pending[0][0].is_completed():
-            self._pending.popleft()
-        edge = (self._worker, to, channel)
-        stream = self._streams[edge]
-        stream.wait_stream(torch.cuda.current_stream(self._device))
+        stream = self._streams[peer]
+        if after:
+            stream.wait_stream(torch.cuda.current_stream(self._device))
+        for tensor in after:
+            tensor.record_stream(stream)
         with torch.cuda.stream(stream):
-            flat = bytes_of(tensor)
-            work = dist.isend(flat, dst=self._ranks[to], group=self._edges[edge])
-            flat.record_stream(stream)
-        self._pending.append((work, tensor))
+            yield
 
-    def recv(self, layout: Layout, source: int, channel: str) -> Tensor:
-        """Memory that the computing stream may use as soon as it gets to it."""
-        if not layout.nbytes:
-            return torch.empty(layout.shape, dtype=layout.dtype, device=self._device)
-        edge = (source, self._worker, channel)
-        stream = self._streams[edge]
-        with torch.cuda.stream(stream):
-            memory = torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype, device=self._device)
-            work = dist.irecv(bytes_of(memory), src=self._ranks[source], group=self._edges[edge])
-            if work is not None:
-                work.wait()
-        current = torch.cuda.current_stream(self._device)
-        current.wait_stream(stream)
-        memory.record_stream(current)
-        return memory
+    def _launch(self, peer: int, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> Sequence[Any]:
+        group, rank = self._peers[peer]
+        operations = [
+            dist.P2POp(operation, bytes_of(tensor), rank, group)
+            for operation, tensors in ((dist.isend, outgoing), (dist.irecv, incoming))
+            for tensor in tensors
+            if tensor.nbytes
+        ]
+        works = dist.batch_isend_irecv(operations) if operations else []
+        for work in works:
+            work.wait()  # NCCL: the current stream waits, not the host
+        return works if self._streams else []
+
+    def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
+        if channel in HOST_CHANNELS:
+            return self._host.recv(source, channel, microbatch)
+        if not self._arriving[source, channel]:
+            raise RuntimeError(
+                f"{self._who} needs {CHANNELS[channel[0]]} {microbatch} from {self._who.name(source)}, and no exchange "
+                "has launched it: NCCL needs programs of a Shape(ordered=True)"
+            )
+        number, tensors, done = self._arriving[source, channel].popleft()
+        if number != microbatch:
+            raise self._who.wrong(source, channel, microbatch, number)
+        if done is not None:
+            current = torch.cuda.current_stream(self._device)
+            current.wait_event(done)
+            for tensor in tensors:
+                tensor.record_stream(current)
+        return tensors
+
+    def _forget_finished(self) -> None:
+        while self._launched and all(work.is_completed() for work in self._launched[0].works):
+            self._launched.popleft()
+
+    def settle(self) -> None:
+        deadline = time.monotonic() + self._timeout_s
+        self._forget_finished()
+        while self._launched:
+            if time.monotonic() > deadline:
+                peer = self._who.name(self._launched[0].peer)
+                raise Overdue(f"{self._who} waited {self._timeout_s:g} s for an NCCL transfer with {peer}")
+            time.sleep(POLL_S)
+            self._forget_finished()
 
     def flush(self) -> None:
-        """Waits until everything has been taken."""
-        while self._pending:
-            self._pending.popleft()[0].wait()
-        for stream in self._streams.values():
-            stream.synchronize()
+        self.settle()
+        self._host.flush()
+
+    def close(self) -> None:
+        self._queued.clear()
+        self._arriving.clear()
+        self._peers = {}  # whose groups must end before Python does
+        self._host.close()

@@ -60,6 +60,15 @@ class Transport(Protocol):
             PeerLost: nothing came before the deadline, or another micro-batch than expected.
         """
 
+    def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
+        """Launches what was sent to `peer`, the receives of what it has sent, or both; `peer` does the same.
+
+        Only a transport that needs a shared launch order holds messages back until then.
+        """
+
+    def settle(self) -> None:
+        """Waits until the device transfers that exchanges have launched are complete (with the same deadline)."""
+
     def release(self) -> None:
         """Lets go of what is ready to leave, for a stage that will not call for a while; waits for nothing."""
 
@@ -75,6 +84,12 @@ class Transport(Protocol):
 
 class Unbuffered:
     """The part of a `Transport` that holds nothing back."""
+
+    def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
+        return None
+
+    def settle(self) -> None:
+        return None
 
     def release(self) -> None:
         return None

@@ -1,4 +1,4 @@
-"""Stages as ranks of torch.distributed: Gloo for tensors on CPUs, and for the headers of tensors that NCCL carries.
+"""Stages as ranks of torch.distributed: Gloo for tensors on CPUs, and for the headers of `nccl.py`.
 
 A message like the one before it on its channel is one Gloo message, since each costs a round of wake-ups:
 
@@ -29,11 +29,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.errors import PeerLost
-from pipeline.transport.nccl import NcclCarrier
 from pipeline.transport.pool import ReceiveSlot, Ring
 from pipeline.transport.protocol import (
     CHANNELS,
-    HOST_CHANNELS,
     NEIGHBOURS,
     Layout,
     Tensors,
@@ -89,11 +87,10 @@ class _Envelope:
 
 
 class _DistEnd:
-    """One end of a channel: how its last message was laid out and numbered, and who carries its tensors."""
+    """One end of a channel: how its last message was laid out and numbered."""
 
-    def __init__(self, peer: int, channel: str, carrier: NcclCarrier | None) -> None:
+    def __init__(self, peer: int, channel: str) -> None:
         self.peer, self.channel = peer, channel
-        self.carrier = None if channel in HOST_CHANNELS else carrier
         self.kind, lap = channel[0], channel[1:]
         self.lane: _Lane = peer, lap
         self.acknowledged = [f"{kind}{lap}" for kind in CHANNELS]  # by its headers
@@ -107,15 +104,15 @@ class _DistEnd:
     def adopt(self, layouts: tuple[Layout, ...]) -> None:
         self.layouts = layouts
         nbytes = sum(layout.nbytes for layout in layouts)
-        self.small, self.brief = self.carrier is None and nbytes <= SMALL_BYTES, nbytes <= BRIEF_BYTES
+        self.small, self.brief = nbytes <= SMALL_BYTES, nbytes <= BRIEF_BYTES
         self.heavy = nbytes >= HEAVY_BYTES
 
 
 class _DistOutbox(_DistEnd):
     """The sending end: what has been sent and not been acknowledged, and envelopes to use again."""
 
-    def __init__(self, peer: int, channel: str, carrier: NcclCarrier | None) -> None:
-        super().__init__(peer, channel, carrier)
+    def __init__(self, peer: int, channel: str) -> None:
+        super().__init__(peer, channel)
         self.taken = 0  # messages that the peer has received
         self.pending: deque[_Alive] = deque()
         self.envelopes: list[_Envelope] = []
@@ -134,8 +131,8 @@ class _DistOutbox(_DistEnd):
 class _DistInbox(_DistEnd):
     """The receiving end: the receives that are posted, and memory laid out like the last message."""
 
-    def __init__(self, peer: int, channel: str, carrier: NcclCarrier | None) -> None:
-        super().__init__(peer, channel, carrier)
+    def __init__(self, peer: int, channel: str) -> None:
+        super().__init__(peer, channel)
         self.envelope = _Envelope(())
         self.header: Any = None
         self.tensor: tuple[ReceiveSlot, Any] | None = None
@@ -155,7 +152,6 @@ class TorchTransport(Unbuffered):
         group: the pipeline's stages, in order; rank s of the group is stage s.
         who: this stage, for messages.
         timeout_s: how long a receive waits.
-        carrier: what moves the tensors of devices; Gloo itself where None, and on the channels of hosts.
     """
 
     def __init__(
@@ -164,12 +160,10 @@ class TorchTransport(Unbuffered):
         *,
         who: Who,
         timeout_s: float = 300.0,
-        carrier: NcclCarrier | None = None,
     ) -> None:
         self._group: Any = group
         self._who, self._timeout_s = who, timeout_s
         self._timeout = timedelta(seconds=timeout_s)
-        self._carrier = carrier
         self._outboxes: dict[tuple[int, str], _DistOutbox] = {}
         self._inboxes: dict[tuple[int, str], _DistInbox] = {}
         self._to_post: list[_DistInbox] = []
@@ -182,7 +176,7 @@ class TorchTransport(Unbuffered):
     def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
         outbox = self._outboxes.get((to, channel))
         if outbox is None:
-            outbox = self._outboxes[to, channel] = _DistOutbox(to, channel, self._carrier)
+            outbox = self._outboxes[to, channel] = _DistOutbox(to, channel)
         self._reap(outbox, MOST_PENDING)
         outbox.count += 1
         if not outbox.fits(tensors):
@@ -204,14 +198,14 @@ class TorchTransport(Unbuffered):
 
     def _send_large(self, outbox: _DistOutbox, microbatch: int, tensors: Tensors) -> None:
         due = self._to_acknowledge.get(outbox.lane, 0) >= ACKNOWLEDGE_EVERY
-        if due or microbatch != outbox.next_number or outbox.carrier is not None:
+        if due or microbatch != outbox.next_number:
             envelope = self._envelope(outbox, microbatch)
             self._isend(outbox, envelope.memory, _TAG_HEADER, envelope)
         self._send_tensors(outbox, tensors, _TAG_TENSOR)
 
     def _send_described(self, outbox: _DistOutbox, microbatch: int, tensors: Tensors) -> None:
         """Tells the receiver of new layouts, in a header as long as the old ones require at most."""
-        wake = not outbox.small and outbox.carrier is None
+        wake = not outbox.small
         tensors = tuple(dense(tensor) for tensor in tensors)
         layouts = tuple(layout_of(tensor) for tensor in tensors)
         numbers = describe(layouts)
@@ -229,9 +223,7 @@ class TorchTransport(Unbuffered):
     def _send_tensors(self, outbox: _DistOutbox, tensors: Tensors, tag: int) -> None:
         for tensor in tensors:
             self.bytes_sent += tensor.nbytes
-            if outbox.carrier is not None:
-                outbox.carrier.send(tensor, outbox.peer, outbox.channel)
-            elif tensor.nbytes:
+            if tensor.nbytes:
                 self._isend(outbox, bytes_of(tensor), tag, None)
 
     def _envelope(self, outbox: _DistOutbox, microbatch: int) -> _Envelope:
@@ -276,22 +268,20 @@ class TorchTransport(Unbuffered):
             while outbox.pending:
                 number, work, _ = outbox.pending.popleft()
                 self._taken(work, outbox, number)
-        if self._carrier is not None:
-            self._carrier.flush()
 
     # --- receiving
 
     def post(self, source: int, channel: str, microbatch: int) -> None:
         inbox = self._inboxes.get((source, channel))
         if inbox is None:
-            inbox = self._inboxes[source, channel] = _DistInbox(source, channel, self._carrier)
+            inbox = self._inboxes[source, channel] = _DistInbox(source, channel)
         self._post(inbox)
 
     def _post(self, inbox: _DistInbox) -> None:
         """Expects the next header and, of a large message, the first tensor; in this order."""
         if inbox.header is None and not inbox.envelope.arrived:
             inbox.header = self._irecv(inbox, inbox.envelope.memory, _TAG_HEADER)
-        if not inbox.small and inbox.tensor is None and inbox.carrier is None:
+        if not inbox.small and inbox.tensor is None:
             ring = next(ring for ring in inbox.rings if ring.layout.nbytes)
             slot = ring.take()
             inbox.tensor = slot, self._irecv(inbox, slot.flat, _TAG_TENSOR)
@@ -355,8 +345,6 @@ class TorchTransport(Unbuffered):
 
     def _tensors(self, inbox: _DistInbox, microbatch: int, tag: int) -> Tensors:
         """The tensors of a large message, the first of which may have come."""
-        if inbox.carrier is not None:
-            return tuple(inbox.carrier.recv(ring.layout, inbox.peer, inbox.channel) for ring in inbox.rings)
         tensors = []
         for ring in inbox.rings:
             if inbox.tensor is not None and ring.layout.nbytes:

@@ -1,0 +1,158 @@
+"""One order for all device transfers of a pipeline, as NCCL needs it.
+
+An NCCL send is a kernel that spins until the peer has launched the receive, and a host may have to wait for its whole
+device at any time, for example to load a kernel. So transfers must be launched in an order that all ranks share, and
+those that cross must be launched together. This pass adds *exchanges* to a program, each naming the peer:
+
+    stage 0    F1 SA1 1XB0 RG0 B0 U0        XS: launch all messages that were sent to the peer since the last exchange
+    stage 1    B0 SG0 0XB0 U0 RA1 F1        XR: launch their receives; XB: both, in one batch
+
+Every worker runs the programs of all workers on a virtual clock with nominal costs, and lets two workers exchange
+whenever both are between two computations. All compute the same sequence of events, and each keeps its own. That
+sequence is a run in which every send blocks until it is received, so the programs cannot deadlock, whatever things
+really cost. Receives come as early as their sends, ahead of the actions that use them.
+
+The programs are read one action at a time, in the same sequence on every worker, so a feed may end unannounced.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from pipeline.core.actions import Action, Op
+from pipeline.errors import DeadlockError
+from pipeline.schedules.orders import Program
+from pipeline.schedules.shape import Partner, Shape
+
+WorkerAction = tuple[int, Action]  # a worker, and what it does
+NOMINAL_COST = {Op.FORWARD: 1, Op.BACKWARD: 2}
+URGENT = frozenset(op.traits.sends for op in Op if op.traits.sends and op.traits.hop)  # channels between neighbours
+_EXCHANGES = {(True, False): Op.EXCHANGE_SEND, (False, True): Op.EXCHANGE_RECV, (True, True): Op.EXCHANGE_BOTH}
+
+
+@dataclass
+class _OrderedWorker:
+    """A program on the virtual clock."""
+
+    number: int
+    actions: Program
+    at: Action | None = None
+    busy_until: int = 0
+    queued: dict[int, list[str]] = field(default_factory=dict)  # peer -> channels of messages not yet launched
+    arrived: Counter[Partner] = field(default_factory=Counter)  # launched messages that it has not yet used
+    most_arrived: Counter[Partner] = field(default_factory=Counter)
+
+    @property
+    def must_launch(self) -> bool:
+        """Whether it waits for a busy peer; tied parameters are not needed at once, and may go later."""
+        return any(channel[0] in URGENT for channels in self.queued.values() for channel in channels)
+
+    def step(self) -> Iterator[WorkerAction]:
+        """Does the action that it stands at; reads the next only when that is done."""
+        assert self.at is not None
+        yield self.number, self.at
+        self.at = next(self.actions, None)
+
+
+def launch_order(programs: Sequence[Program], shape: Shape) -> Iterator[WorkerAction]:
+    """The actions of all workers, with exchanges added, in the one order that they share.
+
+    Raises:
+        DeadlockError: the programs could not finish even if sends never blocked.
+    """
+    return _VirtualPipeline(programs, shape).events()
+
+
+def with_exchanges(programs: Sequence[Program], worker: int, shape: Shape) -> Program:
+    """The program of `worker`, given those of all workers, with its exchanges."""
+    return (action for number, action in launch_order(programs, shape) if number == worker)
+
+
+def most_received_ahead(programs: Sequence[Program], worker: int, shape: Shape) -> Counter[Partner]:
+    """How many messages of each peer and channel lie at `worker` at most, launched and not yet used."""
+    pipeline = _VirtualPipeline(programs, shape)
+    deque(pipeline.events(), maxlen=0)
+    return pipeline.workers[worker].most_arrived
+
+
+class _VirtualPipeline:
+    def __init__(self, programs: Sequence[Program], shape: Shape) -> None:
+        self._shape, self._now = shape, 0
+        self.workers = [_OrderedWorker(number, actions) for number, actions in enumerate(programs)]
+        self._exchanges = Counter[tuple[int, int]]()  # so far, by pair
+
+    def events(self) -> Iterator[WorkerAction]:
+        for worker in self.workers:
+            worker.at = next(worker.actions, None)
+        while True:
+            for phase in (self._hand_over, self._exchange, self._between_computations, self._compute):
+                moved = False
+                for event in phase([worker for worker in self.workers if worker.busy_until <= self._now]):
+                    moved = True
+                    yield event
+                if moved:
+                    break
+            else:
+                later = [worker.busy_until for worker in self.workers if worker.busy_until > self._now]
+                if not later:
+                    break
+                self._now = min(later)
+        stuck = [f"worker {worker.number} at {worker.at}" for worker in self.workers if worker.at is not None]
+        if stuck:
+            raise DeadlockError(", ".join(stuck))
+
+    def _hand_over(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
+        """Sends join their queue, and receives take what has been launched."""
+        for worker in free:
+            while worker.at is not None and (partner := self._shape.partner(worker.at, worker.number)) is not None:
+                if worker.at.op.traits.sends:
+                    worker.queued.setdefault(partner.worker, []).append(partner.channel)
+                elif worker.arrived[partner]:
+                    worker.arrived[partner] -= 1
+                else:
+                    break
+                yield from worker.step()
+
+    def _exchange(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
+        for one in free:
+            for other in [self.workers[peer] for peer in sorted(one.queued)]:
+                if other.busy_until > self._now:
+                    continue
+                there, back = one.queued.pop(other.number), other.queued.pop(one.number, [])
+                other.arrived.update(Partner(one.number, channel) for channel in there)
+                one.arrived.update(Partner(other.number, channel) for channel in back)
+                one.most_arrived |= one.arrived
+                other.most_arrived |= other.arrived
+                pair = min(one.number, other.number), max(one.number, other.number)
+                number = self._exchanges[pair]
+                self._exchanges[pair] += 1
+                yield one.number, Action(_EXCHANGES[True, bool(back)], number, other.number)
+                yield other.number, Action(_EXCHANGES[bool(back), True], number, one.number)
+
+    def _between_computations(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
+        """Loading, updates and all that involves replicas: no exchange comes between two of these in a row."""
+        meeting = len(free) == len(self.workers) and all(_meets_pipeline(worker.at) for worker in free)
+        for worker in free:
+            if meeting:
+                yield from worker.step()
+            while not worker.must_launch and _takes_no_time(worker.at) and not _meets_pipeline(worker.at):
+                yield from worker.step()
+
+    def _compute(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
+        for worker in [each for each in free if each.at is not None and not each.must_launch]:
+            assert worker.at is not None
+            if worker.at.op in NOMINAL_COST:
+                worker.busy_until = self._now + NOMINAL_COST[worker.at.op]
+                yield from worker.step()
+
+
+def _meets_pipeline(action: Action | None) -> bool:
+    return action is not None and action.op.traits.meets == "pipeline"
+
+
+def _takes_no_time(action: Action | None) -> bool:
+    if action is None or action.op in NOMINAL_COST:
+        return False
+    return not action.op.traits.sends and not action.op.traits.receives
