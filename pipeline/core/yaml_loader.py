@@ -48,7 +48,7 @@ for _kind, _pattern in (
     ("int", r"[-+]?([0-9][0-9_]{0,99}|0x[0-9a-fA-F]{1,99})$"),
     ("float", r"[-+]?(([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?|\.(inf|Inf|INF))$|\.(nan|NaN|NAN)$"),
 ):
-    _ValueLoader.add_implicit_resolver(_TAG + _kind, re.compile(_pattern), list("-+.0123456789"))  # type: ignore[no-untyped-call]
+    _ValueLoader.add_implicit_resolver(_TAG + _kind, re.compile(_pattern), list("-+.0123456789"))
 for _loader in (_TextLoader, _ValueLoader):
     _loader.add_constructor(_TAG + "int", _integer)
 

@@ -172,7 +172,7 @@ def _checked(key: str, value: Any, kind: str, where: str) -> Any:
     """The value, if it is of this kind; whole numbers pass as floats, but true and false never as numbers."""
     if isinstance(value, bool) or not isinstance(value, KINDS[kind]):
         raise UserError(f"{where}: {key} is {shorten(json.dumps(value))}; it must be of type {kind}")
-    if kind == "float" and not abs(value) <= sys.float_info.max:
+    if kind == "float" and isinstance(value, int | float) and not abs(value) <= sys.float_info.max:
         raise UserError(f"{where}: {key} is {quoted(value)}; it must be a finite number")
     return CONVERT.get(kind, _as_given)(value)
 

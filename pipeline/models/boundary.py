@@ -149,4 +149,4 @@ class _Writable(torch.autograd.Function):
 
 def writable(tensor: Tensor) -> Tensor:
     """The same memory as a non-leaf, since autograd forbids in-place operations on a leaf that needs a gradient."""
-    return _Writable.apply(tensor) if tensor.requires_grad else tensor  # type: ignore[no-any-return, no-untyped-call]
+    return _Writable.apply(tensor) if tensor.requires_grad else tensor

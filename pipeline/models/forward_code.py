@@ -40,7 +40,8 @@ def may_be_sparse(block: nn.Module) -> bool:
 def _names(block: nn.Module) -> set[str]:
     found: set[str] = set()
     for part in block.modules():
-        found |= _names_of_class(type(part))
+        kind: type = type(part)
+        found |= _names_of_class(kind)
         for hook in (*part._forward_pre_hooks.values(), *part._forward_hooks.values()):
             found.update(_names_of_function(hook))
     return found

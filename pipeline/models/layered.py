@@ -90,7 +90,7 @@ class LayeredModel:
 
     @cached_property
     def _outline(self) -> _Outline:
-        twins: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        twins: Any = WeakIdKeyDictionary()
         skeletons, prebuilt = [], self.instance is not None
         with torch.random.fork_rng(devices=()):
             for block in self.blocks:

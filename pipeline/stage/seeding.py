@@ -53,7 +53,7 @@ GENERATOR_LOCK = OwnedLock()  # the global generators belong to the process; sta
 
 def python_and_numpy_states() -> tuple[object, ...]:
     """Return the states of the global generators of `random` and NumPy, in a form that `==` can compare."""
-    numpy_state = np.random.get_bit_generator().state["state"]
+    numpy_state = np.random.mtrand.get_bit_generator().state["state"]
     return random.getstate(), [np.asarray(value).tolist() for value in numpy_state.values()]
 
 

@@ -138,7 +138,7 @@ class Weights:
         self._install(self._newest)
         for slot, original in zip(self.slots, originals, strict=True):
             if original.requires_grad:  # it is freed now, unless the model has another reference to it
-                original.register_hook(partial(_refuse_stale_reference, slot.name))  # type: ignore[no-untyped-call]
+                original.register_hook(partial(_refuse_stale_reference, slot.name))
 
     def on_new_leaf(self, hook: Callable[[int, nn.Parameter], object]) -> None:
         """Calls `hook(index, leaf)` for every leaf tensor there is and will be."""
@@ -150,7 +150,8 @@ class Weights:
         if self._on_leaf is not None:
             for index, leaf in enumerate(version.leaves):
                 trained = leaf.requires_grad
-                self._on_leaf(index, leaf.requires_grad_())  # autograd takes no hook on a frozen leaf
+                leaf.requires_grad_()  # autograd takes no hook on a frozen leaf
+                self._on_leaf(index, leaf)
                 leaf.requires_grad_(trained)
 
     def _install(self, version: Version) -> None:

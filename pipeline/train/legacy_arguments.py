@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.settings import Settings, option
@@ -25,7 +25,7 @@ def with_log_lines(task: Task, settings: Settings) -> Task:
     if hasattr(task.criterion, "wording"):
         return task
     built_in: Criterion = BertPretraining() if settings.task == "bert" else Classification()
-    return replace(task, criterion=_LoggedAs(task.criterion, built_in))
+    return replace(task, criterion=cast(Criterion, _LoggedAs(task.criterion, built_in)))
 
 
 class _LoggedAs:

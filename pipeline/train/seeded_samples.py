@@ -44,15 +44,15 @@ def borrowed_generators() -> Iterator[None]:
     with generator_lock():
         torch_state, python_state = torch.default_generator.get_state(), random.getstate()
         # Swapping NumPy's generator is much faster than copying its state.
-        numpy_generator = np.random.get_bit_generator()
+        numpy_generator = np.random.mtrand.get_bit_generator()
         spare = getattr(_thread, "spare", None) or np.random.MT19937(0)
-        np.random.set_bit_generator(spare)
+        np.random.mtrand.set_bit_generator(spare)
         _thread.spare = None  # a nested call needs another
         try:
             yield
         finally:
             _thread.spare = spare
-            np.random.set_bit_generator(numpy_generator)
+            np.random.mtrand.set_bit_generator(numpy_generator)
             random.setstate(python_state)
             torch.default_generator.set_state(torch_state)
 
