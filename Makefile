@@ -1,6 +1,8 @@
 # make train   sets up .venv and trains a ResNet on handwritten digits: 2 pipelines x 2 stages on this machine
 # make test    sets up .venv and runs the tests
 # make test-all   and the long ones among them: a minute of chaos under every synchroniser, and more
+# make test-gpu   training jobs on this machine's GPUs against its CPUs, then bench/gpu.py: out/gpu-report.md;
+#              GPU_ARGS=--quick runs fewer jobs, GPU_ARGS=--help lists the options
 # make check   formatting, lint, types
 # make tables  writes the tables that are read off the code into the pages of docs/
 # make search  ten thousand random jobs on a virtual clock, killed, frozen and cut off, held against laws (some minutes);
@@ -24,7 +26,7 @@ TESTS_AT_ONCE ?= 2
 STAMP := $(VENV)/.installed
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 
-.PHONY: train test test-all check tables search compare references bench clean env host
+.PHONY: train test test-all test-gpu check tables search compare references bench clean env host
 .DELETE_ON_ERROR:
 
 train: env
@@ -36,6 +38,9 @@ test: env host
 test-all: export HETURUN_THOROUGH = 1
 test-all: export HETURUN_CHAOS_S ?= 60
 test-all: test
+
+test-gpu: env
+	@python3 tests/gpu_report.py $(GPU_ARGS)
 
 check: env
 	ruff format --check .

@@ -41,7 +41,12 @@ _SMALL = {
     "resnet": ("--dataset", f"{_DATA}:images", "--model", "resnet8", "--image-size", "8", "--learning-rate", "0.01"),
     "bert": ("--dataset", f"{_DATA}:tokens", "--bert-config", json.dumps(_BERT), "--sequence-length", "16"),
 }
-_DEVICES = {"gpu": "gpu({rank})", "shared": "gpu(0, shared=True)", "cpu": "cpu({rank})"}
+_DEVICES = {  # of even and of odd stages; a layout merges neighbouring stages on the same devices
+    "gpu": ("gpu({rank})", "gpu({rank})"),
+    "shared": ("gpu(0, shared=True)", "gpu(1, shared=True)"),
+    "mixed": ("gpu(0, shared=True)", "cpu({rank})"),
+    "cpu": ("cpu({rank})", "cpu({rank})"),
+}
 _DUMP_S = 3.0  # for the processes of a job that hangs to print their stacks
 _PRELOAD = ("pipeline.train.checkpoint", "datasets.synthetic", "torch.utils.tensorboard", "torch._dynamo")
 
@@ -100,7 +105,7 @@ def arguments(folder: Path, script: str, shape: str, devices: str | None, flags:
     if devices is not None:
         stages, pipelines = map(int, shape.split("x"))
         rows = [
-            ", ".join(_DEVICES[devices].format(rank=stages * pipeline + stage) for pipeline in range(pipelines))
+            ", ".join(_DEVICES[devices][stage % 2].format(rank=stages * each + stage) for each in range(pipelines))
             for stage in range(stages)
         ]
         placement = str(folder / "layout.py")
@@ -129,7 +134,8 @@ def train(
 
     Args:
         folder: for this job's files alone. shape: "2x3" is 2 stages x 3 pipelines. script: "resnet" or "bert".
-        devices: "gpu" (one each), "shared" (all on one GPU), "cpu", or None to pass the shape as --placement.
+        devices: "gpu" (one each), "shared" (two GPUs for all), "mixed" (one GPU, and CPUs for odd stages), "cpu",
+            or None to pass the shape as --placement.
         machine: None runs without the simulated GPU, as do devices="cpu".
     """
     outcomes = launch(
