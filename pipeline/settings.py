@@ -323,6 +323,9 @@ class Settings:
     overlap_sync: bool = flag(
         False, "average during the next step and add the correction afterwards", of=("preduce", "hetpipe")
     )
+    replica_transport: str = flag(
+        "tcp", "what carries the weights between replicas (nccl: experimental)", choices=("tcp", "nccl"), of=MIXING
+    )
     max_group: int = flag(8, "largest group of a partial reduce", least=2, of=("preduce",))
     connect_within: int | None = flag(
         None, "rounds after which groups must have connected all replicas (default: 10 each)", least=1, of=("preduce",)

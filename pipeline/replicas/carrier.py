@@ -13,6 +13,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Peer
 from pipeline.sync.dialogue import Payload
+from pipeline.sync.protocol import Synchroniser
 
 
 class Carrier(Protocol):
@@ -58,3 +59,13 @@ class Carrier(Protocol):
         generations: Mapping[int, int] | None = None,
     ) -> Mapping[Peer, Payload | None]:
         """Give each peer its payload and return theirs, in new memory on the host or on this replica's device."""
+
+
+def mixes_on_device(transport: str, sync: Synchroniser) -> bool:
+    """Whether `--replica-transport` gives the rounds of `sync` to NCCL, which serves only those that block the program.
+
+    Such a round must not overlap a pipeline transfer. So its group is asked for right before the update
+    (`Shape.first_come`), once the launched transfers are complete.
+    """
+    in_groups = "parameters" in sync.acts_on and sync.partners != "none" and not sync.uses_servers
+    return transport == "nccl" and in_groups and sync.timing == "blocking"

@@ -33,7 +33,10 @@ from pipeline.core.copies import check_copies
 from pipeline.core.peers import server
 from pipeline.errors import CoordinatorLost, Fenced, Forged, PeerLost, TooFewReplicas
 from pipeline.replicas.assembly import Assembly
+from pipeline.replicas.conversation import HARMLESS
 from pipeline.replicas.mesh.mesh import Mesh
+from pipeline.replicas.nccl_carrier import NcclCarrier
+from pipeline.replicas.nccl_pair import TorchPair, nccl_backend
 from pipeline.replicas.servers import balance
 from pipeline.replicas.servers.finding import find_servers, looked_up
 from pipeline.replicas.servers.returning import Returns
@@ -84,6 +87,19 @@ def rules_of(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers:
     )
 
 
+def _why_no_nccl(world: World) -> str:
+    """What keeps this worker from using NCCL with its replicas; "" for nothing."""
+    if world.uses_nccl:
+        return ""
+    if world.device.type != "cuda":
+        return f"pipeline {world.pipeline} computes on CPUs"
+    if world.identity.threads:
+        return "the workers are threads of one process"
+    if world.shares_gpu:
+        return f"not every worker of pipeline {world.pipeline} has a GPU of its own"
+    return f"the PyTorch of pipeline {world.pipeline} was built without NCCL"
+
+
 class CoordinatedCollectives:
     """`Collectives` through the coordinator, and the other ways to the replicas.
 
@@ -102,6 +118,7 @@ class CoordinatedCollectives:
         self._leader = 0  # the lowest rank of those that began; known after connect()
         self._joined = False
         self._closing = threading.Event()
+        self._nccl: NcclCarrier | None = None
 
     # --- joining
 
@@ -203,6 +220,26 @@ class CoordinatedCollectives:
             return str(address), world.job_key or bytes.fromhex(text)
         except (TypeError, ValueError):
             raise Forged(f"the store names {told!r:.60} as the coordinator, which no rank 0 would") from None
+
+    def nccl_carrier(self) -> NcclCarrier:
+        """The carrier of `--replica-transport nccl`; a worker that cannot use NCCL needs it to tell its peers so."""
+        world = self.world
+        if self._nccl is None:
+            self._nccl = NcclCarrier(
+                self.assembly.mesh,
+                world.device,
+                lambda rank: TorchPair(nccl_backend, rank, world.device, world.timeout_s),
+                report=self.report_tcp_fallback,
+                unusable=_why_no_nccl(world),
+            )
+        return self._nccl
+
+    def report_tcp_fallback(self, reason: str) -> None:
+        """Print one line for the whole job: that of the first worker that falls back."""
+        mine = [self.world.rank, self.world.incarnation]
+        with suppress(*HARMLESS):
+            if self.assembly.client.first("tcp fallback", mine).result() == mine:
+                print(f"--replica-transport nccl: falling back to TCP, because {reason}", flush=True)
 
     # --- who writes for all
 
@@ -319,6 +356,8 @@ class CoordinatedCollectives:
         self._closing.set()
         self._client.bye()
         self._client.close()
+        if self._nccl is not None:
+            self._nccl.close()
         self.assembly.mesh.close()
         self.world.close()
         self._joined = False

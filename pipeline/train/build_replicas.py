@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 
@@ -13,6 +13,7 @@ from pipeline.data.epochs import Segments
 from pipeline.data.plan import Plan, in_rows
 from pipeline.errors import UserError
 from pipeline.replicas.background import AtOnce, Background, OwnThread
+from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.collectives import Collectives, FixedCollectives
 from pipeline.replicas.consensus import ConsensusProbe
 from pipeline.replicas.coordinated import CoordinatedCollectives
@@ -135,7 +136,7 @@ def _elastic(
     sync = make_synchroniser(settings)
     vector = _make_vector(settings, sync, stage)
     mixes = "parameters" in sync.acts_on
-    mixer = _make_mixer(plan, sync, stage, vector, collectives, guard) if mixes else NothingToMix()
+    mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport) if mixes else NothingToMix()
     book = TicketBook(
         assembly.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )
@@ -229,7 +230,14 @@ def _make_mixer(
     vector: StageVector,
     collectives: CoordinatedCollectives,
     guard: AbstractContextManager[Any],
+    transport: Transport,
 ) -> Mixer:
+    contacts, on_device = collectives.assembly.contacts, mixes_on_device(plan.settings.replica_transport, sync)
+    if on_device:
+        contacts = replace(contacts, carrier=collectives.nccl_carrier())
+    elif plan.settings.replica_transport == "nccl":
+        how = "parameter servers" if sync.uses_servers else "a background thread"
+        collectives.report_tcp_fallback(f"{plan.settings.synchroniser}, as it is set, mixes through {how}")
     longest_s, receives = MANY * collectives.world.timeout_s, _takes_early(stage, sync)
     pushes = pushes_early(sync, norm=plan.shape.norm)
     waits = sync.timing == "blocking" and not receives and not pushes
@@ -237,11 +245,12 @@ def _make_mixer(
     return (ReceivingMixer if receives else Mixer)(
         vector,
         sync,
-        collectives.assembly.contacts,
+        contacts,
         guard=guard,
         background=background,
         momentum=_momentum_policy(plan.settings, sync, stage),
         early=_early(stage, vector, background) if pushes else None,
+        settle=transport.settle if on_device else lambda: None,
     )
 
 

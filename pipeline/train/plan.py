@@ -22,6 +22,7 @@ from pipeline.errors import UserError
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
 from pipeline.models.smallest import least_samples
+from pipeline.replicas.carrier import mixes_on_device
 from pipeline.report.writers import ScalarWriter
 from pipeline.schedules.checks import staleness_warning
 from pipeline.schedules.orders import Schedule
@@ -252,7 +253,7 @@ def _shape(
         first=calendar.start,
         replicas=pipelines if "gradients" in acts_on else 1,
         mixing=sync.every if "parameters" in acts_on else 0,
-        first_come=sync.partners == "partial",
+        first_come=sync.partners == "partial" or mixes_on_device(settings.replica_transport, sync),
         paced=elastic and sync.paced,
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
         ties=links_of(ties),

@@ -174,6 +174,12 @@ class ProcessGroupNCCL:
         gather = Operation("all_gather", [tensor], outputs, lambda gloo, host: gloo.allgather([host[1:]], host[:1]))
         return self._launch([gather])
 
+    def alltoall_base(self, output: Tensor, tensor: Tensor, output_sizes: list[int], sizes: list[int]) -> Work:
+        def start(gloo, host):
+            return gloo.alltoall_base(host[1], host[0], output_sizes, sizes)
+
+        return self._launch([Operation("all_to_all", [tensor], [output], start)])
+
     def _group_start(self) -> None:
         self._batch = []
 

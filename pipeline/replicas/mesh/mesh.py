@@ -48,7 +48,6 @@ class Mesh(Talking):
     ) -> None:
         super().__init__(pipeline, Mailbox(pipeline), timeout_s=timeout_s)
         self.on_broken = on_broken
-        self.sent = Sent()
         self._key = frames.mesh_key(key)
         self._lock = threading.Lock()
         self._peers: dict[int, str] = {}

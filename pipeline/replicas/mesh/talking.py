@@ -20,7 +20,7 @@ from pipeline.core.peers import Peer, named
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.mesh import frames
 from pipeline.replicas.mesh.allreduce import Round
-from pipeline.replicas.mesh.frames import FrameKind, Header, stream_id
+from pipeline.replicas.mesh.frames import FrameKind, Header, Sent, stream_id
 from pipeline.replicas.mesh.mailbox import Mailbox
 from pipeline.replicas.mesh.payloads import on_host, pack, unpack
 from pipeline.sync.dialogue import Payload
@@ -58,6 +58,7 @@ class Talking(ABC):
         self._mailbox, self.timeout_s, self.now = mailbox, timeout_s, now
         self._servers: dict[int, Server] = {}  # by stream
         self._provide: StateProvider | None = None
+        self.sent = Sent()
 
     # what carries it
 
@@ -83,6 +84,13 @@ class Talking(ABC):
     @abstractmethod
     def _line_at(self, peer: Peer, address: str) -> AbstractContextManager[PeerLine]:
         """The same, to one who need not be known yet; the connection is of no use to anybody else."""
+
+    def count_sent(self, nbytes: int) -> None:
+        """Add bytes of tensors that another carrier has sent to this replica's traffic."""
+        self._count(Sent(nbytes, nbytes))
+
+    def _count(self, sent: Sent) -> None:
+        self.sent = self.sent.and_then(sent)
 
     def pause(self, seconds: float) -> None:
         """Waits a while before something is tried again."""
