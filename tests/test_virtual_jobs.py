@@ -125,7 +125,30 @@ def test_what_went_wrong_once_goes_right(story: str) -> None:
 
 @pytest.mark.parametrize("seed", [7000639, 7001093, 7001122, 7001265, 31013092])
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
-    assert not broken(random_case(seed))
+    assert not broken(random_case(seed).but(ordered=False, replica_transport="tcp"))
+
+
+OVER_NCCL = {"stages": 3, "pipelines": 3, "ordered": True, "replica_transport": "nccl", "delay_s": 0.005}
+
+
+@pytest.mark.parametrize("sync", EVERY_SYNC)
+def test_sends_that_block_cannot_deadlock_with_any_synchroniser(sync: str) -> None:
+    assert not broken(Case.of(sync=sync, seed=1, samples=24, **OVER_NCCL))
+
+
+def test_virtual_jobs_mix_through_the_nccl_carrier() -> None:
+    assert JobRun(Case.of(sync="d-psgd", **OVER_NCCL).job).run(LONGEST_S).nccl.transfers > 0
+
+
+def test_asking_for_a_group_with_a_transfer_in_flight_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pipeline.simulation.ordered_pipe.OrderedPipeEnd.settle", lambda self: None)
+    assert "while a pipeline transfer is in flight" in broken(Case.of(**OVER_NCCL))
+
+
+def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    shape = VirtualJob.shape
+    monkeypatch.setattr(VirtualJob, "shape", lambda job, **more: shape(job, **{**more, "first_come": False}))
+    assert "transfer during a round" in broken(Case.of(sync="d-psgd", **OVER_NCCL))
 
 
 def test_a_job_goes_the_same_way_again() -> None:

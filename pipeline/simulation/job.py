@@ -36,6 +36,7 @@ from pipeline.simulation.numbers import FewNumbers
 from pipeline.simulation.pipe import Pipe
 from pipeline.simulation.profile import Slowdowns
 from pipeline.simulation.servers import VirtualServers
+from pipeline.simulation.virtual_nccl import VirtualNccl
 from pipeline.simulation.worker import VirtualWorker
 from pipeline.sync.protocol import Synchroniser
 
@@ -62,7 +63,7 @@ class VirtualJob:
     """What is trained by whom, how fast, and what happens meanwhile; times are in seconds.
 
     stages: rows of the layout, each a worker, which holds `stages_per_worker` stages of the model. team: pipelines that
-    do every ticket together.
+    do every ticket together. ordered: transfers between stages follow NCCL's rules. replica_transport: "tcp" or "nccl".
     """
 
     sync: Callable[[], Synchroniser]
@@ -87,6 +88,8 @@ class VirtualJob:
     delay_s: float = 0.0  # messages are on their way for up to so long
     fates: tuple[Fate, ...] = ()
     norm: bool = False
+    ordered: bool = False
+    replica_transport: str = "tcp"
     seed: int = 0
     timeout_s: float = 60.0
 
@@ -98,6 +101,7 @@ class VirtualJob:
             microbatches=self.microbatches,
             accumulate=self.accumulate,
             norm=self.norm,
+            ordered=self.ordered,
             **more,
         )
 
@@ -151,6 +155,7 @@ class JobRun:
         )
         self.segments = Segments(calendar=calendar, pipelines=apart, tickets_per_epoch=self.plan.batches_per_epoch)
         self.wires = self._make_wires()
+        self.nccl = VirtualNccl(self.engine, self._delay_s, [])
         self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.speech)
         self.servers = VirtualServers(self.wires, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}

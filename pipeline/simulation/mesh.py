@@ -80,7 +80,6 @@ class VirtualMesh(Talking):
         self._first: dict[str, tuple[int, int]] = {}  # address -> both generations when it was first heard of
         self._met: dict[str, tuple[int, int]] = {}  # and those of the last frame from there
         self._asked: dict[Future[Frame], str] = {}  # questions that wait, and whom they went to
-        self.sent = Sent()
         wires.listeners[address] = self
 
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:

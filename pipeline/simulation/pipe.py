@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable
+from typing import Any
 
 from pipeline.errors import PeerLost
 from pipeline.simulation.engine import Engine, VirtualTask, current_task
@@ -20,6 +21,7 @@ class Pipe:
         self.queues: defaultdict[Edge, deque[tuple[int, Tensors]]] = defaultdict(deque)
         self.waiting: dict[Edge, VirtualTask] = {}
         self.free_at: defaultdict[Edge, float] = defaultdict(float)
+        self.at_exchange: dict[tuple[int, int], Any] = {}  # (worker, peer) -> who waits there (`ordered_pipe.py`)
 
     def due(self, edge: Edge) -> float:
         """When a message that leaves now arrives."""

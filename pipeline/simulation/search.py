@@ -7,6 +7,7 @@ The laws (`broken`): everybody who lives comes to the end; every ticket is train
 lost meanwhile; the stages of a pipeline end a segment at the same batch; replicas are equal after an average, and their
 mean is what all updates together make of it; those that share gradients do not part meanwhile; every server has made
 each change once that a pipeline knows of, also one that was lost and came back; the same job goes the same way again.
+A third of the jobs have sends that block, and most of those mix over NCCL, whose rules are laws too (`ordered_pipe`).
 """
 
 from __future__ import annotations
@@ -190,6 +191,8 @@ def random_case(seed: int) -> Case:
         rules=pick({}, {}, {"max_group": 2}, {"connect_within": 1}, {"connect_within": 3, "max_group": 2}),
         servers=SERVERS if copies > 1 else 1,
         server_replicas=copies,
+        ordered=draw(seed, 5) % 3 == 0,
+        replica_transport="nccl" if draw(seed, 5) % 3 == 0 and draw(seed, 6) % 3 > 0 else "tcp",
         fates=tuple(
             fate._replace(seconds=1.0) if fate.kind != "killed" and fate.seconds == inf else fate
             for fate in (*fates, *(_of_a_server(seed, number) for number in range(copies > 1 and draw(seed, 3) % 6)))
@@ -291,7 +294,8 @@ def smaller(case: Case) -> Iterator[Case]:
     for at in range(len(job.fates)):
         yield case.but(fates=job.fates[:at] + job.fates[at + 1 :])
     usual = Case.of()
-    for name in ("rules", "hetero", "delay_s", "accumulate", "checkpoint_every", "microbatches", "schedule", "sync"):
+    options = ("rules", "hetero", "delay_s", "accumulate", "checkpoint_every", "microbatches", "schedule", "sync")
+    for name in (*options, "replica_transport", "ordered"):
         if name in unusual:
             yield case.but(**{name: USUAL.get(name, getattr(usual.job, name))})
     for name, least in (("epochs", 1), ("stages", 1), ("pipelines", 1), ("samples", 20)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -19,11 +20,13 @@ from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.placement import Place
 from pipeline.replicas.assembly import Assembly
 from pipeline.replicas.background import AtOnce, Background
+from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.consensus import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.gradients import DialogueReducer
 from pipeline.replicas.loop import Replicas, go_through
 from pipeline.replicas.mixers import Mixer, NothingToMix
+from pipeline.replicas.nccl_carrier import NcclCarrier
 from pipeline.replicas.servers import balance
 from pipeline.replicas.servers.returning import Returns
 from pipeline.replicas.servers.watching import watch
@@ -35,8 +38,10 @@ from pipeline.schedules.shape import Shape
 from pipeline.simulation.device import EmulatedDevice
 from pipeline.simulation.engine import Engine, Machine
 from pipeline.simulation.numbers import FewNumbers
+from pipeline.simulation.ordered_pipe import CheckedMixer, OrderedPipeEnd
 from pipeline.simulation.pipe import Pipe, PipeEnd
 from pipeline.simulation.straggler import Straggler, slowed
+from pipeline.simulation.virtual_nccl import VirtualPair
 from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_of
 from pipeline.sync.protocol import Synchroniser, begin_anew, pushes_early
 
@@ -116,7 +121,7 @@ class VirtualWorker:
         self.run, self.job, self.place, self.incarnation = run, run.job, place, incarnation
         self.machine = Machine(f"p{place.pipeline}.s{place.stage}.i{incarnation}")
         self.numbers = self._make_numbers()
-        self.pipe, self.transport = pipe, PipeEnd(pipe, place.stage)
+        self.pipe, self.transport = pipe, (OrderedPipeEnd if run.job.ordered else PipeEnd)(pipe, place.stage)
         self.ended = ""  # how its life has ended
         self.position = "saying hello"
         self.ends: dict[int, int | None] = {}  # segment -> the first batch that was not of it
@@ -219,7 +224,7 @@ class VirtualWorker:
         shape = job.shape(
             replicas=job.pipelines if "gradients" in sync.acts_on else 1,
             mixing=sync.every if "parameters" in sync.acts_on else 0,
-            first_come=sync.partners == "partial",
+            first_come=sync.partners == "partial" or mixes_on_device(job.replica_transport, sync),
             paced=sync.paced,
         )
         self._make_executor(shape)
@@ -228,6 +233,8 @@ class VirtualWorker:
         return self.job.sync()
 
     def _make_mixer(self) -> Mixer:
+        if mixes_on_device(self.job.replica_transport, self.sync):
+            return self._make_nccl_mixer()
         blocking, engine = self.sync.timing == "blocking", self.run.engine
         return Mixer(
             self.numbers,
@@ -237,6 +244,27 @@ class VirtualWorker:
             background=AtOnce() if blocking else InBackground(engine, self.machine),
             early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
             now=engine.time,
+        )
+
+    def _make_nccl_mixer(self) -> Mixer:
+        """The real carrier over virtual communicators, none of which fails unless its peer is lost."""
+
+        def report(reason: str) -> None:
+            raise RuntimeError(f"{self.machine.name} fell back to TCP: {reason}")
+
+        make_pair = partial(VirtualPair, self.run.nccl, self.machine)
+        carrier = NcclCarrier(self.assembly.mesh, self.numbers.x.device, make_pair, report=report)
+        make: Callable[..., Mixer] = Mixer
+        if isinstance(self.transport, OrderedPipeEnd):
+            make = partial(CheckedMixer, transport=self.transport)
+        return make(
+            self.numbers,
+            self.sync,
+            replace(self.assembly.contacts, carrier=carrier),
+            guard=nullcontext(),
+            background=AtOnce(),
+            now=self.run.engine.time,
+            settle=self.transport.settle,
         )
 
     def _make_early(self) -> Any:
