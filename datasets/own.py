@@ -114,7 +114,7 @@ def _split(given: str, data: Any, seed: int, split: int) -> Split:
     reader = PairReader(data, seed, split)
     _check_labels_repeat(given, reader)
     with seeded_for_loading(seed):
-        num_classes = _declared_classes(data) or _counted_classes(data)
+        num_classes = _declared_classes(data) or _counted_classes(data, at_most=_classes_behind(data))
     return Split(inputs=Half(reader, 0), targets=Half(reader, 1), size=len(data), num_classes=num_classes)
 
 
@@ -228,26 +228,37 @@ def _tensors(part: Any) -> Batch:
 
 
 def _declared_classes(data: Any) -> int | None:
-    """Return the length of `classes`, as torchvision's data sets have it, also behind Subset and ConcatDataset.
+    """Return the length of `classes`, as torchvision's data sets have it."""
+    return None if getattr(data, "classes", None) is None else len(data.classes)
+
+
+def _classes_behind(data: Any) -> int | None:
+    """Return the number of classes that the data sets behind a Subset or ConcatDataset declare.
 
     Subclasses of these two may map labels to others, so they are not looked into.
     """
-    if getattr(data, "classes", None) is not None:
-        return len(data.classes)
     if type(data) is Subset:
-        return _declared_classes(data.dataset)
+        return _classes_behind(data.dataset)
     if type(data) is ConcatDataset:
-        counts = [_declared_classes(part) or 0 for part in data.datasets]
+        counts = [_classes_behind(part) or 0 for part in data.datasets]
         return max(counts) if all(counts) else None
-    return None
+    return _declared_classes(data)
 
 
-def _counted_classes(data: Pairs) -> int | None:
-    """Return the length of a vector of probabilities, or the largest label plus one; None for other kinds of label."""
+def _counted_classes(data: Pairs, *, at_most: int | None) -> int | None:
+    """Return the length of a vector of probabilities, or the largest label plus one; None for other kinds of label.
+
+    Reading stops at the first label of class `at_most - 1`, which spares decoding all images of a large subset.
+    """
     first, *others = _tensors(data[0][1])
     if others:
         return None
     if first.numel() != 1:
         return len(first) if first.dim() == 1 and first.is_floating_point() else None
     labels = (float(_tensors(data[index][1])[0]) for index in range(len(data)))
-    return 1 + max(0, int(max(filter(math.isfinite, labels), default=0)))
+    largest = 0
+    for label in filter(math.isfinite, labels):
+        largest = max(largest, int(label))
+        if largest + 1 == at_most:
+            break
+    return largest + 1

@@ -253,9 +253,10 @@ def test_labels_keep_dtype_and_shape_and_tell_the_number_of_classes(labels, clas
     assert found.dtype == labels.dtype and torch.equal(found, labels) and train.num_classes == classes
 
 
-def test_classes_are_seen_behind_subset_and_concat_dataset():
-    named = "class Named(TensorDataset): classes = 'abcdefg'\nNAMED = Named(torch.ones(4, 1), torch.zeros(4))"
-    assert load("random_split(NAMED + NAMED, [6, 2])", named).train.num_classes == 7
+def test_a_subset_has_the_classes_up_to_its_largest_label_and_is_read_no_further_than_to_the_last_class():
+    named = "class Named(list): classes = 'abc'\nNAMED = Named([(torch.ones(1), n) for n in (0, 1, 2, 9)])"
+    assert load("Subset(NAMED, [0, 1])", named).train.num_classes == 2
+    assert load("Subset(ConcatDataset([NAMED]), [0, 2, 3])", named).train.num_classes == 3  # the 9 is not reached
 
 
 # ---- ranks compare their data

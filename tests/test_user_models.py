@@ -19,6 +19,7 @@ from pipeline.models import build_whole, make_model
 from pipeline.models.costs import block_sizes, guessed_sizes, profile_blocks, tied_size
 from pipeline.models.shared import with_all_ties
 from pipeline.models.smallest import least_samples
+from pipeline.replicas.flat_state import StageVector
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.shape import Shape
 from pipeline.schedules.simulate import validate
@@ -121,6 +122,15 @@ def sparse():
         def forward(self, h):
             return h + super().forward(h.argmax(1)) + F.embedding(h.argmin(1), self.weight, sparse=True)
     return between(Look(8, 8, sparse=True))
+
+def max_norm():
+    def constrain(self, h):
+        self.weight.data = self.weight.data.renorm(2, 0, 0.3)
+        return self.linear(h)
+    return between(Apply(constrain))
+
+def recurrent():
+    return between(Apply(lambda self, h: h[None]), nn.LSTM(8, 8), Apply(lambda self, out: out[0][0] + out[1][1][0]))
 
 def gradient_hook():
     model = between(nn.Tanh())
@@ -259,6 +269,7 @@ def one_block_each(model):
     [
         *("three_users", "crossing", "frozen", "unused_tie", "in_place", "nests", "ignored_output", "late"),
         *("unfreezing", "sparse", "gradient_hook", "in_eval_mode", "keeps_a_norm_frozen", "closure"),
+        *("max_norm", "recurrent"),
     ],
 )
 def test_a_model_trains_as_in_a_plain_loop(name, cut):
@@ -331,6 +342,15 @@ def test_fused_sgd_takes_a_first_gradient_in_a_later_update(name, monkeypatch):
     fused = make_optimizer("sgd", learning_rate=0.1, weight_decay=1e-3)
     monkeypatch.setitem(OPTIMIZERS, "sgd", fused)
     assert_equal(train(model_of(name), (3,))[0], plain_loop(name), tolerance=1e-5)
+
+
+def test_a_parameter_that_a_forward_moves_is_still_what_replicas_exchange():
+    sgd = make_optimizer("sgd", learning_rate=1)
+    stage = make_stage(model_of("max_norm"), (3,), 0, sgd, seed=SEED, criterion=None)
+    stage.backward(0, tuple(map(torch.ones_like, stage.forward(0, (torch.ones(2, 12),)))))
+    stage.update(0.1)
+    vector = StageVector(stage)
+    assert torch.equal(vector.parameters(vector.read())["1.weight"], stage.modules[1][1].weight)
 
 
 def test_momenta_that_replicas_average_have_one_layout_whatever_was_used():

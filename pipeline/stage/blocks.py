@@ -58,7 +58,13 @@ def prepared(block: BlockModule, options: StageOptions) -> BlockModule:
     for part in module.modules():
         if isinstance(part, nn.Embedding | nn.EmbeddingBag):
             part.sparse = False
+        if isinstance(part, nn.RNNBase):
+            vars(part)["flatten_parameters"] = _leave_in_place
     return replace(block, module=module)
+
+
+def _leave_in_place() -> None:
+    """Replaces an RNN's `flatten_parameters`, by which cuDNN would move its weights out of the stage's buffer."""
 
 
 def deferred_norms(modules: Sequence[tuple[str, nn.Module]]) -> list[DeferredBatchNorm]:

@@ -221,6 +221,7 @@ class Stage:
         name = self.name_of(microbatch)
         with self._still, self._autocast():
             outputs = self._chain(here, inputs, name)
+            self.weights.reclaim(entry.version)
             if here.criterion is None:
                 return outputs
             after = here.blocks[-1].index + 1
@@ -397,6 +398,7 @@ class Stage:
         here = self.chunks[chunk]
         with self._autocast():
             outputs = self._chain(here, tuple(self._placed(tensor, here) for tensor in inputs), None)
+            self.weights.reclaim(self.weights.newest)
             if here.criterion is None:
                 return outputs
             _, sums = here.criterion(outputs, targets, here.criterion.count(targets))

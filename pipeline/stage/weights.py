@@ -59,6 +59,7 @@ class Version:
         self.leaves = [  # `.data` gives each a version counter of its own
             new_leaf(slot.view(self.flats).data, like=other) for slot, other in zip(slots, like, strict=True)
         ]
+        self.addresses = [leaf.data_ptr() for leaf in self.leaves]
         self.holders = 0
 
 
@@ -219,6 +220,24 @@ class Weights:
                 self._pinned = False
                 if version is not self._newest:
                     self._install(self._newest)
+
+    def reclaim(self, version: Version) -> None:
+        """After a forward: moves parameters that it has given other memory (`weight.data = ...`) back into the buffer.
+
+        Version copies and synchronisers work on the buffer, and would miss every later update of such a parameter.
+
+        Raises:
+            UserError: the parameter has another shape or dtype now.
+        """
+        for slot, leaf, address in zip(self.slots, version.leaves, version.addresses, strict=True):
+            if leaf.data_ptr() == address:
+                continue
+            if (leaf.shape, leaf.dtype) != (slot.shape, slot.dtype):
+                raise UserError(
+                    f"a forward changed {slot.name} from {slot.dtype} {tuple(slot.shape)} to {leaf.dtype} "
+                    f"{tuple(leaf.shape)}; give it its final shape and dtype when the model is built"
+                )
+            leaf.data = slot.view(version.flats).data.copy_(leaf.data)
 
     def lend_gradients(self, version: Version) -> None:
         """Before a backward through `version`: it adds to what other versions have accumulated."""

@@ -20,6 +20,7 @@ from torch.utils.data import get_worker_info
 from pipeline.core.draw import draw
 from pipeline.data.loader import Batch, Key, Placed, Samples
 from pipeline.errors import UserError
+from pipeline.models.model_function import seeded
 from pipeline.stage.seeding import GENERATOR_LOCK, python_and_numpy_states
 from pipeline.train.plan import Split, Task
 
@@ -60,10 +61,7 @@ def borrowed_generators() -> Iterator[None]:
 @contextmanager
 def seeded_for_loading(seed: int) -> Iterator[None]:
     """Run the body as after `torch.manual_seed(seed)`, `numpy.random.seed(seed)` and `random.seed(seed)`."""
-    with borrowed_generators():
-        torch.default_generator.manual_seed(seed % 2**64)
-        np.random.seed(seed % 2**32)
-        random.seed(seed)
+    with generator_lock(), seeded(seed):
         yield
 
 
