@@ -53,6 +53,8 @@ class FixedReplicas:
         if self._pipelines == 1:
             return NoReducer()
         world = self._collectives.world
+        if world.uses_nccl:  # which sets up its communicator now, not amid the transfers of a step
+            dist.all_reduce(torch.zeros(1, device=world.device), group=self._collectives.column())
         return GradientReducer(
             self._stage.weights,
             self._collectives.column(),
@@ -62,10 +64,7 @@ class FixedReplicas:
         )
 
     def meet(self, held: Held) -> None:
-        """The same seed has given all the same weights; NCCL is set up now, not amid the transfers of a step."""
-        world = self._collectives.world
-        if self._pipelines > 1 and world.uses_nccl:
-            dist.all_reduce(torch.zeros(1, device=world.device), group=self._collectives.column())
+        """The same seed has given all the same weights."""
 
     def coming_back(self) -> AbstractContextManager[None]:
         return nullcontext()
