@@ -130,6 +130,7 @@ def _schedules_and_precisions() -> list[GpuJob]:
         GpuJob("resnet", "2x1", resumes=True),
         GpuJob("resnet", "2x2", devices="shared"),
         GpuJob("bert", "2x2", devices="mixed", quick=False),
+        GpuJob("bert", "2x2", "--preduce --replica-transport nccl", repeatable=False, quick=False),
         GpuJob("bert", "4x1", _STRAGGLER, reference="", quick=False),
         GpuJob("resnet", "2x1", "--channels-last --recompute --workers 1", reference="", quick=False),
     ]

@@ -1,10 +1,14 @@
 """The machinery of `make test-gpu`, without a GPU."""
 
+import sys
+
 import gpu_report
 import pytest
 import torch
+from conftest import thorough
 from gpu_jobs import JOBS, SAMPLES
 from simulated_gpu import JobResult
+from simulated_gpu.jobs import run_command, wrap_script
 
 
 def test_without_a_gpu_it_says_so_in_one_line_and_writes_nothing(tmp_path, monkeypatch, capsys):
@@ -56,3 +60,20 @@ def test_the_report_has_each_verdict_and_the_benchmark(
 
 def test_job_names_are_unique():
     assert len({job.name for job in JOBS}) == len(JOBS)
+
+
+@thorough
+def test_a_job_that_hangs_prints_its_stacks_and_is_stopped(tmp_path):
+    (tmp_path / "source").mkdir()
+    script = tmp_path / "source" / "hangs.py"
+    script.write_text("import time\ntime.sleep(600)\n")
+    command = [sys.executable, str(wrap_script(tmp_path, script, None, timeout_s=0))]
+    status, output = run_command(command, tmp_path / "log", {}, timeout_s=15)
+    assert status is None and "most recent call first" in output
+
+
+@thorough
+def test_a_job_is_run_and_reported_on_the_simulated_gpu(tmp_path):
+    status = gpu_report.main(["--simulated", "--only", "pipeline dp", "--out", str(tmp_path / "report.md")])
+    report = (tmp_path / "report.md").read_text()
+    assert status == 0 and "1 of 1 jobs passed" in report and "nothing in this report ran on hardware" in report, report
