@@ -106,7 +106,7 @@ def test_the_rate_falls_every_thirty_epochs() -> None:
     [
         ("--evaluate", "--evaluate needs --resume DIR, or --pretrained"),
         ("--batch-size 3", "--batch-size 3: 4 processes share it"),
-        ("--lr -1", "--lr -1: "),
+        ("--lr -0.5", "--lr -0.5: "),
         ("--print-freq 0", "--print-freq 0: "),
     ],
 )

@@ -135,7 +135,7 @@ class TorchPair:
 
 def nccl_backend(store: Any, rank: int, timeout_s: float) -> Any:
     """A non-blocking `ProcessGroupNCCL` of two ranks whose watchdog leaves the process alone."""
-    backend: Any = dist.ProcessGroupNCCL  # type: ignore[attr-defined]
+    backend: Any = dist.ProcessGroupNCCL
     options = backend.Options()
     options.config.blocking = 0
     options._timeout = timedelta(seconds=timeout_s)
