@@ -114,11 +114,6 @@ def _build_cheaply(block: Block) -> nn.Module:
         return block.build()
 
 
-def skeleton(model: LayeredModel, index: int) -> nn.Module:
-    """Block `index` with meta tensors, for its names and shapes; not to be run or changed."""
-    return model.skeletons[index]
-
-
 class Chain(nn.Module):
     """Neighbouring blocks as one module; it returns what the last one returns."""
 

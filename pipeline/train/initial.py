@@ -22,7 +22,7 @@ from torch import Tensor
 from pipeline.core.model_hub import fetch, names_a_model
 from pipeline.core.outside import parse_json
 from pipeline.errors import UserError
-from pipeline.models.layered import LayeredModel, skeleton
+from pipeline.models.layered import LayeredModel
 from pipeline.train.checkpoint_folder import find_latest
 from pipeline.train.weight_names import pair_names
 
@@ -221,7 +221,7 @@ def names_of(model: LayeredModel) -> Names:
     names = Names({}, {}, list(model.ties.items()))
     first: dict[int, str] = {}
     for index, block in enumerate(model.blocks):
-        for local, tensor in skeleton(model, index).state_dict(keep_vars=True).items():
+        for local, tensor in model.skeletons[index].state_dict(keep_vars=True).items():
             name = block.prefix + local
             names.shapes[name], names.blocks[name] = tensor.shape, index
             if first.setdefault(id(tensor), name) != name:
