@@ -40,7 +40,7 @@ test-all: export HETURUN_CHAOS_S ?= 60
 test-all: test
 
 test-gpu: env
-	@python3 tests/gpu_report.py $(GPU_ARGS)
+	@python3 -m tests.gpu_report $(GPU_ARGS)
 
 check: env
 	ruff format --check .
@@ -51,8 +51,8 @@ tables: env
 	python3 docs/write_tables.py
 
 search: env
-	python3 -m pipeline.simulation.search --jobs 10000
-	python3 -m pipeline.simulation.staleness --orders 100000
+	python3 -m pipeline.simulation.fuzz.jobs --jobs 10000
+	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 
 # Speeds are of emulated devices, so that four replicas have room on two cores; losses are those of handwritten digits.
 compare: env
@@ -71,12 +71,12 @@ references: env
 
 bench: env
 	python3 bench/transport.py
-	python3 bench/pipeline.py
+	python3 bench/pipeline_throughput.py
 	python3 bench/coordinator.py
 	python3 bench/hetero.py
-	python3 bench/chaos.py
-	python3 bench/survival.py
-	python3 bench/trace.py
+	python3 bench/recovery_time.py
+	python3 bench/fault_soak.py
+	python3 bench/trace_accuracy.py
 	python3 bench/gpu.py
 
 env: $(STAMP)

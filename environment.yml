@@ -1,4 +1,4 @@
-# The same as pyproject.toml for conda users (tests/test_packaging.py keeps them equal):
+# The same as pyproject.toml for conda users (tests/project/test_packaging.py keeps them equal):
 #     conda env create -f environment.yml && conda activate heturun && pip install -e . --no-deps
 name: heturun
 channels: [conda-forge]

@@ -11,16 +11,16 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import datasets
-from datasets.wordpiece import read_tokens
+from pipeline import datasets
 from pipeline.cli import parse_bert
 from pipeline.cluster.world import join_world, report_failures
-from pipeline.data.plan import order_of_text
+from pipeline.data.sampler import order_of_text
+from pipeline.datasets.nlp.wordpiece import read_tokens
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.bert_config import shape_of
-from pipeline.models.catalogue import check_reading
 from pipeline.models.criterion import BertPretraining, NextWord
+from pipeline.models.registry import check_reading
 from pipeline.settings import Settings
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task

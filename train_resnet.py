@@ -10,14 +10,14 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import datasets
+from pipeline import datasets
 from pipeline.cli import parse_resnet
 from pipeline.cluster.world import join_world, report_failures
-from pipeline.core.own_file import is_own
+from pipeline.core.plugins import is_own
 from pipeline.models import make_model
-from pipeline.models.catalogue import stem_for
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
+from pipeline.models.registry import stem_for
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads

@@ -27,14 +27,14 @@ from torch import Size, Tensor
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from pipeline.cluster.heap import keep_freed_memory
+from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.models import make_model
 from pipeline.models.layered import build_whole
 from pipeline.settings import Settings
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.by_parameter import ByParameter, buckets
-from pipeline.sync.compression.catalogue import COMPRESSORS, read_compressor
 from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
+from pipeline.sync.compression.per_parameter import ByParameter, buckets
+from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 from pipeline.sync.protocol import Part
 
 # what is to be reached, as a part of copying: (encode, with feedback, decode)

@@ -33,14 +33,14 @@ import zmq
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from pipeline.coordination.codec import Message
 from pipeline.coordination.groups.events import Form, Ready, Tick
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
-from pipeline.coordination.keys import curve_keys
-from pipeline.coordination.messages import Bye, Heading, Hello, JobRules, name_of
+from pipeline.coordination.rpc.codec import Message
+from pipeline.coordination.rpc.curve_keys import curve_keys
+from pipeline.coordination.rpc.messages import Bye, Heading, Hello, JobRules, name_of
+from pipeline.coordination.rpc.serializer import AS_TEXT
 from pipeline.coordination.server import spawn_coordinator
-from pipeline.coordination.speech import AS_TEXT
 
 WARM_UP_S = 1.0
 

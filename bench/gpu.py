@@ -35,21 +35,21 @@ from torch import Tensor
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from pipeline.core.trace import Recorder
-from pipeline.data.supply import InputSupply, TargetSupply
+from pipeline.data.loader import InputSupply, TargetSupply
 from pipeline.models import build_blocks, build_whole, make_model, tie
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.models.layered import LayeredModel
 from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.pipeline_spec import Shape
 from pipeline.schedules.program import most_in_flight, program
-from pipeline.schedules.shape import Shape
 from pipeline.stage.build import make_stage, tie_of
+from pipeline.stage.cuda_timer import cuda_clock
 from pipeline.stage.executor import Executor, Hooks
-from pipeline.stage.gpu_clock import cuda_clock
-from pipeline.stage.optimizers import make_optimizer
+from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.transport import Who
+from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
-from pipeline.transport.staged import StagedTransport
 
 Tensors = tuple[Tensor, ...]
 Batch = tuple[Tensors, Tensors]  # inputs, targets

@@ -290,9 +290,9 @@ def schedule_alone(factor: float, options: argparse.Namespace) -> Outcome:
 
 def client(options: argparse.Namespace) -> None:
     """One of them: a step is two waits, as long as a forward and a backward."""
-    from pipeline.coordination.client import Client
-    from pipeline.coordination.messages import JobRules
-    from pipeline.simulation.clocks import ExactClock
+    from pipeline.coordination.rpc.client import Client
+    from pipeline.coordination.rpc.messages import JobRules
+    from pipeline.hetero.emulator.precise_sleep import ExactClock
 
     clock = ExactClock()
     rules = JobRules(

@@ -21,10 +21,10 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from bench.simulate import BERT_OF_4, HETURUN, carry_out, placement_of, training
-from pipeline.cluster.heap import SMALLEST
-from pipeline.sync.catalogue import BUCKETING
-from pipeline.sync.compression.fused import LEAST
-from pipeline.train.simulate import settings_of
+from pipeline.analysis.simulate import settings_of
+from pipeline.cluster.malloc_tuning import SMALLEST
+from pipeline.sync.compression.ops.dispatch import LEAST
+from pipeline.sync.registry import BUCKETING
 
 LIMIT_S = 600  # for one run
 UNITS = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}

@@ -21,15 +21,15 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from bench.simulate import measured  # noqa: E402
+from pipeline.analysis.plan import judged, simulated  # noqa: E402
+from pipeline.analysis.simulate import settings_of  # noqa: E402
 from pipeline.models.profile_file import BlockCost  # noqa: E402
 from pipeline.placement import rcpu  # noqa: E402
-from pipeline.planning.question import DeviceKind, Manner, Proposal, Question  # noqa: E402
+from pipeline.planning.formatting import Judged, table  # noqa: E402
+from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question  # noqa: E402
 from pipeline.planning.search import search  # noqa: E402
-from pipeline.planning.wording import Judged, table  # noqa: E402
-from pipeline.simulation.host_links import LinkPace  # noqa: E402
-from pipeline.sync.catalogue import SYNCHRONISERS  # noqa: E402
-from pipeline.train.propose import judged, simulated  # noqa: E402
-from pipeline.train.simulate import settings_of  # noqa: E402
+from pipeline.simulation.perf.network import LinkPace  # noqa: E402
+from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 
 BATCH, UPDATES, FORWARD_S = 8, 24, 0.012  # of a block on a device of speed 1; backwards take twice as long
 APART, WORST = 0.03, 0.08

@@ -30,13 +30,13 @@ from torchvision.transforms import v2
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from datasets.base import Split
-from datasets.imagefolder import NORMALISE, treatments
-from datasets.recordio.files import RecordWriter, open_records
-from datasets.recordio.images import record_split
-from datasets.recordio.packing import Encoding, images_of, records_of
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.plan import Plan
+from pipeline.data.sampler import Plan
+from pipeline.datasets.base import Split
+from pipeline.datasets.recordio.files import RecordWriter, open_records
+from pipeline.datasets.recordio.images import record_split
+from pipeline.datasets.recordio.packing import Encoding, images_of, records_of
+from pipeline.datasets.vision.imagefolder import NORMALISE, treatments
 
 SIDE, BATCH = 224, 32
 TARGET = 0.9  # of ImageFolder's samples/s

@@ -21,13 +21,13 @@ from time import process_time
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
+from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
 from pipeline.models.profile_file import BlockCost  # noqa: E402
 from pipeline.placement import grid, rgpu  # noqa: E402
-from pipeline.planning.question import DeviceKind, Manner, Question  # noqa: E402
+from pipeline.planning.problem import DeviceKind, Manner, Question  # noqa: E402
 from pipeline.planning.search import search  # noqa: E402
 from pipeline.report.summary import peak_memory_bytes  # noqa: E402
-from pipeline.sync.catalogue import SYNCHRONISERS  # noqa: E402
-from pipeline.train.simulate import predict, settings_of  # noqa: E402
+from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 
 STAGES, PIPELINES, UPDATES = 4, 1024, 100
 SPEEDS, PER_HOST, BLOCKS = (1.0, 0.8, 0.6, 0.4), 8, 24

@@ -40,7 +40,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from bench.network import Host, network, why_not
+from bench.netns import Host, network, why_not
 
 ROOT = Path(__file__).resolve().parent.parent
 WORKER_LINK, SLOW_LINK, SLOW_BITS_S = "1gbit", "100mbit", 1e8
@@ -163,7 +163,7 @@ class Alone:
     def ready(self, step: int, scope: str = "") -> Any:
         from concurrent.futures import Future
 
-        from pipeline.core.group import Group
+        from pipeline.core.peers import Group
 
         group: Future[Group] = Future()
         group.set_result(Group(step, self.live))
@@ -175,7 +175,7 @@ def work(part: Part, servers: Sequence[str], raw: str, rounds: int, sizes_mb: Se
     import torch
 
     from pipeline.core.peers import server
-    from pipeline.replicas.mesh.mesh import Mesh
+    from pipeline.replicas.p2p.tcp import Mesh
 
     torch.set_num_threads(1)
     mesh = Mesh(0, bytes.fromhex(os.environ["HETURUN_KEY"]), timeout_s=TIMEOUT_S)
@@ -202,12 +202,12 @@ def timed(go: Callable[[], object]) -> float:
 
 def served(way: Way, x: Any, mesh: Any, stage: int) -> Callable[[], object]:
     """Pushes x, which the servers add to what they have, and may pull the sum."""
-    from pipeline.replicas.conversation import Contacts, MixStats, converse
-    from pipeline.replicas.servers import balance
+    from pipeline.replicas.parameter_server import sharding
+    from pipeline.replicas.sync_driver import Contacts, MixStats, converse
     from pipeline.sync.compression import make_compressor
-    from pipeline.sync.servers import ServedWeights
+    from pipeline.sync.parameter_server.client import ServedWeights
 
-    contacts = Contacts(Alone(), mesh, MixStats(), stage, 0, shares=balance.even(way.servers))
+    contacts = Contacts(Alone(), mesh, MixStats(), stage, 0, shares=sharding.even(way.servers))
     compressor = None if way.compressor is None else make_compressor(way.compressor, None)
     weights = ServedWeights(compressor=compressor, rules={"compressor": way.compressor})
     weights.begin(())
@@ -223,18 +223,18 @@ def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], obj
     """Iterations of a model with about as many weights as x."""
     import torch
 
-    from bench.layers import layers
+    from bench.emulated_vgg import layers
     from pipeline.replicas.background import OwnThread
-    from pipeline.replicas.conversation import Contacts, MixStats
-    from pipeline.replicas.early_gradients import EarlyGradients
-    from pipeline.replicas.flat_state import StageVector
-    from pipeline.replicas.gradients import DialogueReducer
+    from pipeline.replicas.comm_overlap import EarlyGradients
+    from pipeline.replicas.flat_params import StageVector
     from pipeline.replicas.mixers import Mixer, ReceivingMixer
+    from pipeline.replicas.reducer import DialogueReducer
+    from pipeline.replicas.sync_driver import Contacts, MixStats
     from pipeline.settings import Settings
     from pipeline.stage.executor import NoMixer, NoReducer
     from pipeline.stage.stage import BlockModule, Chunk, Stage
     from pipeline.sync import make_synchroniser
-    from pipeline.train.optim import optimizer_of
+    from pipeline.train.lr.schedules import optimizer_of
 
     seconds, settings = x.nbytes * 8 / SLOW_BITS_S, Settings(kvstore=way.trains)
     blocks = [BlockModule(at, f"{at}.", layer) for at, layer in enumerate(layers(x.numel(), seconds))]
@@ -273,7 +273,7 @@ def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], obj
 
 def plain(x: Any, address: str) -> Callable[[], object]:
     """Sends as many bytes to a `plain_peer`, which sends as many meanwhile."""
-    from pipeline.cluster.wire import split_address
+    from pipeline.cluster.channel import split_address
 
     sock = socket.create_connection(split_address(address))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -353,7 +353,7 @@ def measure(name: str, rounds: int, sizes_mb: Sequence[float] | None) -> list[Ro
             running.callback(process.kill)
             return str(process.stdout.readline().split()[1].decode())  # type: ignore[union-attr]
 
-        servers = [listening(host, "-m", "pipeline.replicas.servers.server") for host in places]
+        servers = [listening(host, "-m", "pipeline.replicas.parameter_server.main") for host in places]
         raw = listening(places[0], __file__, "--plain-peer")
         job = [name, servers, raw, rounds, list(sizes_mb or part.sizes_mb)]
         process = worker.start(

@@ -37,17 +37,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
+sys.path.insert(0, str(ROOT))
 
-from netns import NAMES, two_hosts, why_not  # noqa: E402
-
-from bench.trace import step_s  # noqa: E402
-from heturun.launch.agent import die_with_parent  # noqa: E402
+from bench.trace_accuracy import step_s  # noqa: E402
+from heturun.agent.main import die_with_parent  # noqa: E402
+from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
 from pipeline.placement import Placement, load_placement  # noqa: E402
-from pipeline.timelines.tell import read_account  # noqa: E402
-from pipeline.timelines.waits import as_done  # noqa: E402
+from pipeline.timelines.report import read_account  # noqa: E402
+from pipeline.timelines.wait_analysis import as_done  # noqa: E402
 from pipeline.train.plan import samples_at_once  # noqa: E402
-from pipeline.train.simulate import predict, settings_of  # noqa: E402
+from tests.helpers.netns import NAMES, two_hosts, why_not  # noqa: E402
 
 HETURUN = [sys.executable, "-m", "heturun"]
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}

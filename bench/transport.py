@@ -38,7 +38,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from pipeline.models import make_model
 from pipeline.models.layered import build_blocks
-from pipeline.replicas.gradients import GradientReducer
+from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.weights import Weights
 from pipeline.transport.mpi import MpiTransport
 from pipeline.transport.protocol import Transport, Who

@@ -1,50 +1,9 @@
-"""The data sets by name: `load("digits", seed=0)` gives what to train on and what to validate on.
+"""Forwards the names of released scripts to `pipeline.datasets`."""
 
-Their names stand in `catalogue.py`. Modules are imported when they are needed: preparing text needs no torch, and BERT
-no torchvision.
-"""
+from typing import Any
 
-from __future__ import annotations
-
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-from datasets.catalogue import DATASETS, PHOTOS
-from pipeline.core import catalogue
-from pipeline.core.lazily import exports
-from pipeline.core.own_file import is_own
-from pipeline.errors import UserError
-
-if TYPE_CHECKING:
-    from datasets.base import Options, Split, Splits
-    from datasets.speed import test_io
-
-__all__ = ["DATASETS", "PHOTOS", "Options", "Split", "Splits", "load", "test_io"]
-__getattr__ = exports(
-    __name__,
-    {"test_io": "datasets.speed", **dict.fromkeys(("Options", "Split", "Splits"), "datasets.base")},
-)
+from pipeline import datasets as _ours
 
 
-def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None, **options: Any) -> Splits:
-    """The data set of that name among the images or the tokens, or what a file of the user's own has (FILE.py:NAME).
-
-    The other options are those of `Options`.
-
-    Raises:
-        UserError: an unknown name, a missing folder, damaged files, a vocabulary or length that does not fit.
-    """
-    from datasets.base import Options
-
-    folder = None if data_dir is None else Path(data_dir)
-    asked = Options(data_dir=folder, **options)
-    if is_own(name):
-        from datasets.own import own_splits
-
-        return own_splits(name, asked)
-    table = DATASETS[kind]
-    if name not in table:
-        near = catalogue.meant(name, table)
-        raise UserError(f"unknown dataset {name!r} of {kind}; choose from {', '.join(table)}{near}")
-    splits: Splits = catalogue.load(table[name])(asked)
-    return splits
+def __getattr__(name: str) -> Any:
+    return getattr(_ours, name)

@@ -35,10 +35,10 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from datasets.pretraining import Article, Recipe, Sample, Special, samples_of
-from datasets.wikitext import articles, sentences
-from datasets.wordpiece import COVERAGE, SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
-from pipeline.core.text_files import open_text
+from pipeline.core.io.text_files import open_text
+from pipeline.datasets.nlp.bert_samples import Article, Recipe, Sample, Special, samples_of
+from pipeline.datasets.nlp.sentence_splitter import articles, sentences
+from pipeline.datasets.nlp.wordpiece import COVERAGE, SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
 from pipeline.errors import UserError
 
 WARN_ABOVE = 0.01  # share of the text
@@ -318,7 +318,7 @@ def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: Recipe) -> None
 
 
 def to_arrays(samples: Sequence[Sample], recipe: Recipe) -> dict[str, NDArray[np.signedinteger[Any]]]:
-    """The six arrays of datasets/wiki.py, padded with zeros."""
+    """The six arrays of pipeline/datasets/nlp/bert_shards.py, padded with zeros."""
     rows, length, predictions = len(samples), recipe.sequence_length, recipe.max_predictions
     arrays: dict[str, NDArray[np.signedinteger[Any]]] = {
         "input_ids": np.zeros((rows, length), np.int32),

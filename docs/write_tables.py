@@ -15,15 +15,15 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # where datasets/ lies
 
-from datasets.catalogue import DATASETS, datasets_as_markdown
 from pipeline.cli import flags_as_markdown
-from pipeline.compat.chocosgd.networks import networks_as_markdown
-from pipeline.core.shipped import profiles_as_markdown
-from pipeline.core.topologies.catalogue import topologies_as_markdown
-from pipeline.models.catalogue import models_as_markdown
-from pipeline.sync.catalogue import synchronisers_as_markdown
-from pipeline.sync.compression.catalogue import compressors_as_markdown
-from pipeline.train.resuming import table_as_markdown
+from pipeline.compat.chocosgd.architectures import networks_as_markdown
+from pipeline.core.options.hetero_presets import profiles_as_markdown
+from pipeline.core.topologies.registry import topologies_as_markdown
+from pipeline.datasets.registry import DATASETS, datasets_as_markdown
+from pipeline.models.registry import models_as_markdown
+from pipeline.sync.compression.registry import compressors_as_markdown
+from pipeline.sync.registry import synchronisers_as_markdown
+from pipeline.train.checkpointing.resume import table_as_markdown
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "chocosgd": networks_as_markdown,

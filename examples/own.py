@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from pipeline.schedules.orders import Schedule, compute_order
-from pipeline.sync.dialogue import Dialogue
-from pipeline.sync.preduce import PartialReduce
+from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 
 
 def net(num_classes: int) -> list[Callable[[], nn.Module]]:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 
 from heturun.commands import COMMANDS
-from pipeline.core.catalogue import load
+from pipeline.core.registry import load
 from pipeline.errors import UserError
 
 

@@ -15,10 +15,10 @@ from itertools import groupby
 from types import MappingProxyType
 from typing import Any, NoReturn
 
-from pipeline.cluster.failures import USER_STATUS, tell_mistake
-from pipeline.core.flags import NAMES, Convert, Flag, option
-from pipeline.core.own_file import FORM
-from pipeline.core.parser import Parser
+from pipeline.cluster.exit_handler import USER_STATUS, tell_mistake
+from pipeline.core.options.argparser import Parser
+from pipeline.core.options.flags import NAMES, Convert, Flag, option
+from pipeline.core.plugins import FORM
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS, TASKS, Settings, default_settings
 

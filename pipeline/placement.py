@@ -21,9 +21,9 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.limits import MAX_WORKERS, shorten
-from pipeline.core.outside import parse_json
-from pipeline.core.own_file import find, run
+from pipeline.core.plugins import find, run
 from pipeline.errors import UserError
 
 LOCAL = "localhost"

@@ -10,11 +10,10 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from pipeline.core.catalogue import Chosen
-from pipeline.core.default import Default
-from pipeline.core.flags import NAMES, flag, flags_of, to_values
-from pipeline.core.flags import option as option
-from pipeline.core.option_values import (
+from pipeline.core.options.default import Default
+from pipeline.core.options.flags import NAMES, flag, flags_of, to_values
+from pipeline.core.options.flags import option as option
+from pipeline.core.options.value_parsers import (
     parse_bandwidth,
     parse_betas,
     parse_milestones,
@@ -23,15 +22,18 @@ from pipeline.core.option_values import (
     parse_stepsize,
     parse_wave,
 )
-from pipeline.core.own_file import is_own
+from pipeline.core.plugins import is_own
 from pipeline.core.rate_checks import check_learning_rate
-from pipeline.core.topologies.catalogue import TOPOLOGIES, spelt_as_here
+from pipeline.core.registry import Chosen
+from pipeline.core.topologies.registry import TOPOLOGIES, spelt_as_here
 from pipeline.core.value_checks import check_files, check_values
-from pipeline.models.catalogue import check_model, models_of, options_of
+from pipeline.models.registry import check_model, models_of, options_of
 from pipeline.schedules.checks import check_schedule
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.simulation.checks import check_simulated
-from pipeline.sync.catalogue import (
+from pipeline.sync.checks import check_replicas
+from pipeline.sync.compression.registry import COMPRESSORS
+from pipeline.sync.registry import (
     BUCKETING,
     COMPRESSING,
     ELASTIC,
@@ -44,8 +46,6 @@ from pipeline.sync.catalogue import (
     sync_choices,
     sync_option,
 )
-from pipeline.sync.checks import check_replicas
-from pipeline.sync.compression.catalogue import COMPRESSORS
 
 TASKS = ("resnet", "bert")
 SPLITTING = Chosen(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
@@ -450,14 +450,14 @@ class Settings:
 
     @property
     def synchroniser(self) -> str:
-        """What keeps the replicas together: a name of `pipeline.sync.catalogue`, or FILE.py:NAME."""
+        """What keeps the replicas together: a name of `pipeline.sync.registry`, or FILE.py:NAME."""
         return chosen(lambda field: getattr(self, field, None))
 
     @property
     def elastic(self) -> bool:
         """Whether replicas mix weights, and so may be lost: with every synchroniser but all-reduce.
 
-        One in a file of the user's own may say that none may be lost: `pipeline.sync.catalogue.is_elastic`.
+        One in a file of the user's own may say that none may be lost: `pipeline.sync.registry.is_elastic`.
         """
         return is_own(self.synchroniser) or self.synchroniser in ELASTIC
 

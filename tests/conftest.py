@@ -18,6 +18,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background
 thorough = pytest.mark.skipif("HETURUN_THOROUGH" not in os.environ, reason="long; HETURUN_THOROUGH=1 runs it")
 
 ROOT = Path(__file__).resolve().parent.parent
+# The scripts of tests/helpers import each other.
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
 
 
 @pytest.fixture(autouse=True)

@@ -19,10 +19,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
-from gpu_jobs import JOBS, GpuJob, difference, problem_of
-from simulated_gpu import JobResult, Machine, train_with_heturun
-from simulated_gpu.faults import ROOT
-from simulated_gpu.jobs import run_command, workers
+
+from tests.helpers.gpu_jobs import JOBS, GpuJob, difference, problem_of
+from tests.simulated_gpu import JobResult, Machine, train_with_heturun
+from tests.simulated_gpu.faults import ROOT
+from tests.simulated_gpu.jobs import run_command, workers
 
 TOLERANCE = 1e-3
 FIRST_LOSSES = 3  # later ones drift apart, as rounding differences grow

@@ -22,23 +22,23 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from heturun.launch.hosts import LOCAL, is_here, num_gpus
-from pipeline.cluster.cores import own_cores
-from pipeline.compat.chocosgd import lines, places
+from pipeline.cluster.cpu_limits import own_cores
+from pipeline.compat.chocosgd import hostfile, log_format
+from pipeline.compat.chocosgd.architectures import dataset_of, is_text
 from pipeline.compat.chocosgd.flags import parse
-from pipeline.compat.chocosgd.networks import dataset_of, is_text
-from pipeline.compat.chocosgd.rates import curve, graph, learning_rate, scale
-from pipeline.compat.chocosgd.together import like_its_messages
+from pipeline.compat.chocosgd.lr_options import curve, graph, learning_rate, scale
+from pipeline.compat.chocosgd.sync_options import like_its_messages
 from pipeline.compat.chocosgd.translate import ChocoJob, options_of, processes, translate
-from pipeline.compat.their_flags import Asked
+from pipeline.compat.flag_table import Asked
+from pipeline.core.io.encoding import to_json
+from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import MAX_WORKERS, check_limit
-from pipeline.core.plain import to_json
-from pipeline.core.text_files import read_text
 from pipeline.errors import UserError
-from pipeline.train.checkpoint import read_values
-from pipeline.train.checkpoint_folder import checkpoints
+from pipeline.train.checkpointing.dcp import read_values
+from pipeline.train.checkpointing.directory import checkpoints
 
 if TYPE_CHECKING:
-    from datasets.base import Splits
+    from pipeline.datasets.base import Splits
 
 ROOT = Path(__file__).resolve().parents[2]  # where train_resnet.py and train_bert.py lie, and datasets/ beside it
 TIME = "%Y-%m-%d %H:%M:%S"
@@ -61,13 +61,13 @@ def main(argv: Sequence[str]) -> int:
     except (UserError, OSError) as error:
         print(f"run.py: error: {error}", file=sys.stderr)
         return 2
-    say(*lines.parameter_lines(asked.values.items()), *job.remarks)
+    say(*log_format.parameter_lines(asked.values.items()), *job.remarks)
     if asked["on_cuda"] and not gpus and not far:
         say("--on_cuda True: there is no GPU; workers compute on CPUs")
     say(f"\nRun the following cmd:\n{shlex.join(command)}\n")
     near = graph(asked)[0][0]
-    world = places.read_world(asked["world"], len(hosts)) or [0] * len(hosts)
-    say(*lines.platform_lines(hosts[0], gpus=world[:1] if gpus else (), world=world, near=near))
+    world = hostfile.read_world(asked["world"], len(hosts)) or [0] * len(hosts)
+    say(*log_format.platform_lines(hosts[0], gpus=world[:1] if gpus else (), world=world, near=near))
     return run(asked, job, command, splits)
 
 
@@ -82,7 +82,7 @@ def data_folder(asked: Asked) -> Path:
 
 def load(asked: Asked, folder: Path) -> Splits:
     sys.path.append(str(ROOT))
-    import datasets
+    from pipeline import datasets
 
     options: dict[str, Any] = {}
     if is_text(asked):
@@ -101,7 +101,9 @@ def hosts_of(asked: Asked) -> list[str]:
     if asked["hostfile"] is None:
         return [LOCAL] * processes(asked)
     text = read_text(asked["hostfile"], option="--hostfile")
-    found = places.hosts_of(places.read_hostfile(text, cores=len(own_cores())), workers)  # hosts are taken to be alike
+    found = hostfile.hosts_of(
+        hostfile.read_hostfile(text, cores=len(own_cores())), workers
+    )  # hosts are taken to be alike
     here = {host: is_here(host) for host in set(found)}
     return [LOCAL if all(here.values()) else host for host in found for _ in range(asked["n_sub_process"])]
 
@@ -111,11 +113,11 @@ def command_of(asked: Asked, job: ChocoJob, hosts: Sequence[str], *, gpus: int, 
     folder, workers = Path(job.folder), len(hosts)
     folder.mkdir(parents=True, exist_ok=True)
     layout = folder / "workers.py"
-    layout.write_text(places.layout(hosts, places.read_world(asked["world"], workers), gpus=gpus), encoding="utf-8")
+    layout.write_text(hostfile.layout(hosts, hostfile.read_world(asked["world"], workers), gpus=gpus), encoding="utf-8")
     (folder / "arguments.json").write_text(to_json(dict(asked.values), indent=1), encoding="utf-8")
     where, script = ["-w", str(workers)], "train_bert.py" if is_text(asked) else "train_resnet.py"
     if any(host != LOCAL for host in hosts):
-        (folder / "cluster.yml").write_text(places.cluster(hosts), encoding="utf-8")
+        (folder / "cluster.yml").write_text(hostfile.cluster(hosts), encoding="utf-8")
         where = ["-c", str(folder / "cluster.yml")]
     return [
         *(sys.executable, "-m", "heturun", *where, *job.launching, sys.executable, str(ROOT / script)),
@@ -143,25 +145,27 @@ def run(asked: Asked, job: ChocoJob, command: Sequence[str], splits: Splits) -> 
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 
-def begin(asked: Asked, job: ChocoJob, splits: Splits) -> lines.ChocoLog:
+def begin(asked: Asked, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
     """Says what is trained, and how large its messages are."""
-    from pipeline.compat.chocosgd.sizes import message_bytes, parameter_sizes
+    from pipeline.compat.chocosgd.model_size import message_bytes, parameter_sizes
 
     options, train = dict(zip(job.options, job.options[1:], strict=False)), splits.train
     known = {"vocab_size": train.vocab_size} if is_text(asked) else {"num_classes": train.num_classes or 10}
     sizes = parameter_sizes(options["--model"], **known)
     workers, batch_size, iterations = asked["n_mpi_process"], job.batch_size, job.iterations
-    say(*lines.data_lines(asked["data"], train.size, workers=workers, batch_size=batch_size, iterations=iterations))
-    say(lines.model_line(asked["arch"], sum(sizes)))
+    say(
+        *log_format.data_lines(asked["data"], train.size, workers=workers, batch_size=batch_size, iterations=iterations)
+    )
+    say(log_format.model_line(asked["arch"], sum(sizes)))
     if asked["lr_scaleup"] and asked["lr_scaleup_type"] == "linear":
-        say(lines.rate_line(scale(asked), learning_rate(asked)))
-    say(lines.scheduler_line(curve(asked)))
+        say(log_format.rate_line(scale(asked), learning_rate(asked)))
+    say(log_format.scheduler_line(curve(asked)))
     say(f"write --> data to path: {job.folder}\n")
     tests = 0 if splits.val is None else math.ceil(splits.val.size / (workers * batch_size))
-    return lines.ChocoLog(message_bytes(sizes, like_its_messages(asked)), batch_size, iterations, tests)
+    return log_format.ChocoLog(message_bytes(sizes, like_its_messages(asked)), batch_size, iterations, tests)
 
 
-def follow(metrics: Path, position: int, log: lines.ChocoLog) -> int:
+def follow(metrics: Path, position: int, log: log_format.ChocoLog) -> int:
     """Says what has been written since `position`; the new one, behind the last whole line."""
     if not metrics.is_file():
         return position
@@ -178,14 +182,14 @@ def whole_lines(file: IO[bytes]) -> Iterator[dict[str, Any]]:
         yield json.loads(line)
 
 
-def leave(asked: Asked, folder: Path, log: lines.ChocoLog) -> None:
+def leave(asked: Asked, folder: Path, log: log_format.ChocoLog) -> None:
     """The log as a file, and the table of the timer."""
     if asked["save_some_models"]:
         forget(folder / "checkpoints", asked["save_some_models"])
     (folder / "log-1.json").write_text(to_json(log.records), encoding="utf-8")
     trace = folder / "report" / "trace.json"
     if asked["track_time"] and asked["display_tracked_time"] and not asked["train_fast"] and trace.is_file():
-        say(*lines.timer_summary(json.loads(trace.read_text(encoding="utf-8"))))
+        say(*log_format.timer_summary(json.loads(trace.read_text(encoding="utf-8"))))
 
 
 def forget(folder: Path, epochs: Sequence[int]) -> None:

@@ -20,15 +20,15 @@ from time import perf_counter
 
 import torch
 
-from pipeline.cluster.cores import own_share
-from pipeline.cluster.identity import identify
+from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, control_channel, report_failures
-from pipeline.compat.cifar_zoo import lines
+from pipeline.compat.cifar_zoo import log_format
+from pipeline.compat.cifar_zoo.checkpoint_dir import ZooFolder, put_aside
 from pipeline.compat.cifar_zoo.flags import parse
-from pipeline.compat.cifar_zoo.folder import ZooFolder, put_aside
 from pipeline.compat.cifar_zoo.translate import ZooJob, fitted, in_their_words, translate
-from pipeline.compat.replicas import replicas
-from pipeline.compat.their_flags import Asked
+from pipeline.compat.dp_layout import replicas
+from pipeline.compat.flag_table import Asked
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, build_whole, make_model
 from pipeline.models.criterion import Classification
@@ -38,9 +38,9 @@ from pipeline.train.run import deadline, print_line, say_on_rank_zero, train, us
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lies
 
-from datasets.augment import Normalise
-from datasets.base import Options, Splits
-from datasets.cifar import CIFAR10, CIFAR100, load_variant
+from pipeline.datasets.base import Options, Splits
+from pipeline.datasets.transforms import Normalise
+from pipeline.datasets.vision.cifar import CIFAR10, CIFAR100, load_variant
 
 NORMALISE = Normalise((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))  # the zoo's, for both data sets
 
@@ -82,10 +82,10 @@ def load(job: ZooJob) -> Splits:
 def begin(asked: Asked, job: ZooJob, model: LayeredModel, world: World) -> None:
     """Says what is trained where, and makes room for what it leaves."""
     gpus = torch.cuda.device_count()
-    print_line(lines.backend_line(gpus=gpus, visible=os.environ.get("CUDA_VISIBLE_DEVICES")))
+    print_line(log_format.backend_line(gpus=gpus, visible=os.environ.get("CUDA_VISIBLE_DEVICES")))
     with torch.device("meta"):  # only to be counted
         parameters = sum(parameter.numel() for parameter in build_whole(model, seed=0).parameters())
-    opening = lines.opening_lines(asked["dataset"], asked["arch"], parameters=parameters, device=str(world.device))
+    opening = log_format.opening_lines(asked["dataset"], asked["arch"], parameters=parameters, device=str(world.device))
     for line in (*opening, *job.remarks):
         print_line(line)
     if job.settings.checkpoint is not None and job.settings.resume is None:
@@ -97,9 +97,9 @@ def begin(asked: Asked, job: ZooJob, model: LayeredModel, world: World) -> None:
 def work(job: ZooJob, model: LayeredModel, splits: Splits, world: World) -> None:
     """Trains, or only tests."""
 
-    def listen(rank: int) -> lines.ZooLines:
+    def listen(rank: int) -> log_format.ZooLines:
         keeps = rank == 0 and job.settings.checkpoint is not None
-        return lines.ZooLines(rank, say=print_line, keeper=ZooFolder(Path(job.folder)) if keeps else None)
+        return log_format.ZooLines(rank, say=print_line, keeper=ZooFolder(Path(job.folder)) if keeps else None)
 
     task = Task(
         model=model, criterion=Classification(ignore_index=None), train=splits.train, val=splits.val, listen=listen

@@ -17,18 +17,18 @@ from typing import Any
 import torch
 from torch import multiprocessing
 
-from pipeline.cluster.cores import own_share
-from pipeline.cluster.identity import identify
+from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, report_failures
-from pipeline.compat.cifar_zoo.folder import ZooFolder, put_aside
-from pipeline.compat.cifar_zoo.lines import ZooLines, backend_line
+from pipeline.compat.cifar_zoo.checkpoint_dir import ZooFolder, put_aside
+from pipeline.compat.cifar_zoo.log_format import ZooLines, backend_line
 from pipeline.compat.cifar_zoo.translate import ZooJob, fitted
-from pipeline.compat.replicas import replicas
-from pipeline.compat.sgd_for_vision import lines
+from pipeline.compat.dp_layout import replicas
+from pipeline.compat.sgd_for_vision import log_format
 from pipeline.compat.sgd_for_vision.flags import CIFAR, parse
-from pipeline.compat.sgd_for_vision.start import Start, start_of
+from pipeline.compat.sgd_for_vision.launch import Start, start_of
 from pipeline.compat.sgd_for_vision.translate import in_their_words, translate
-from pipeline.data.plan import Plan
+from pipeline.data.sampler import Plan
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.criterion import SILENT, Classification
@@ -38,10 +38,10 @@ from pipeline.train.run import deadline, print_line, train, use_threads
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lies
 
-import datasets
-from datasets.augment import Normalise
-from datasets.base import Options, Splits
-from datasets.cifar import CIFAR10, load_variant
+from pipeline import datasets
+from pipeline.datasets.base import Options, Splits
+from pipeline.datasets.transforms import Normalise
+from pipeline.datasets.vision.cifar import CIFAR10, load_variant
 
 NETWORKS = Path(__file__).resolve().with_name("networks.py")
 HALVES = Normalise((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
@@ -135,12 +135,12 @@ def carry_out(job: ZooJob, splits: Splits, world: World, script: str) -> None:
     """Trains, or only tests."""
     settings, classes = job.settings, splits.train.num_classes
     plan = Plan(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.size)
-    wording = lines.CIFAR_WORDING if script == CIFAR else lines.IMAGENET_WORDING
+    wording = log_format.CIFAR_WORDING if script == CIFAR else log_format.IMAGENET_WORDING
 
-    def listen(rank: int) -> lines.ScriptLines:
+    def listen(rank: int) -> log_format.ScriptLines:
         keeps = rank == 0 and settings.checkpoint is not None
         log = ZooLines(rank, say=lambda line: None, keeper=ZooFolder(Path(job.folder))) if keeps else None
-        return lines.ScriptLines(rank, wording, batches=plan.batches_per_epoch, say=print_line, beside=log)
+        return log_format.ScriptLines(rank, wording, batches=plan.batches_per_epoch, say=print_line, beside=log)
 
     task = Task(
         model=make_model(settings.model, num_classes=classes, example=splits.train.inputs[0]),

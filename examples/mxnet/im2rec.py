@@ -16,10 +16,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from datasets.recordio.files import RecordWriter
-from datasets.recordio.lists import list_line, read_list
-from datasets.recordio.packing import Encoding, images_of, lists_of, records_of, shuffled
-from pipeline.core.text_files import open_text
+from pipeline.core.io.text_files import open_text
+from pipeline.datasets.recordio.files import RecordWriter
+from pipeline.datasets.recordio.index_files import list_line, read_list
+from pipeline.datasets.recordio.packing import Encoding, images_of, lists_of, records_of, shuffled
 from pipeline.errors import UserError
 
 SAID_EVERY = 1000  # records

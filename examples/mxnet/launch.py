@@ -21,14 +21,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from heturun.__main__ import main as heturun
-from heturun.launch import ssh
-from heturun.launch.cluster import Node, parse_cluster
+from heturun.launch.backends import ssh
+from heturun.launch.cluster_config import Node, parse_cluster
 from heturun.launch.hosts import is_here, num_gpus
 from pipeline.cli import OneLineParser
-from pipeline.compat.mxnet.places import cluster_file, cluster_of, gpus_named, read_hosts
-from pipeline.compat.mxnet.queues import QUEUES, script, submission
+from pipeline.compat.mxnet.batch_schedulers import QUEUES, script, submission
+from pipeline.compat.mxnet.hostfile import cluster_file, cluster_of, gpus_named, read_hosts
+from pipeline.core.io.text_files import UnreadableFile, read_text
 from pipeline.core.limits import MAX_WORKERS, check_limit
-from pipeline.core.text_files import UnreadableFile, read_text
 from pipeline.errors import UserError
 
 GPUS_THERE = "ls -d /dev/nvidia[0-9]* 2>/dev/null | wc -l"

@@ -18,18 +18,18 @@ from time import perf_counter
 import torch
 
 from pipeline.cli import OneLineParser
-from pipeline.cluster.identity import identify
+from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, control_channel, report_failures
+from pipeline.compat.dp_layout import replicas
 from pipeline.compat.mxnet.bandwidth import gigabytes_per_s, lines, measure, open_store, shapes_of
-from pipeline.compat.mxnet.lines import PREFIX
+from pipeline.compat.mxnet.log_format import PREFIX
 from pipeline.compat.mxnet.translate import in_their_words, model_of, pictures_of
-from pipeline.compat.replicas import replicas
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.replicas.collectives import FixedCollectives
-from pipeline.replicas.coordinated import CoordinatedCollectives
+from pipeline.replicas.elastic_collectives import CoordinatedCollectives
 from pipeline.settings import Settings
-from pipeline.sync.catalogue import ALLREDUCE, SERVED
+from pipeline.sync.registry import ALLREDUCE, SERVED
 from pipeline.train.run import deadline, say_on_rank_zero, use_threads
 
 

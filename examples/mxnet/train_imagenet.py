@@ -20,35 +20,35 @@ from time import perf_counter
 import torch
 from torch import Tensor
 
-from pipeline.cluster.cores import own_share
-from pipeline.cluster.identity import Identity, identify
+from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.rank_info import Identity, identify
 from pipeline.cluster.world import World, control_channel, report_failures
-from pipeline.compat.mxnet import pictures
-from pipeline.compat.mxnet.files import ParamsFiles, check_description
+from pipeline.compat.dp_layout import replicas
+from pipeline.compat.mxnet import augmentation
 from pipeline.compat.mxnet.flags import MNIST, MxAsked, parse
-from pipeline.compat.mxnet.lines import PREFIX, EachOf, MxLines, large_batch_lines, reading_lines
+from pipeline.compat.mxnet.log_format import PREFIX, EachOf, MxLines, large_batch_lines, reading_lines
 from pipeline.compat.mxnet.monitor import Monitor
+from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
 from pipeline.compat.mxnet.translate import MxJob, counted, gpus_of, in_their_words, needs_servers, translate
-from pipeline.compat.replicas import replicas
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.plan import Plan
+from pipeline.data.sampler import Plan
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, make_model
 from pipeline.models.criterion import SILENT, Classification
-from pipeline.models.mxnet.initial import begun_as
-from pipeline.train.large_batch import batches_per_update
+from pipeline.models.mxnet.initializers import begun_as
+from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, print_line, train, use_threads
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lies
 
-import datasets
-from datasets.base import Labels, Split, Splits
-from datasets.fashion_mnist import read_idx
-from datasets.images import Images, Stored
-from datasets.recordio.augment import Augmentation
-from datasets.recordio.files import find_files, open_records
-from datasets.recordio.images import record_split
+from pipeline import datasets
+from pipeline.datasets.base import Labels, Split, Splits
+from pipeline.datasets.images import Images, Stored
+from pipeline.datasets.recordio.augment import Augmentation
+from pipeline.datasets.recordio.files import find_files, open_records
+from pipeline.datasets.recordio.images import record_split
+from pipeline.datasets.vision.fashion_mnist import read_idx
 
 Say = Callable[[str], None]
 ROOT = Path(__file__).resolve().parents[2]
@@ -127,10 +127,10 @@ def load(asked: MxAsked, job: MxJob) -> Splits:
         return datasets.load("synthetic", samples=made_up, image_size=size, num_classes=classes, validation=False)
     if asked["data_train"] is None:
         raise UserError("--data-train: what is trained on? give FILE.rec, which im2rec.py makes, or --benchmark 1")
-    train = records(asked, job, "data_train", Augmentation(**pictures.for_training(asked)))
+    train = records(asked, job, "data_train", Augmentation(**augmentation.for_training(asked)))
     if asked["data_val"] is None:
         return Splits(train, None)
-    return Splits(train, records(asked, job, "data_val", Augmentation(**pictures.for_validation(asked))))
+    return Splits(train, records(asked, job, "data_val", Augmentation(**augmentation.for_validation(asked))))
 
 
 def records(asked: MxAsked, job: MxJob, name: str, treatment: Augmentation) -> Split:

@@ -24,9 +24,9 @@ from sklearn.datasets import load_digits, load_sample_images
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lies
 
-from datasets.cifar import CIFAR10, CIFAR100, Variant
-from datasets.recordio.files import RecordWriter
-from datasets.recordio.record import ImageRecord, pack
+from pipeline.datasets.recordio.files import RecordWriter
+from pipeline.datasets.recordio.record import ImageRecord, pack
+from pipeline.datasets.vision.cifar import CIFAR10, CIFAR100, Variant
 
 TRAIN, VAL = 40, 20  # pictures of 32 pixels
 PIECES, SIDE = {"train": 16, "val": 4}, 256  # photographs of each class, and their pixels

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from pipeline.core.catalogue import CatalogueEntry
+from pipeline.core.registry import CatalogueEntry
 
 COMMANDS: dict[str, CatalogueEntry] = {
     "run": CatalogueEntry(

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 from heturun.commands import run
 from heturun.commands.parser import parser_of
-from pipeline.core.catalogue import meant
 from pipeline.core.limits import MAX_ROUNDS, check_limit
-from pipeline.core.parser import Parser
+from pipeline.core.options.argparser import Parser
+from pipeline.core.registry import meant
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
-    from heturun.compare.contenders import Contender
     from heturun.compare.results import Comparison, Trial
+    from heturun.compare.variants import Contender
 
 USAGE = "heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND..."
 EPILOG = """All other options of heturun run may stand before --, too.
@@ -57,10 +57,10 @@ def main(words: Sequence[str]) -> int:
     """Runs what has no figures yet, and writes the page; exit status 0, 1 if a run failed, or 128 + signal."""
     options, launcher, command = _read(words)
 
-    from heturun.compare.contenders import check_contenders, read_contenders, read_heteros
-    from heturun.compare.folder import alone_in, read_comparison, show
     from heturun.compare.results import Comparison, go_on, trials_of
+    from heturun.compare.storage import alone_in, read_comparison, show
     from heturun.compare.table import markdown, scores_of
+    from heturun.compare.variants import check_contenders, read_contenders, read_heteros
 
     contenders = read_contenders(options.run, command)
     check_contenders(contenders, options.hetero, command)
@@ -125,10 +125,10 @@ def _lacking(comparison: Comparison, contender: Contender) -> list[str]:
 
 def _carry_out_all(comparison: Comparison, trials: Sequence[Trial], out: Path) -> Comparison:
     """Trial after trial, each kept at once; whoever is interrupted goes on from there another time."""
-    from heturun.compare.folder import keep, show
+    from heturun.compare.progress import Screen
     from heturun.compare.results import next_trial
-    from heturun.compare.screen import Screen
-    from heturun.compare.trial import one_signal_ends_all, result_of
+    from heturun.compare.runner import one_signal_ends_all, result_of
+    from heturun.compare.storage import keep, show
 
     failed: list[Trial] = []
     with Screen(len(trials)) as screen, one_signal_ends_all():

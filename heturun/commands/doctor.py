@@ -27,9 +27,9 @@ def main(words: Sequence[str]) -> int:
     if options.identity is not None and not options.identity.is_file():
         raise UserError(f"-i {options.identity}: no such file; give the private key, e.g. ~/.ssh/id_ed25519")
 
-    from heturun.doctor.findings import findings
-    from heturun.doctor.visit import examine
-    from heturun.launch.cluster import load_cluster, this_machine
+    from heturun.doctor.checks import findings
+    from heturun.doctor.runner import examine
+    from heturun.launch.cluster_config import load_cluster, this_machine
 
     cluster = this_machine(workers=1, servers=0) if options.config is None else load_cluster(options.config)
     directory = working_directory()

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
-from pipeline.core.parser import Parser
+from pipeline.core.options.argparser import Parser
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
-    from heturun.launch.cluster import Cluster
+    from heturun.launch.cluster_config import Cluster
 
 
 def parser_of(name: str, *, usage: str, about: str | None, epilog: str) -> Parser:
@@ -48,7 +48,7 @@ def machines_of(options: Namespace, *, most_workers: int = MAX_PROCESSES_PER_HOS
     Raises:
         UserError: both are, or they make no sense.
     """
-    from heturun.launch.cluster import load_cluster, this_machine
+    from heturun.launch.cluster_config import load_cluster, this_machine
 
     if options.config is not None and options.workers is not None:
         raise UserError("-w stands for a cluster file; with -c, change `workers` in that file")

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands.parser import at_script, machines_of, parser_of, without_dashes
-from pipeline.core.catalogue import CatalogueEntry, load
+from pipeline.core.registry import CatalogueEntry, load
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
-    from heturun.launch.cluster import Cluster
+    from heturun.launch.cluster_config import Cluster
     from pipeline.placement import Offer
 
 USAGE = "heturun plan (-c FILE.yml | -w N) [--profile FILE] [options] -- python3 train_resnet.py ..."
@@ -23,7 +23,7 @@ more of micro-batches. Devices that it does not know have a speed in the cluster
 
   gpus: [{name: V100, memory_gb: 16, speed: 1.5}]
 """
-PLANNER = CatalogueEntry(home="pipeline.train.propose:propose", help="needs torch, which heturun does not")
+PLANNER = CatalogueEntry(home="pipeline.analysis.plan:propose", help="needs torch, which heturun does not")
 OUT = Path("out/plan.py")
 
 

@@ -41,7 +41,7 @@ def _here(launcher: Sequence[str], command: Sequence[str]) -> list[str]:
     given, _ = run.parser().parse_known_args([*launcher, "--"])
     if given.config is not None or given.workers is not None:
         return []
-    from heturun.launch.processes import layout_of, value_of
+    from heturun.launch.process_plan import layout_of, value_of
 
     layout = layout_of(command, directory=Path()) if value_of(command, "--placement") else None
     return ["-w", str(len(layout.workers()) if layout else 1)]

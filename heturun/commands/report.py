@@ -22,7 +22,7 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument("--out", type=Path, metavar="DIR", help="where the page goes (default: the DIR, if it is one)")
     options = parser.parse_args(words)
 
-    from heturun.compare.folder import comparisons_in, plain_runs, read_comparison, show
+    from heturun.compare.storage import comparisons_in, plain_runs, read_comparison, show
 
     missing = next((place for place in options.places if not place.exists()), None)
     if missing is not None:

@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
-from pipeline.core.catalogue import meant
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
-from pipeline.core.parser import Parser
+from pipeline.core.options.argparser import Parser
+from pipeline.core.registry import meant
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
-    from heturun.launch.cluster import Cluster
-    from heturun.launch.processes import ProcessPlan
+    from heturun.launch.cluster_config import Cluster
+    from heturun.launch.process_plan import ProcessPlan
     from pipeline.placement import Placement
 
 EPILOG = """examples:
@@ -88,7 +88,7 @@ def main(argv: Sequence[str]) -> int:
     """Runs a job; exit status 0, the first failing rank's, or 128 + signal; a `UserError` for a wrong line or file."""
     options, plan = planned(argv)
     if options.print == "k8s":
-        from heturun.launch.kubernetes import check_options, manifest
+        from heturun.launch.backends.kubernetes import check_options, manifest
 
         check_options(vars(options))
         env = {**plan.cluster.env, **_given_environment(options.env, os.environ)}
@@ -100,7 +100,7 @@ def main(argv: Sequence[str]) -> int:
 
         print(table(plan), flush=True)
         return memory(plan)
-    from heturun.launch.job import run_job
+    from heturun.launch.supervisor.job import run_job
 
     return run_job(
         plan,
@@ -133,7 +133,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
 
 def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
     from heturun.launch import hosts
-    from heturun.launch import processes as plan
+    from heturun.launch import process_plan as plan
 
     cluster, directory = _cluster(options), working_directory()
     here = hosts_here(cluster)
@@ -166,7 +166,7 @@ def layout_in(
     here: as `hosts_here` says.
     """
     from heturun.launch import hosts
-    from heturun.launch import processes as plan
+    from heturun.launch import process_plan as plan
 
     layout = plan.layout_of(command, directory=directory)
     if layout is None:
@@ -186,7 +186,7 @@ def hosts_here(cluster: Cluster) -> list[str]:
 
 def _as_threads(made: ProcessPlan) -> ProcessPlan:
     from heturun.launch import hosts
-    from heturun.launch import processes as plan
+    from heturun.launch import process_plan as plan
 
     far = [node.host for node in made.nodes if not hosts.is_here(node.host, node.address)]
     if far:
@@ -203,7 +203,7 @@ def working_directory() -> str:
 
 
 def _cluster(options: argparse.Namespace) -> Cluster:
-    from heturun.launch.cluster import load_cluster, this_machine
+    from heturun.launch.cluster_config import load_cluster, this_machine
 
     if options.config is not None:
         return load_cluster(options.config)

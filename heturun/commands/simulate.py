@@ -9,8 +9,8 @@ from pathlib import Path
 
 from heturun.commands.parser import at_script, machines_of, parser_of, without_dashes
 from heturun.commands.run import hosts_here, layout_in
-from pipeline.core.catalogue import CatalogueEntry, load
 from pipeline.core.limits import MAX_WORKERS
+from pipeline.core.registry import CatalogueEntry, load
 from pipeline.errors import UserError
 
 USAGE = "heturun simulate [-c FILE.yml | -w N] [--profile FILE] [options] -- python3 train_resnet.py ..."
@@ -18,7 +18,7 @@ EPILOG = """The command is that of the run. Its programs, synchroniser and coord
 work takes as long as the profile says (or --emulate in the command), and messages as long as their links need.
 With --trace DIR in the command, heturun trace DIR tells who would wait for whom.
 """
-SIMULATOR = CatalogueEntry(home="pipeline.train.simulate:simulate", help="needs torch, which heturun does not")
+SIMULATOR = CatalogueEntry(home="pipeline.analysis.simulate:simulate", help="needs torch, which heturun does not")
 
 
 def main(words: Sequence[str]) -> int:
@@ -38,7 +38,7 @@ def main(words: Sequence[str]) -> int:
 
 
 def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
-    from heturun.launch.processes import layout_of
+    from heturun.launch.process_plan import layout_of
     from pipeline.placement import check
 
     at, cluster, servers = (

@@ -22,8 +22,8 @@ def main(words: Sequence[str]) -> int:
     only.add_argument("--serve", metavar="[ADDRESS:]PORT", help="as a page for browsers, on this machine's loopback")
     options = parser.parse_args(words)
 
-    from heturun.top.finding import attach, found_jobs
-    from heturun.top.screen import follow, show_once
+    from heturun.top.discovery import attach, found_jobs
+    from heturun.top.terminal import follow, show_once
 
     try:
         viewer = attach(options.pid, found_jobs())

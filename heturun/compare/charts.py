@@ -12,9 +12,9 @@ from itertools import cycle
 from textwrap import fill
 from typing import Any, NamedTuple
 
-from heturun.compare.contenders import name_of
-from heturun.compare.figures import Curve
+from heturun.compare.metrics import Curve
 from heturun.compare.table import Score
+from heturun.compare.variants import name_of
 
 COLOURS = (
     "#4c78a8", "#f58518", "#54a24b", "#e45756", "#b279a2", "#72b7b2", "#9d755d", "#eeca3b", "#ff9da6", "#8e8e8e",

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from heturun.compare.contenders import Contender, hetero_options, name_of
-from heturun.compare.figures import Figures
-from heturun.launch.processes import value_of
+from heturun.compare.metrics import Figures
+from heturun.compare.variants import Contender, hetero_options, name_of
+from heturun.launch.process_plan import value_of
 from pipeline.errors import UserError
 
 MUST_STAY = {

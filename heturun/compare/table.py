@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
-from heturun.compare.contenders import name_of
-from heturun.compare.figures import Curve, Figures, loss_at
+from heturun.compare.metrics import Curve, Figures, loss_at
 from heturun.compare.results import Result
-from pipeline.core.markdown import escape_markdown
+from heturun.compare.variants import name_of
+from pipeline.core.io.markdown import escape_markdown
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

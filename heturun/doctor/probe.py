@@ -9,8 +9,8 @@ import time
 from dataclasses import asdict
 from typing import Any
 
-from heturun.doctor.facts import look
-from heturun.doctor.links import Responder, measure
+from heturun.doctor.host_info import look
+from heturun.doctor.link_benchmark import Responder, measure
 
 MARK = "heturun-probe "  # before every answer: a shell's start-up files may print, too
 

@@ -10,9 +10,9 @@ import os
 import subprocess
 from collections.abc import Sequence
 
-from heturun.launch.agent import why_not_started
+from heturun.agent.main import why_not_started
 from heturun.launch.hosts import is_meant
-from heturun.launch.processes import ProcessPlan, shown
+from heturun.launch.process_plan import ProcessPlan, shown
 from pipeline.errors import UserError
 
 COLUMNS = ("rank", "host", "role", "local rank", "device", "stage", "pipeline", "command")

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from heturun.launch.cluster import Cluster
+    from heturun.launch.cluster_config import Cluster
 
 LAST_CHECKPOINT_S = 60.0  # for the workers to write a checkpoint when the coordinator is lost
 Places = Callable[["Cluster", str], Sequence[str]]  # (cluster, the launcher's host) -> a host for each helper
@@ -60,7 +60,7 @@ ROLES: dict[str, Role] = {
         command=(sys.executable, "-m", "pipeline.coordination.server"), asked=True, patience_s=LAST_CHECKPOINT_S
     ),
     "server": Role(
-        command=(sys.executable, "-m", "pipeline.replicas.servers.server"),
+        command=(sys.executable, "-m", "pipeline.replicas.parameter_server.main"),
         places=all_servers,
         asked=True,
         keeps_weights=True,

@@ -11,10 +11,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
 from urllib.parse import parse_qs, urlsplit
 
-from heturun.top.finding import Viewer
-from heturun.top.page import middle, page
-from heturun.top.sight import JobSight
-from pipeline.cluster.wire import join_address, split_address
+from heturun.top.discovery import Viewer
+from heturun.top.html_view import middle, page
+from heturun.top.snapshot import JobSight
+from pipeline.cluster.channel import join_address, split_address
 from pipeline.errors import UserError
 
 LOOPBACK = "127.0.0.1"

@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import NamedTuple
 
-from heturun.top.sight import JobSight, PipelineSight, WorkerSight
+from heturun.top.snapshot import JobSight, PipelineSight, WorkerSight
 
 NARROW = 80
 

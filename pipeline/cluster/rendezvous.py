@@ -4,7 +4,7 @@
     the others                                      ◄── connect to it
 
 Under torchrun and srun the place is agreed beforehand. What goes through the store is sealed with the job's key
-(`pipeline.cluster.sealed_store`): heturun's, HETURUN_KEY, or under mpirun one that rank 0 gives out through MPI.
+(`pipeline.cluster.authenticated_store`): heturun's, HETURUN_KEY, or under mpirun one that rank 0 gives out through MPI.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from typing import Any, NamedTuple, Protocol
 
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.identity import Identity, import_mpi
-from pipeline.cluster.sealed_store import job_key, sealed
-from pipeline.core.host_clock import HostClock
-from pipeline.core.outside import parse_json
+from pipeline.cluster.authenticated_store import job_key, sealed
+from pipeline.cluster.rank_info import Identity, import_mpi
+from pipeline.core.clock_offset import HostClock
+from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import Forged, PeerLost, UserError
 
 STORE_KEY = "store"
@@ -36,7 +36,7 @@ _PAUSE_S = 1e-3
 
 
 class ControlLine(Protocol):
-    """What is needed of the launcher's control channel (`pipeline.cluster.control.Control`)."""
+    """What is needed of the launcher's control channel (`pipeline.cluster.launcher_client.Control`)."""
 
     def publish(self, key: str, value: str) -> None: ...
     def lookup(self, key: str, *, timeout_s: float) -> str: ...

@@ -26,10 +26,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.cores import granted, own_cores
-from pipeline.cluster.failures import abort_mpi, control_channel, is_secondary, report_failures
-from pipeline.cluster.identity import Identity, identify, import_mpi
-from pipeline.cluster.json_exchange import broadcast_value, gather_values_at
+from pipeline.cluster.cpu_limits import granted, own_cores
+from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
+from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
+from pipeline.cluster.rank_info import Identity, identify, import_mpi
 from pipeline.cluster.rendezvous import (
     ControlLine,
     Meeting,

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.cluster.json_exchange import gather_values
+from pipeline.cluster.json_collectives import gather_values
 from pipeline.errors import Forged, PeerLost, UserError
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from pipeline.core.io.text_files import content_lines
 from pipeline.core.limits import MAX_HOSTFILE_SLOTS, quoted
-from pipeline.core.text_files import content_lines
 from pipeline.errors import UserError
 
 _HOST = re.compile(r"(?:\[([\w.:%-]+)\]|([\w.%@+-]+))(?::([0-9]+))?|([\w.%@-]*:[\w.%-]*:[\w.:%-]*)", re.ASCII)

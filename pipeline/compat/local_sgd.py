@@ -29,9 +29,9 @@ from torch import Tensor
 
 from pipeline.compat.collectives import Team, connect, team_of
 from pipeline.errors import UserError
-from pipeline.stage.optimizer_state import is_momentum, reset
-from pipeline.sync.local_sgd import LocalSteps
-from pipeline.sync.outer import DiLoCo, OuterRule, SlowMo
+from pipeline.stage.optim.state import is_momentum, reset
+from pipeline.sync.model_averaging.local_sgd import LocalSteps
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterRule, SlowMo
 
 OPT_OUT = "allow_data_parallelism"  # False in a param group: stepped here, never averaged or copied
 INITIAL_STEP_METHODS = ("single_process", "multiple_processes")

@@ -1,6 +1,6 @@
 """The coordinator of elastic jobs and its clients."""
 
-from pipeline.core.lazily import exports
+from pipeline.core.lazy_import import exports
 
 # Release caf1492 had one module of this name, with these names in it.
 _HOMES = {

@@ -31,15 +31,15 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 from zmq.utils.z85 import encode as z85_encode
 
-from pipeline.cluster.control import SERVER_LOST, SERVER_RETURNED, STOPPED, Control
-from pipeline.cluster.porch import raise_file_limit
+from pipeline.cluster.channel import join_address, split_address
+from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED, Control
+from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.cluster.spawn import spawn
-from pipeline.cluster.wire import join_address, split_address
-from pipeline.coordination.codec import Malformed
-from pipeline.coordination.director import Director
-from pipeline.coordination.keys import curve_keys
-from pipeline.coordination.messages import FRAME_BYTES
-from pipeline.coordination.replies import Outgoing
+from pipeline.coordination.rpc.codec import Malformed
+from pipeline.coordination.rpc.curve_keys import curve_keys
+from pipeline.coordination.rpc.messages import FRAME_BYTES
+from pipeline.coordination.state.machine import Director
+from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.errors import CoordinatorLost, PeerLost, UserError
 
 BATCH = 256  # messages between two looks at the clock

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
-from pipeline.core.flags import Flag, option
-from pipeline.core.rate_pieces import read_pieces
+from pipeline.core.options.flags import Flag, option
+from pipeline.core.options.piecewise_lr import read_pieces
 from pipeline.errors import UserError
 
 OF_SCHEDULES = {

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from pipeline.core.flags import Flag, option
 from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten
-from pipeline.core.own_file import is_own
+from pipeline.core.options.flags import Flag, option
+from pipeline.core.plugins import is_own
 from pipeline.errors import UserError
 
 

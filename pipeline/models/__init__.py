@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from pipeline.core.catalogue import load, meant
-from pipeline.core.lazily import exports
-from pipeline.core.own_file import is_own
+from pipeline.core.lazy_import import exports
+from pipeline.core.plugins import is_own
+from pipeline.core.registry import load, meant
 from pipeline.errors import UserError
-from pipeline.models.catalogue import MODELS, find_model
+from pipeline.models.registry import MODELS, find_model
 
 if TYPE_CHECKING:
     from pipeline.models.layered import (
@@ -47,7 +47,7 @@ __all__ = [
     "named_parameters",
     "tie",
 ]
-_LEGACY = {"draws_random_numbers": "pipeline.compat.legacy_names"}
+_LEGACY = {"draws_random_numbers": "pipeline.legacy.removed"}
 __getattr__ = exports(__name__, dict.fromkeys(__all__, "pipeline.models.layered") | _LEGACY)
 
 
@@ -61,7 +61,7 @@ def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0,
         UserError: there is none of that name.
     """
     if is_own(name):
-        from pipeline.models.own import own_model
+        from pipeline.models.user_model import own_model
 
         return own_model(name, example=example, options=options, seed=init_seed)
     known = find_model(name)

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any
 
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import quoted, shorten
-from pipeline.core.outside import parse_json
-from pipeline.core.text_files import read_text
 from pipeline.errors import UserError
 
 MAX_LAYERS = 1000

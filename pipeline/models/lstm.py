@@ -21,8 +21,8 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from pipeline.models.catalogue import numbers_of
 from pipeline.models.layered import Block, LayeredModel, Tensors
+from pipeline.models.registry import numbers_of
 
 TIES = {"decoder.weight": "encoder.weight"}
 RANGE = 0.1  # of the first weights of encoder and decoder

@@ -25,10 +25,10 @@ from math import isfinite, prod
 from pathlib import Path
 from typing import Any
 
-from pipeline.core.json_fields import LARGEST_COUNT, JsonFields
+from pipeline.core.io.json_fields import LARGEST_COUNT, JsonFields
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.io.text_files import UnreadableFile, read_text
 from pipeline.core.limits import quoted
-from pipeline.core.outside import parse_json
-from pipeline.core.text_files import UnreadableFile, read_text
 from pipeline.errors import UserError
 
 FORMAT = 2

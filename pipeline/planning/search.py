@@ -17,11 +17,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from pipeline.planning.any_devices import AnyDevices
-from pipeline.planning.arrange import by_hand
-from pipeline.planning.chain import Options, best_chain, even_cut
-from pipeline.planning.question import Manner, Proposal, Question, Seats
-from pipeline.planning.tables import Floats, WayTables, least_left, paces, speeds_of
+from pipeline.planning.cost_tables import Floats, WayTables, least_left, paces, speeds_of
+from pipeline.planning.dp_partition import Options, best_chain, even_cut
+from pipeline.planning.free_assignment import AnyDevices
+from pipeline.planning.layouts import by_hand
+from pipeline.planning.problem import Manner, Proposal, Question, Seats
 
 KEPT = 8  # proposals
 FEW = 8  # devices of which nothing is left out

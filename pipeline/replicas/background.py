@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Protocol
 
-from pipeline.coordination.answers import Answer
+from pipeline.coordination.rpc.future import Answer
 
 
 class Background(Protocol):

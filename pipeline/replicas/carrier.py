@@ -12,7 +12,7 @@ from typing import Protocol
 from torch import Tensor
 
 from pipeline.core.peers import Peer
-from pipeline.sync.dialogue import Payload
+from pipeline.sync.comm_ops import Payload
 from pipeline.sync.protocol import Synchroniser
 
 

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import torch.distributed as dist
 
-from pipeline.cluster.json_exchange import broadcast_value, gather_values
+from pipeline.cluster.json_collectives import broadcast_value, gather_values
 from pipeline.cluster.world import World
 from pipeline.report.training_log import InStep, Listeners
 

@@ -21,20 +21,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.coordination.patience import Patience
-from pipeline.coordination.questions import JobOver
-from pipeline.data.dynamic_batches import TicketBook, TicketPlan
+from pipeline.coordination.rpc.errors import JobOver
+from pipeline.coordination.rpc.retry import Patience
+from pipeline.data.batch_assignment import Work
+from pipeline.data.batch_dispatch import TicketBook, TicketPlan
 from pipeline.data.epochs import Segments
-from pipeline.data.plan import Plan
-from pipeline.data.work import Work
+from pipeline.data.sampler import Plan
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
-from pipeline.replicas.assembly import Assembly
-from pipeline.replicas.consensus import ConsensusProbe
-from pipeline.replicas.conversation import HARMLESS, converse, mean_of
+from pipeline.replicas.consensus_distance import ConsensusProbe
+from pipeline.replicas.elastic_group import Assembly
 from pipeline.replicas.loop import Company, Held
 from pipeline.replicas.mixers import Mixer, NothingToMix
+from pipeline.replicas.sync_driver import HARMLESS, converse, mean_of
 from pipeline.stage.executor import Reducer
-from pipeline.sync.compression.pieces import pieces
+from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.protocol import Synchroniser
 
 

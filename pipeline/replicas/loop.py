@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from pipeline.data.work import Work
+from pipeline.data.batch_assignment import Work
 from pipeline.stage.executor import Reducer, WeightMixer
 
 
@@ -53,7 +53,7 @@ class Replicas(Protocol):
     Attributes:
         segment: the next one, from 0. reducer, mixer: for the executor.
         saver: the pipeline that writes for all. lost: pipelines, in the order of their losses.
-        own: how the kinds of tensors begin that each has for itself (`pipeline.train.state.kind_of`).
+        own: how the kinds of tensors begin that each has for itself (`pipeline.train.stateful.kind_of`).
     """
 
     segment: int

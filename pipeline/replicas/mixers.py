@@ -18,16 +18,14 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from pipeline.core.group import Group
-from pipeline.core.peers import Peer
-from pipeline.replicas.arriving import Arriving
+from pipeline.core.peers import Group, Peer
 from pipeline.replicas.background import Background
-from pipeline.replicas.conversation import HARMLESS, Contacts, converse
-from pipeline.replicas.early_gradients import MakeEarly
-from pipeline.replicas.flat_state import StageVector
+from pipeline.replicas.comm_overlap import Arriving, MakeEarly
+from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
+from pipeline.replicas.sync_driver import HARMLESS, Contacts, converse
 from pipeline.stage.executor import NoMixer
-from pipeline.sync.dialogue import Dialogue, Payload
+from pipeline.sync.comm_ops import Dialogue, Payload
 from pipeline.sync.protocol import Synchroniser
 from pipeline.sync.timing import TIMINGS, Moment, Move
 

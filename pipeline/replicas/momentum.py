@@ -19,8 +19,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from pipeline.replicas.flat_state import StageVector
-from pipeline.replicas.gradients import DialogueReducer
+from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.reducer import DialogueReducer
 from pipeline.stage.stage import Stage
 
 BUFFER = "momentum_buffer"  # SGD's, which becomes b m + gradient in an update

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from pipeline.sync.dialogue import Average, Dialogue, Exchange, Request
+from pipeline.sync.comm_ops import Average, Dialogue, Exchange, Request
 from pipeline.sync.protocol import Part, Synchroniser
 
 T = TypeVar("T")

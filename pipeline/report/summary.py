@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pipeline.core.file_format import SUMMARY_FORMAT, replica_seconds
-from pipeline.core.plain import to_json
+from pipeline.core.io.encoding import to_json
+from pipeline.core.io.file_format import SUMMARY_FORMAT, replica_seconds
 from pipeline.core.trace import (
     Span,
     bubble_fraction,
@@ -28,7 +28,7 @@ from pipeline.core.trace import (
     write_chrome_trace,
 )
 from pipeline.errors import UserError
-from pipeline.report.pictures import Curve, draw_losses, draw_reached, draw_timeline
+from pipeline.report.plots import Curve, draw_losses, draw_reached, draw_timeline
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -5,7 +5,7 @@ Only last stages know losses. One of them speaks, the others let it know what th
     in step      all make the same updates: their sums are added up whenever a line is due, which all know
     at will      whoever has done something tells it; a line has what was heard by then
 
-How much the whole job has done is known without that: it has come to such a ticket (`data/work.py`).
+How much the whole job has done is known without that: it has come to such a ticket (`data/batch_assignment.py`).
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
 
-from pipeline.core.plain import finite, write_line
-from pipeline.core.printing import print_line
+from pipeline.core.io.encoding import finite, write_line
+from pipeline.core.io.stdout import print_line
 from pipeline.data.epochs import Calendar
 from pipeline.models.criterion import Criterion
 from pipeline.report.divergence import LossWatch
-from pipeline.report.lines import add_sums
-from pipeline.report.run_log import RunLog, Traffic, Window
+from pipeline.report.log_format import add_sums
+from pipeline.report.metrics_logger import RunLog, Traffic, Window
 from pipeline.report.summary import peak_memory_bytes
 from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard, group_sizes
 

@@ -9,8 +9,8 @@ from typing import IO, Any, Protocol
 
 from torch import Tensor
 
-from pipeline.core.markdown import escape_markdown
-from pipeline.core.plain import to_json
+from pipeline.core.io.encoding import to_json
+from pipeline.core.io.markdown import escape_markdown
 from pipeline.errors import UserError
 
 

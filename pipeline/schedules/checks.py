@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pipeline.core.own_file import is_own
+from pipeline.core.plugins import is_own
 from pipeline.errors import UserError
 
 STALE_SCHEDULES = ("pipedream", "hetpipe")

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from pipeline.core.actions import Action, Op
 from pipeline.errors import DeadlockError
 from pipeline.schedules.orders import Program
-from pipeline.schedules.shape import Partner, Shape
+from pipeline.schedules.pipeline_spec import Partner, Shape
 
 WorkerAction = tuple[int, Action]  # a worker, and what it does
 NOMINAL_COST = {Op.FORWARD: 1, Op.BACKWARD: 2}

@@ -12,6 +12,8 @@ al., SC 2021, section 2.2) is 1F1B where a worker holds several stages, and take
 there are workers before it turns to the next:
 
     worker 1 of 2, stages 1 and 3       1F0 1F1 3F0 3B0 3F1 3B1 1F2 1B0 1F3 1B1 3F2 3B2 3F3 3B3 1B2 1B3
+
+The schedule that `--pipeline` names: one of the table, or one in a file of the user's own (FILE.py:NAME).
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ from dataclasses import dataclass
 from itertools import accumulate, islice, pairwise, tee
 
 from pipeline.core.actions import Action, Op
+from pipeline.core.plugins import is_own, take
 from pipeline.errors import UserError
-from pipeline.schedules.shape import Shape
+from pipeline.schedules.pipeline_spec import Shape
 
 Program = Iterator[Action]
 
@@ -141,3 +144,17 @@ def _overlapped(forwards: Iterable[Action], backwards: Iterator[Action], window:
             yield next(backwards)
             ahead -= 1
     yield from backwards
+
+
+def schedule_of(given: str) -> Schedule:
+    """That schedule; programs made of it are proved like all others before a run begins.
+
+    Raises:
+        UserError: an unknown name; no such file or name in it; something that is no schedule.
+    """
+    if not is_own(given):
+        return find_schedule(given)
+    found = take(given, option="--pipeline")
+    if not isinstance(found, Schedule):
+        raise UserError(f"--pipeline {given} is {found!r:.60}; write a Schedule, as pipeline/schedules/orders.py does")
+    return found

@@ -15,7 +15,7 @@ from itertools import count, repeat
 
 from pipeline.core.actions import Action, Op
 from pipeline.schedules.orders import Program
-from pipeline.schedules.shape import Shape
+from pipeline.schedules.pipeline_spec import Shape
 
 ALWAYS = repeat(True)
 

@@ -26,7 +26,7 @@ from pipeline.schedules.passes import (
     with_transfers,
     with_updates,
 )
-from pipeline.schedules.shape import Partner, Shape
+from pipeline.schedules.pipeline_spec import Partner, Shape
 
 
 def updates_of(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) -> Program:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from pipeline.errors import UserError
-from pipeline.simulation.emulation import parse_emulate
-from pipeline.simulation.parse_profile import parse_profile
+from pipeline.hetero.emulator.spec import parse_emulate
+from pipeline.hetero.parse import parse_profile
 
 
 def check_simulated(settings: Any) -> None:

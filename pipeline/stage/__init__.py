@@ -1,6 +1,6 @@
 """One worker's part of the model: blocks, weight versions, backward, and the executor of programs."""
 
-from pipeline.core.lazily import exports
+from pipeline.core.lazy_import import exports
 
 # Release caf1492 had one module of this name, with these names in it.
 _HOMES = {

@@ -14,10 +14,10 @@ from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, build_selected, tie
 from pipeline.models.module_copies import private_copy
 from pipeline.models.shared import SharedParameter, check_statistics_stay_together, shared_parameters, with_all_ties
-from pipeline.schedules.shape import Shape, worker_of
-from pipeline.stage.seeding import GENERATOR_LOCK
+from pipeline.schedules.pipeline_spec import Shape, worker_of
+from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import BlockModule, Chunk, OptimizerFactory, Stage, StageOptions
-from pipeline.stage.tied import Tie
+from pipeline.stage.tied_weights import Tie
 
 _IN_A_STAGE: WeakSet[nn.Module] = WeakSet()  # modules with state that a worker of this process trains
 

@@ -11,7 +11,7 @@ from torch import nn
 from pipeline.models.boundary import Call
 from pipeline.models.criterion import Criterion
 from pipeline.stage.blocks import BlockModule
-from pipeline.stage.state import KeptBuffers
+from pipeline.stage.state_dict import KeptBuffers
 from pipeline.stage.weights import Version
 from pipeline.transport.protocol import Tensors
 

@@ -19,12 +19,12 @@ from torch import Tensor
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.schedules.orders import Program
-from pipeline.schedules.shape import Shape
-from pipeline.stage.gpu_clock import GpuClock
-from pipeline.stage.logbook import Logbook
-from pipeline.stage.mail import mail_of
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.stage.buffers import mail_of
+from pipeline.stage.cuda_timer import GpuClock
+from pipeline.stage.flight_recorder import Logbook
 from pipeline.stage.stage import Stage
-from pipeline.stage.tied import Borrowed, Tie, links_of
+from pipeline.stage.tied_weights import Borrowed, Tie, links_of
 from pipeline.transport.protocol import Tensors, Transport
 
 Inputs = Callable[[int], Tensors]

@@ -19,18 +19,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from pipeline.core.draw import draw
+from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
-from pipeline.stage.bare_optimizer import bare_optimizer
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepared
 from pipeline.stage.chunk import Chunk, InFlight
-from pipeline.stage.loss_scaling import LossScaler
-from pipeline.stage.optimizer_state import fill_missing, momenta, reset
-from pipeline.stage.seeding import GENERATOR_LOCK, Draws, generators_of
-from pipeline.stage.state import KeptBuffers, buffer_names, copied, floating_buffers, model_state
-from pipeline.stage.tied import Tie, borrow
+from pipeline.stage.optim.loss_scaler import LossScaler
+from pipeline.stage.optim.state import fill_missing, momenta, reset
+from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.stage.rng import GENERATOR_LOCK, Draws, generators_of
+from pipeline.stage.state_dict import KeptBuffers, buffer_names, copied, floating_buffers, model_state
+from pipeline.stage.tied_weights import Tie, borrow
 from pipeline.stage.weights import Version, Weights, homes_of
 from pipeline.transport.protocol import Tensors
 

@@ -12,7 +12,8 @@ where its module has it, and nobody writes to it, unless its block's own code ma
 
 Each version has its own leaf tensors; installing a version puts them where the modules look for their parameters.
 autograd keeps the leaves of the version a forward ran with, and notices if an update wrote to one of them since. An
-update whose gradients are still on their way moves each leaf when a forward comes to it (`pipeline.stage.late`).
+update whose gradients are still on their way moves each leaf when a forward comes to it
+(`pipeline.stage.deferred_update`).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.errors import UserError
-from pipeline.stage.late import ForParameters, LateChange
+from pipeline.stage.deferred_update import ForParameters, LateChange
 
 Home = tuple[nn.Module, str]  # where a module looks for a parameter
 

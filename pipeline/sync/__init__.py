@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pipeline.core.catalogue import load, meant
-from pipeline.core.lazily import exports
-from pipeline.core.own_file import is_own, own_function
+from pipeline.core.lazy_import import exports
+from pipeline.core.plugins import is_own, own_function
+from pipeline.core.registry import load, meant
 from pipeline.errors import UserError
-from pipeline.sync.catalogue import SYNCHRONISERS
+from pipeline.sync.registry import SYNCHRONISERS
 
 if TYPE_CHECKING:
-    from pipeline.sync.from_settings import OUTER_RULES, SyncSettings
+    from pipeline.sync.factory import OUTER_RULES, SyncSettings
     from pipeline.sync.protocol import Synchroniser
 
 __all__ = ["OUTER_RULES", "SYNCHRONISERS", "SyncSettings", "Synchroniser", "make_synchroniser"]
 __getattr__ = exports(
     __name__,
     {
-        "OUTER_RULES": "pipeline.sync.from_settings",
-        "SyncSettings": "pipeline.sync.from_settings",
+        "OUTER_RULES": "pipeline.sync.factory",
+        "SyncSettings": "pipeline.sync.factory",
         "Synchroniser": "pipeline.sync.protocol",
     },
 )
@@ -35,7 +35,7 @@ def make_synchroniser(settings: SyncSettings) -> Synchroniser:
     made = _named(settings.synchroniser, settings)
     if settings.team == 1:
         return made
-    from pipeline.sync.team import in_teams
+    from pipeline.sync.hierarchical import in_teams
 
     return in_teams(made, settings.team, name=settings.synchroniser)
 
@@ -54,11 +54,11 @@ def _named(name: str, settings: SyncSettings) -> Synchroniser:
     entry = SYNCHRONISERS[name]
     made_here = load(entry)(settings)
     if entry.gossips and entry.local:
-        from pipeline.sync.local_sgd import exchanges
+        from pipeline.sync.model_averaging.local_sgd import exchanges
 
         made_here.go_local(exchanges(settings, of=name))
     if entry.buckets and settings.compress_together:
-        from pipeline.sync.in_buckets import InBuckets
+        from pipeline.sync.bucketing import InBuckets
 
         made_here = InBuckets(made_here, settings.compress_together)
     known: Synchroniser = made_here

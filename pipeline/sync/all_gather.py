@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from pipeline.core.group import Group
-from pipeline.sync.dialogue import Dialogue, Payload, exchange
+from pipeline.core.peers import Group
+from pipeline.sync.comm_ops import Dialogue, Payload, exchange
 
 
 def all_gather(group: Group, payload: Payload, stream: str, *, mine: int) -> Dialogue[list[Payload]]:

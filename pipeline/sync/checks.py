@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from pipeline.core.catalogue import meant
-from pipeline.core.flags import Flag, option
-from pipeline.core.option_values import is_path
-from pipeline.core.own_file import is_own
-from pipeline.core.topologies.catalogue import read_name
+from pipeline.core.options.flags import Flag, option
+from pipeline.core.options.value_parsers import is_path
+from pipeline.core.plugins import is_own
+from pipeline.core.registry import meant
+from pipeline.core.topologies.registry import read_name
 from pipeline.errors import UserError
-from pipeline.sync.catalogue import (
+from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
+from pipeline.sync.registry import (
     ALLREDUCE,
     ELASTIC,
     LOCAL,
@@ -23,7 +24,6 @@ from pipeline.sync.catalogue import (
     local_steps_of,
     spelt,
 )
-from pipeline.sync.compression.catalogue import COMPRESSORS, read_compressor
 
 
 def check_replicas(settings: Any, flags: Iterable[Flag], *, splits_batches: bool) -> None:

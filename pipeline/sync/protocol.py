@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from torch import Size, Tensor
 
-from pipeline.core.group import Group
-from pipeline.sync.dialogue import Dialogue, Payload, Standing, average
+from pipeline.core.peers import Group
+from pipeline.sync.comm_ops import Dialogue, Payload, Standing, average
 from pipeline.sync.timing import Timing
 
 if TYPE_CHECKING:
-    from pipeline.sync.servers import Slice
+    from pipeline.sync.parameter_server.client import Slice
 
 ActsOn = Literal["gradients", "parameters"]
 Partners = Literal["partial", "all", "matching", "none"]

@@ -12,11 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from pipeline.core.durable import replacing, why_not_written
-from pipeline.core.file_format import FormatError, check_format
-from pipeline.core.host_clock import HostClock
-from pipeline.core.outside import parse_json
-from pipeline.core.plain import fault, to_json
+from pipeline.core.clock_offset import HostClock
+from pipeline.core.io.atomic_write import replacing, why_not_written
+from pipeline.core.io.encoding import fault, to_json
+from pipeline.core.io.file_format import FormatError, check_format
+from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.trace import Span, shift
 from pipeline.errors import UserError
 from pipeline.report.summary import RankReport

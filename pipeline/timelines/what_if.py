@@ -16,8 +16,8 @@ from statistics import fmean, median, quantiles
 
 from pipeline.core.actions import Action, Op
 from pipeline.core.trace import Span, bubble_fraction
-from pipeline.schedules.simulate import Seat, simulate
-from pipeline.timelines.waits import Deed, Deeds
+from pipeline.schedules.validator import Seat, simulate
+from pipeline.timelines.wait_analysis import Deed, Deeds
 
 OF_REPLICAS = frozenset(
     op for op in Op if op.traits.needs_others and not op.traits.receives and op.traits.meets != "pipeline"

@@ -8,20 +8,18 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 
-from pipeline.data.dynamic_batches import TicketBook
+from pipeline.data.batch_dispatch import TicketBook
 from pipeline.data.epochs import Segments
-from pipeline.data.plan import Plan, in_rows
+from pipeline.data.sampler import Plan, in_rows
 from pipeline.errors import UserError
 from pipeline.replicas.background import AtOnce, Background, OwnThread
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.collectives import Collectives, FixedCollectives
-from pipeline.replicas.consensus import ConsensusProbe
-from pipeline.replicas.coordinated import CoordinatedCollectives
-from pipeline.replicas.early_gradients import EarlyGradients, MakeEarly
+from pipeline.replicas.comm_overlap import EarlyGradients, MakeEarly
+from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
-from pipeline.replicas.fixed import FixedReplicas
-from pipeline.replicas.flat_state import StageVector
-from pipeline.replicas.gradients import DialogueReducer, averages_gradients
+from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.loop import Replicas
 from pipeline.replicas.mixers import Mixer, NothingToMix, ReceivingMixer
 from pipeline.replicas.momentum import (
@@ -31,16 +29,18 @@ from pipeline.replicas.momentum import (
     QuasiGlobalMomentum,
     ResetMomentum,
 )
+from pipeline.replicas.reducer import DialogueReducer, averages_gradients
+from pipeline.replicas.static import FixedReplicas
 from pipeline.settings import Settings
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
-from pipeline.stage.optimizer_state import state_keys
+from pipeline.stage.optim.state import state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync import Synchroniser, make_synchroniser
-from pipeline.sync.dist_async import DistAsync
-from pipeline.sync.from_settings import momentum_comes_first
+from pipeline.sync.factory import momentum_comes_first
+from pipeline.sync.parameter_server.dist_async import DistAsync
 from pipeline.sync.protocol import begin_anew, pushes_early
 from pipeline.train.plan import RunPlan, Task, data_plan, own_shares, samples_read
-from pipeline.train.state import Stateful, SynchroniserState
+from pipeline.train.stateful import Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
 
 MANY = 3  # waits of a dialogue, one after another, each of which has its own deadline

@@ -10,7 +10,7 @@ import hashlib
 import math
 from typing import Any, NamedTuple
 
-from pipeline.core.draw import draw
+from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.plan import Split, Task

@@ -9,15 +9,15 @@ import torch
 from numpy.typing import NDArray
 
 from pipeline.core.actions import Op
-from pipeline.core.draw import draw
+from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key
+from pipeline.hetero.emulator.model import EmulatedBlock, SumOfShares, emulated_model, samples
+from pipeline.hetero.emulator.precise_sleep import SharpClock, Waiting
+from pipeline.hetero.emulator.spec import Emulation, parse_emulate
 from pipeline.settings import Settings
-from pipeline.simulation.clocks import SharpClock, Waiting
-from pipeline.simulation.emulated_model import EmulatedBlock, SumOfShares, emulated_model, samples
-from pipeline.simulation.emulation import Emulation, parse_emulate
-from pipeline.stage.bare_optimizer import bare_optimizer
-from pipeline.stage.optimizers import make_optimizer
-from pipeline.train.large_batch import batches_per_update
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Pace, Task
 
 STEPS = 100  # updates of an epoch unless --max-steps says

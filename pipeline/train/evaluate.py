@@ -10,11 +10,11 @@ from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
+from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.data_check import check_same_data
-from pipeline.train.given_profile import GivenProfile
-from pipeline.train.outputs import outputs_of, try_outputs
+from pipeline.train.output_paths import outputs_of, try_outputs
 from pipeline.train.plan import Task, plan_run, with_launch_order
-from pipeline.train.pooling import with_trained_pooling
+from pipeline.train.profiling.profile_cache import GivenProfile
 from pipeline.train.run import choose_cut, export, find_begun_for_all, say_on_rank_zero, start_from
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, needs_launch_order

@@ -16,27 +16,26 @@ from torch import Tensor
 from pipeline.core.actions import Op
 from pipeline.data.epochs import BEGINNING, Calendar, Position
 from pipeline.data.loader import Samples
-from pipeline.data.plan import EpochOrder, Plan
-from pipeline.data.unlike import InTurn, shares, whole_batches
+from pipeline.data.non_iid import InTurn, shares, whole_batches
+from pipeline.data.sampler import EpochOrder, Plan
 from pipeline.errors import UserError
+from pipeline.hetero.emulator.precise_sleep import Waiting
+from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
-from pipeline.models.smallest import least_samples
+from pipeline.models.min_batch_size import least_samples
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.report.writers import ScalarWriter
 from pipeline.schedules.checks import staleness_warning
-from pipeline.schedules.orders import Schedule
-from pipeline.schedules.own import schedule_of
-from pipeline.schedules.shape import Shape
-from pipeline.schedules.simulate import validate
+from pipeline.schedules.orders import Schedule, schedule_of
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.validator import validate
 from pipeline.settings import Settings
-from pipeline.simulation.clocks import Waiting
-from pipeline.simulation.profile import Slowdowns
 from pipeline.stage.build import ties_of
-from pipeline.stage.seeding import GENERATOR_LOCK
-from pipeline.stage.tied import Tie, links_of
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
-from pipeline.train.resuming import Begun
+from pipeline.train.checkpointing.resume import Begun
 from pipeline.train.sgd_defaults import with_sgd_defaults
 
 EVEN = Slowdowns()  # nobody is slowed down
@@ -85,7 +84,7 @@ class Task:
 
     @cached_property
     def least_samples(self) -> int:
-        """As `pipeline.models.smallest` finds it, once for all workers that are threads of one process."""
+        """As `pipeline.models.min_batch_size` finds it, once for all workers that are threads of one process."""
         return least_samples(self.model)
 
     def first_loss(self, samples: int, device: torch.device) -> Callable[[Tensors], Tensor]:

@@ -17,44 +17,44 @@ from typing import Any
 
 import torch
 
-from pipeline.cluster.cores import own_share
-from pipeline.cluster.heap import keep_freed_memory
+from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.world import World
-from pipeline.core.host_clock import HostClock
-from pipeline.core.printing import print_line
+from pipeline.core.clock_offset import HostClock
+from pipeline.core.io.stdout import print_line
 from pipeline.errors import Fenced, UserError, attempt
+from pipeline.hetero.load import read_profile
+from pipeline.hetero.preemption import Lease
+from pipeline.hetero.slowdowns import Slowdowns, check_places
+from pipeline.hetero.throttled_transport import throttled
 from pipeline.models.partition import cut_points, cut_table, needs_profile
 from pipeline.models.profile_file import BlockCost, profile_of, save_profile
 from pipeline.models.shared import with_all_ties
 from pipeline.placement import Place
 from pipeline.replicas.collectives import Collectives, FixedCollectives
-from pipeline.replicas.coordinated import CoordinatedCollectives
+from pipeline.replicas.elastic_collectives import CoordinatedCollectives
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
-from pipeline.simulation.leaving import Lease
-from pipeline.simulation.profile import Slowdowns, check_places
-from pipeline.simulation.read_profile import read_profile
-from pipeline.simulation.throttled import throttled
 from pipeline.sync import make_synchroniser
-from pipeline.sync.catalogue import SERVED, is_elastic
+from pipeline.sync.registry import SERVED, is_elastic
 from pipeline.timelines.recording import Recording, write_recording
-from pipeline.train.archive import check_empty
+from pipeline.train.checkpointing.googlenet_pooling import export_metadata, with_trained_pooling
+from pipeline.train.checkpointing.manager import check_empty
+from pipeline.train.checkpointing.preflight import check_weights
+from pipeline.train.checkpointing.pretrained import open_source, take_initial
+from pipeline.train.checkpointing.resume import Begun, find_begun
 from pipeline.train.data_check import check_same_data
-from pipeline.train.given_profile import GivenProfile
-from pipeline.train.initial import open_source, take_initial
-from pipeline.train.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
-from pipeline.train.measuring import costs_to_cut_by, device_costs, measure
-from pipeline.train.memory_ahead import check_memory, say_memory
-from pipeline.train.optim import scaled
-from pipeline.train.outputs import Output, outputs_of, rescue_weights, try_outputs
+from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
+from pipeline.train.lr.schedules import scaled
+from pipeline.train.output_paths import Output, outputs_of, rescue_weights, try_outputs
 from pipeline.train.plan import EVEN, RunPlan, Task, plan_run, with_launch_order
-from pipeline.train.pooling import export_metadata, with_trained_pooling
-from pipeline.train.preflight import check_weights
-from pipeline.train.resuming import Begun, find_begun
+from pipeline.train.profiling.measure import costs_to_cut_by, device_costs, measure
+from pipeline.train.profiling.memory_check import check_memory, say_memory
+from pipeline.train.profiling.profile_cache import GivenProfile
 from pipeline.train.seeded_samples import with_seeded_samples
-from pipeline.train.threads import run_threads
+from pipeline.train.thread_launcher import run_threads
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, needs_launch_order
 from pipeline.transport.protocol import Transport
@@ -321,12 +321,12 @@ def export(trainer: Trainer) -> None:
 
 
 def _export(trainer: Trainer, path: str) -> None:
-    from pipeline.train import checkpoint
+    from pipeline.train.checkpointing import dcp
 
     folder, world = Path(path + ".parts"), trainer.world
     tensors = trainer.stage.model_state()
     try:
-        saved = checkpoint.save(
+        saved = dcp.save(
             folder,
             trainer.calendar.updates_after(trainer.batches),
             tensors=tensors,
@@ -341,10 +341,10 @@ def _export(trainer: Trainer, path: str) -> None:
         return
     if world.stage == 0:
         try:
-            checkpoint.export(saved, path)
+            dcp.export(saved, path)
         except UserError as error:
             trainer.archive.export_failure = str(error)
-            again = f"from pipeline.train.checkpoint import export; export({str(saved)!r}, {path!r})"
+            again = f"from pipeline.train.checkpointing.dcp import export; export({str(saved)!r}, {path!r})"
             trainer.archive.rescued = f'all weights are in {saved}; when there is room: python3 -c "{again}"'
             return
         shutil.rmtree(folder)

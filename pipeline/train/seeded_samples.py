@@ -17,11 +17,11 @@ import numpy as np
 import torch
 from torch.utils.data import get_worker_info
 
-from pipeline.core.draw import draw
+from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key, Placed, Samples
 from pipeline.errors import UserError
 from pipeline.models.model_function import seeded
-from pipeline.stage.seeding import GENERATOR_LOCK, python_and_numpy_states
+from pipeline.stage.rng import GENERATOR_LOCK, python_and_numpy_states
 from pipeline.train.plan import Split, Task
 
 TRAIN, VALIDATION = 0, 1  # samples of the two splits draw different numbers

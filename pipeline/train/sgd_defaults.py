@@ -14,11 +14,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from pipeline.core.default import Default
-from pipeline.core.flags import option
+from pipeline.core.options.default import Default
+from pipeline.core.options.flags import option
 from pipeline.settings import Settings
-from pipeline.sync.catalogue import SYNCHRONISERS, chosen, momentum_order
-from pipeline.sync.compression.catalogue import COMPRESSORS
+from pipeline.sync.compression.registry import COMPRESSORS
+from pipeline.sync.registry import SYNCHRONISERS, chosen, momentum_order
 
 FIELDS = ("momentum", "learning_rate")
 REDUCED_MOMENTUM = 0.5

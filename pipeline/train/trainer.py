@@ -19,39 +19,45 @@ from typing import Any
 
 import torch
 
-from pipeline.coordination.questions import JobOver
+from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.actions import Handlers
 from pipeline.core.trace import Recorder, shift
+from pipeline.data.batch_assignment import Work
 from pipeline.data.epochs import Position
-from pipeline.data.loader import Microbatches, MicrobatchFeed, Samples
-from pipeline.data.plan import ValidationPlan
-from pipeline.data.supply import InputSupply, TargetSupply
-from pipeline.data.work import Work
+from pipeline.data.loader import InputSupply, Microbatches, MicrobatchFeed, Samples, TargetSupply
+from pipeline.data.sampler import ValidationPlan
 from pipeline.errors import CoordinatorLost, TooFewReplicas
+from pipeline.hetero.emulator.device import EmulatedDevice
+from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.hetero.straggler import Straggler, make_straggler, slowed
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.loop import go_through
+from pipeline.report.live_stats import Pulse
+from pipeline.report.metrics_logger import run_name
 from pipeline.report.progress import LiveProgress
-from pipeline.report.pulse import Pulse
-from pipeline.report.run_log import run_name
 from pipeline.report.summary import RankReport, peak_memory_bytes
 from pipeline.report.training_log import InStep, TrainingLog
 from pipeline.schedules import program as schedules
-from pipeline.simulation.device import EmulatedDevice
-from pipeline.simulation.profile import Slowdowns
-from pipeline.simulation.straggler import Straggler, make_straggler, slowed
 from pipeline.stage.build import make_stage
+from pipeline.stage.cuda_timer import GpuClock, cuda_clock
 from pipeline.stage.executor import Executor, Hooks, look_ahead_of
-from pipeline.stage.gpu_clock import GpuClock, cuda_clock
 from pipeline.stage.stage import Stage, StageOptions
-from pipeline.train.archive import Archive
 from pipeline.train.build_replicas import make_companions, tickets_of
-from pipeline.train.holder import StageHolder
-from pipeline.train.optim import optimizer_of
-from pipeline.train.own_state import recall, save_own
+from pipeline.train.checkpointing.manager import Archive
+from pipeline.train.checkpointing.replica_state import recall, save_own
+from pipeline.train.checkpointing.resume import Begun, modern, what_must_stay
+from pipeline.train.lr.scheduler import RunRate
+from pipeline.train.lr.schedules import optimizer_of
 from pipeline.train.plan import AMP, EVEN, RunPlan, Task
-from pipeline.train.rate import RunRate
-from pipeline.train.resuming import Begun, modern, what_must_stay
-from pipeline.train.state import LossScaleState, OptimizerState, Stateful, States, UpdatesState, WeightsState
+from pipeline.train.stateful import (
+    LossScaleState,
+    OptimizerState,
+    StageHolder,
+    Stateful,
+    States,
+    UpdatesState,
+    WeightsState,
+)
 from pipeline.train.validation import run_validation, validation_hooks
 from pipeline.transport.protocol import Transport
 
@@ -430,11 +436,11 @@ class Trainer:
         Raises:
             UserError: it cannot be read, or lacks what this model needs.
         """
-        from pipeline.train import checkpoint
+        from pipeline.train.checkpointing import dcp
 
-        values, shapes = modern(checkpoint.read_values(begun.folder)), checkpoint.read_shapes(begun.folder)
+        values, shapes = modern(dcp.read_values(begun.folder)), dcp.read_shapes(begun.folder)
         room = self.states.room(shapes)
-        checkpoint.load(begun.folder, room)
+        dcp.load(begun.folder, room)
         self.states.load(room, values["states"])
         self.stage.updates = begun.updates - self.stage.skipped_updates
         self._recall = partial(recall, self, Path(begun.folder), pipelines=values.get("pipelines", 0))

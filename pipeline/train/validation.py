@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.supply import InputSupply
+from pipeline.data.loader import InputSupply, MicrobatchFeed
 from pipeline.schedules.orders import Program
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.transport.protocol import Transport

@@ -50,7 +50,7 @@ def choose_transport(backend: str, world: World, edges: Collection[Edge], *, lap
     if name == "nccl":
         return _nccl(transport, world, who, edges)
     if world.device.type == "cuda":
-        from pipeline.transport.staged import StagedTransport
+        from pipeline.transport.host_staging import StagedTransport
 
         return StagedTransport(transport, world.device)
     return transport

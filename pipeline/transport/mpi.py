@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import PeerLost
-from pipeline.transport.pool import ReceiveSlot, Ring
+from pipeline.transport.buffer_pool import ReceiveSlot, Ring
 from pipeline.transport.protocol import (
     NEIGHBOURS,
     Layout,

@@ -29,7 +29,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.errors import PeerLost
-from pipeline.transport.pool import ReceiveSlot, Ring
+from pipeline.transport.buffer_pool import ReceiveSlot, Ring
 from pipeline.transport.protocol import (
     CHANNELS,
     NEIGHBOURS,

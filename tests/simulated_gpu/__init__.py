@@ -5,7 +5,7 @@ calling test is skipped.
 
 A function (module-level; arguments and result are pickled, so return lists or CPU tensors)::
 
-    import simulated_gpu
+    from tests import simulated_gpu
 
     value = simulated_gpu.run(function, *args)               # raises RankFailed, with the traceback
     values = simulated_gpu.run_ranks(2, function, *args)     # RANK, WORLD_SIZE, MASTER_* are set, as by torchrun
@@ -37,10 +37,10 @@ for copies and pointwise arithmetic on a side stream. Host threads count as one.
 There are no cuDNN or fused attention kernels, no torch.compile and no allocator, and it says nothing about speed.
 """
 
-from simulated_gpu.faults import Fault, counters
-from simulated_gpu.jobs import JobResult, train, train_with_heturun
-from simulated_gpu.machine import Machine
-from simulated_gpu.processes import Outcome, RankFailed, launch, run, run_ranks
+from tests.simulated_gpu.faults import Fault, counters
+from tests.simulated_gpu.jobs import JobResult, train, train_with_heturun
+from tests.simulated_gpu.machine import Machine
+from tests.simulated_gpu.processes import Outcome, RankFailed, launch, run, run_ranks
 
 __all__ = [
     "Fault",

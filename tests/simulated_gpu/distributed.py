@@ -10,10 +10,10 @@ from torch import Tensor
 from torch.distributed import distributed_c10d as c10d
 from torch.utils._python_dispatch import _disable_current_modes
 
-from simulated_gpu import streams
-from simulated_gpu.faults import Fault, counters, where
-from simulated_gpu.memory import host_view, memory_of
-from simulated_gpu.nccl import Options, ProcessGroupNCCL
+from tests.simulated_gpu import streams
+from tests.simulated_gpu.faults import Fault, counters, where
+from tests.simulated_gpu.memory import host_view, memory_of
+from tests.simulated_gpu.nccl import Options, ProcessGroupNCCL
 
 _real = SimpleNamespace(**vars(c10d), abort=dist.ProcessGroup.abort)
 _groups: dict[dist.ProcessGroup, SimpleNamespace] = {}  # those with NCCL: its stand-in, and the backend asked for

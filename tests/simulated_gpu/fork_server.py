@@ -15,8 +15,8 @@ import traceback
 from pathlib import Path
 from typing import NamedTuple
 
-from simulated_gpu.faults import counters
-from simulated_gpu.machine import Machine
+from tests.simulated_gpu.faults import counters
+from tests.simulated_gpu.machine import Machine
 
 GRACE_S = 2.0  # for the other ranks to end by themselves after one has failed
 
@@ -36,7 +36,7 @@ class Request(NamedTuple):
 
 def serve() -> None:
     """Answer each request on standard input with the exit statuses of its ranks."""
-    importlib.import_module("simulated_gpu.patches")
+    importlib.import_module("tests.simulated_gpu.patches")
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     while sys.stdin.buffer.peek(1):

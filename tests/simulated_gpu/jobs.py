@@ -19,12 +19,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from heturun_jobs import HETURUN, clean_environment
-
-from simulated_gpu.faults import ROOT, Counters, counters
-from simulated_gpu.machine import DEFAULT, Machine
-from simulated_gpu.processes import launch
-from simulated_gpu.support import require_support
+from tests.helpers.heturun_jobs import HETURUN, clean_environment
+from tests.simulated_gpu.faults import ROOT, Counters, counters
+from tests.simulated_gpu.machine import DEFAULT, Machine
+from tests.simulated_gpu.processes import launch
+from tests.simulated_gpu.support import require_support
 
 _DATA = Path(__file__).with_name("small_data.py")
 _BERT = {
@@ -48,7 +47,12 @@ _DEVICES = {  # of even and of odd stages; a layout merges neighbouring stages o
     "cpu": ("cpu({rank})", "cpu({rank})"),
 }
 _DUMP_S = 3.0  # for the processes of a job that hangs to print their stacks
-_PRELOAD = ("pipeline.train.checkpoint", "datasets.synthetic", "torch.utils.tensorboard", "torch._dynamo")
+_PRELOAD = (
+    "pipeline.train.checkpointing.dcp",
+    "pipeline.datasets.synthetic",
+    "torch.utils.tensorboard",
+    "torch._dynamo",
+)
 
 
 @dataclass(frozen=True)
@@ -175,8 +179,8 @@ def wrap_script(folder: Path, script: Path, machine: Machine | None = DEFAULT, t
         require_support()
     wrapper = folder / script.name
     wrapper.write_text(
-        f"import sys\nsys.path[:0] = {[str(ROOT), str(ROOT / 'tests')]!r}\n"
-        "from simulated_gpu.jobs import Machine, run_script\n"
+        f"import sys\nsys.path[:0] = {[str(ROOT)]!r}\n"
+        "from tests.simulated_gpu.jobs import Machine, run_script\n"
         f"run_script({str(script)!r}, {machine!r}, {str(folder)!r}, {time.time() + timeout_s})\n"
     )
     return wrapper

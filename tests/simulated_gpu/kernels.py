@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from simulated_gpu import machine, streams
-from simulated_gpu.cuda_only import HOST_KERNELS
-from simulated_gpu.faults import Fault, counters, where
-from simulated_gpu.memory import device_view, host_view, memory_of, pin
+from tests.simulated_gpu import machine, streams
+from tests.simulated_gpu.cuda_only import HOST_KERNELS
+from tests.simulated_gpu.faults import Fault, counters, where
+from tests.simulated_gpu.memory import device_view, host_view, memory_of, pin
 
 COPIES = {"copy_", "_to_copy", "_foreach_copy_"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}

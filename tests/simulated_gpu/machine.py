@@ -23,7 +23,7 @@ class Machine:
 
     def install(self) -> None:
         """Make torch see this machine's GPUs, before the first backward pass and before any thread is started."""
-        from simulated_gpu import patches  # it may not import under a torch that is not supported
+        from tests.simulated_gpu import patches  # it may not import under a torch that is not supported
 
         patches.install(self)
 

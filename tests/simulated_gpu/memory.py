@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor, UntypedStorage
 
-from simulated_gpu.faults import Fault, counters, where
-from simulated_gpu.streams import Stream, host_clock
+from tests.simulated_gpu.faults import Fault, counters, where
+from tests.simulated_gpu.streams import Stream, host_clock
 
 
 class Memory:

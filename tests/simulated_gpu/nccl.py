@@ -28,9 +28,9 @@ from torch import Tensor
 from torch._C._distributed_c10d import ErrorType
 from torch.utils._python_dispatch import _disable_current_modes
 
-from simulated_gpu import machine, streams
-from simulated_gpu.faults import WATCHDOG_STATUS, Fault, where
-from simulated_gpu.memory import host_view, memory_of
+from tests.simulated_gpu import machine, streams
+from tests.simulated_gpu.faults import WATCHDOG_STATUS, Fault, where
+from tests.simulated_gpu.memory import host_view, memory_of
 
 _POLL_S = 0.005
 _last_task: dict[int, streams.Task] = {}  # by device, for `Machine.serial_nccl`

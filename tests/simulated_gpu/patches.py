@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import torch
 from torch import Tensor
 
-from simulated_gpu import cuda_only, distributed, kernels, machine, streams
-from simulated_gpu.memory import memory_of
+from tests.simulated_gpu import cuda_only, distributed, kernels, machine, streams
+from tests.simulated_gpu.memory import memory_of
 
 CARD = SimpleNamespace(name="simulated GPU", total_memory=16 << 30, major=8, minor=0, multi_processor_count=1)
 _vtables = []  # C++ points into them

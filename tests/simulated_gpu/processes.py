@@ -14,12 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from heturun_jobs import clean_environment
-
-from simulated_gpu.faults import ROOT, Counters
-from simulated_gpu.fork_server import Request
-from simulated_gpu.machine import DEFAULT, Machine
-from simulated_gpu.support import require_support
+from tests.helpers.heturun_jobs import clean_environment
+from tests.simulated_gpu.faults import ROOT, Counters
+from tests.simulated_gpu.fork_server import Request
+from tests.simulated_gpu.machine import DEFAULT, Machine
+from tests.simulated_gpu.support import require_support
 
 _servers: list[subprocess.Popen[bytes]] = []  # at most one, shared by the tests of this process
 
@@ -104,9 +103,9 @@ def _outcome(folder: Path, rank: int, status: int | None) -> Outcome:
 
 def _ask_server(request: Request) -> list[int | None]:
     if not _servers:
-        command = [sys.executable, "-u", "-c", "from simulated_gpu.fork_server import serve; serve()"]
+        command = [sys.executable, "-u", "-c", "from tests.simulated_gpu.fork_server import serve; serve()"]
         environment = clean_environment(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")  # real GPUs stay untouched
-        environment["PYTHONPATH"] = f"{ROOT}:{ROOT / 'tests'}"
+        environment["PYTHONPATH"] = str(ROOT)
         pipe = subprocess.PIPE
         _servers.append(subprocess.Popen(command, stdin=pipe, stdout=pipe, cwd=ROOT, env=environment))
     server = _servers[0]

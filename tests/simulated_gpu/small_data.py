@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from datasets import synthetic
+from pipeline.datasets import synthetic
 
 
 def images(options):

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from simulated_gpu import machine
-from simulated_gpu.faults import Fault, counters, where
+from tests.simulated_gpu import machine
+from tests.simulated_gpu.faults import Fault, counters, where
 
 Clock = dict[int, int]  # stream id -> the number of its operations that are known to be complete
 

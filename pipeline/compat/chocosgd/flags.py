@@ -12,8 +12,8 @@ from dataclasses import replace
 from typing import Any
 
 from pipeline.cli import OneLineParser
-from pipeline.compat.their_flags import Asked, Table, TheirFlag, add_flags, defaults_of, in_both_spellings
-from pipeline.core.option_values import parse_milestones
+from pipeline.compat.flag_table import Asked, Table, TheirFlag, add_flags, defaults_of, in_both_spellings
+from pipeline.core.options.value_parsers import parse_milestones
 
 TRUTHS: Mapping[str, bool] = {
     **dict.fromkeys(("yes", "true", "t", "y", "1"), True),

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from pathlib import PurePath
 from typing import NamedTuple
 
+from pipeline.compat.chocosgd.architectures import NETWORKS, data_of, is_text, model_words, network_of
 from pipeline.compat.chocosgd.flags import FLAGS, written
-from pipeline.compat.chocosgd.networks import NETWORKS, data_of, is_text, model_words, network_of
-from pipeline.compat.chocosgd.rates import CONVEX, IN_PIECES, ONE_CYCLE, on_plateau, rate_words, uneven
-from pipeline.compat.chocosgd.together import (
+from pipeline.compat.chocosgd.lr_options import CONVEX, IN_PIECES, ONE_CYCLE, on_plateau, rate_words, uneven
+from pipeline.compat.chocosgd.sync_options import (
     ADAM,
     adam_words,
     idle_together,
@@ -23,10 +23,10 @@ from pipeline.compat.chocosgd.together import (
     votes,
     words_of_epochs,
 )
-from pipeline.compat.their_flags import Asked, remarks_of
-from pipeline.core.flags import option
-from pipeline.data.plan import Plan
-from pipeline.data.unlike import read_partition
+from pipeline.compat.flag_table import Asked, remarks_of
+from pipeline.core.options.flags import option
+from pipeline.data.non_iid import read_partition
+from pipeline.data.sampler import Plan
 from pipeline.errors import UserError
 
 ALL = 1_000_000  # checkpoints

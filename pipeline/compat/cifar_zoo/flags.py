@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pipeline.cli import OneLineParser
-from pipeline.compat.their_flags import Asked, Table, add_flags, defaults_of, their_flag
+from pipeline.compat.flag_table import Asked, Table, add_flags, defaults_of, their_flag
 
 VGG = tuple(f"vgg{depth}{norm}" for depth in (11, 13, 16, 19) for norm in ("", "_bn"))
 ARCHITECTURES = ("alexnet", "densenet", "preresnet", "resnet", "resnext", *VGG, "wrn")

@@ -11,9 +11,9 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from pipeline.compat.cifar_zoo.flags import FLAGS
-from pipeline.compat.their_flags import Asked, fields_of, in_words_of, remarks_of
+from pipeline.compat.flag_table import Asked, fields_of, in_words_of, remarks_of
 from pipeline.errors import UserError
-from pipeline.models.catalogue import find_model
+from pipeline.models.registry import find_model
 from pipeline.settings import Settings
 
 DEFAULT_DATA, DEFAULT_FOLDER = "cifar", "checkpoint"

@@ -18,9 +18,9 @@ from pipeline.errors import PeerLost
 from pipeline.models import LayeredModel, build_whole, full_state
 from pipeline.models.mxnet.params import named_as_mxnet
 from pipeline.replicas.collectives import Collectives, FixedCollectives
-from pipeline.replicas.conversation import converse
-from pipeline.replicas.coordinated import CoordinatedCollectives
-from pipeline.replicas.gradients import GradientReducer
+from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.reducer import GradientReducer
+from pipeline.replicas.sync_driver import converse
 from pipeline.settings import Settings
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser

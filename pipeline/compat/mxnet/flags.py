@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipeline.cli import OneLineParser
-from pipeline.compat.their_flags import Asked, Table, add_flags, defaults_of, their_flag
+from pipeline.compat.flag_table import Asked, Table, add_flags, defaults_of, their_flag
 
 IMAGENET, CIFAR10, MNIST = "train_imagenet.py", "train_cifar10.py", "train_mnist.py"
 

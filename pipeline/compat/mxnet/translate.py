@@ -12,13 +12,13 @@ from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from pipeline.compat.flag_table import fields_of, in_words_of, remarks_of
 from pipeline.compat.mxnet.flags import FLAGS, MxAsked
-from pipeline.compat.their_flags import fields_of, in_words_of, remarks_of
-from pipeline.core.catalogue import meant
+from pipeline.core.registry import meant
 from pipeline.errors import UserError
-from pipeline.models.catalogue import find_model
+from pipeline.models.registry import find_model
 from pipeline.settings import Settings
-from pipeline.sync.catalogue import SERVED, of_store
+from pipeline.sync.registry import SERVED, of_store
 
 NETWORKS: Mapping[str, str] = MappingProxyType(  # theirs -> ours, where D stands for the number of layers
     {
@@ -67,7 +67,7 @@ class MxJob(NamedTuple):
     """A run in our words.
 
     Attributes:
-        initializer: a name of `pipeline.models.mxnet.initial`, or "" for the network's own.
+        initializer: a name of `pipeline.models.mxnet.initializers`, or "" for the network's own.
         metrics: what is said of predictions: (MXNet's name of it, ours).
         first_epoch: how many were made before; the run has the others. remarks: lines about what is not as asked.
     """

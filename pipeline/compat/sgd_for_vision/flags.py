@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from pipeline.cli import OneLineParser
-from pipeline.compat.their_flags import Table, add_flags, defaults_of, in_both_spellings, their_flag
+from pipeline.compat.flag_table import Table, add_flags, defaults_of, in_both_spellings, their_flag
 
 METHODS = ("single_process", "multiple_processes")
 _BACKEND = "no choice: nccl between GPUs, gloo between CPUs"

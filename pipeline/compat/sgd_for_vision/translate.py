@@ -7,8 +7,8 @@ from pathlib import PurePath
 from typing import Any
 
 from pipeline.compat.cifar_zoo.translate import DEFAULT_FOLDER, FILES, ZooJob, folder_of
+from pipeline.compat.flag_table import fields_of, in_words_of, remarks_of
 from pipeline.compat.sgd_for_vision.flags import FLAGS
-from pipeline.compat.their_flags import fields_of, in_words_of, remarks_of
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready
 from pipeline.coordination.groups.policy import Attendance, Shared
-from pipeline.core.topology import matching
+from pipeline.core.topologies.matchings import matching
 
 
 class Matching:

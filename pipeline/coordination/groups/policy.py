@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, get_args
 
 from pipeline.coordination.groups.events import Form
-from pipeline.coordination.groups.waits import WAITS
-from pipeline.core.group import COUNTS
+from pipeline.coordination.groups.wait_policies import WAITS
+from pipeline.core.peers import COUNTS
 from pipeline.errors import UserError
 
 ROUNDS_PER_REPLICA = 10  # as the reference

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
+from pipeline.coordination.groups.all_replicas import Everybody
 from pipeline.coordination.groups.events import Command, Event, Final, Form, Left, Ready, Tick, WakeAt
-from pipeline.coordination.groups.everybody import Everybody
 from pipeline.coordination.groups.matching import Matching
-from pipeline.coordination.groups.partial import Partial
+from pipeline.coordination.groups.partial_reduce import Partial
 from pipeline.coordination.groups.policy import SCOPES, Attendance, MeetingNumber, Policy, Rules, Shared
 
 _StageScheduler = Partial | Everybody | Matching

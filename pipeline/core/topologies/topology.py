@@ -12,12 +12,11 @@ from functools import partial
 from itertools import count
 from typing import Protocol
 
-from pipeline.core.catalogue import load
+from pipeline.core.io.text_files import UnreadableFile, content_lines, read_text
 from pipeline.core.limits import quoted
-from pipeline.core.option_values import is_path
-from pipeline.core.own_file import is_own, own_function
-from pipeline.core.text_files import UnreadableFile, content_lines, read_text
-from pipeline.core.topologies.catalogue import TOPOLOGIES, read_name
+from pipeline.core.options.value_parsers import is_path
+from pipeline.core.plugins import is_own, own_function
+from pipeline.core.registry import load
 from pipeline.core.topologies.matrices import (
     Graph,
     equal_shares,
@@ -27,7 +26,8 @@ from pipeline.core.topologies.matrices import (
     reachable,
     without,
 )
-from pipeline.core.topologies.steady import Matrices
+from pipeline.core.topologies.registry import TOPOLOGIES, read_name
+from pipeline.core.topologies.static import Matrices
 from pipeline.errors import UserError
 
 _EDGE = re.compile(

@@ -15,7 +15,7 @@ from torchvision.models.mobilenetv2 import InvertedResidual
 from torchvision.ops import Conv2dNormActivation
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.initial import network
+from pipeline.models.mxnet.initializers import network
 from pipeline.models.mxnet.resnet import made_up_pictures
 from pipeline.models.resnet import sequence
 

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.errors import UserError
-from pipeline.models.catalogue import numbers_of
 from pipeline.models.layered import Block, LayeredModel, Tensors
-from pipeline.models.mxnet.initial import network
+from pipeline.models.mxnet.initializers import network
+from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import sequence
 
 EPS = 2e-5

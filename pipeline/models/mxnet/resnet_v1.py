@@ -17,9 +17,8 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from pipeline.models.catalogue import numbers_of
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.initial import network
+from pipeline.models.mxnet.initializers import network
 from pipeline.models.mxnet.resnet import (
     IMAGENET,
     SMALL,
@@ -32,6 +31,7 @@ from pipeline.models.mxnet.resnet import (
     made_up_pictures,
     norm_of_images,
 )
+from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import sequence
 
 GROUPS = 32

@@ -21,10 +21,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torchvision.models.resnet import conv1x1, conv3x3
 
-from pipeline.models.catalogue import numbers_of
 from pipeline.models.layered import Block, LayeredModel, Tensors
+from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import initialise, sequence
-from pipeline.models.zoo.small_images import for_small_images
+from pipeline.models.zoo.common import for_small_images
 
 BOTTLENECK = 4  # times the growth: channels between the convolutions of a layer
 COMPRESSION = 2  # what a transition divides the channels by

@@ -16,10 +16,10 @@ from typing import Any
 from torch import Tensor, nn
 from torchvision.models.resnet import conv1x1, conv3x3
 
-from pipeline.models.catalogue import numbers_of
 from pipeline.models.layered import Block, LayeredModel
+from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import in_layers, initialise, sequence
-from pipeline.models.zoo.small_images import activate_and_classify, convolution, for_small_images
+from pipeline.models.zoo.common import activate_and_classify, convolution, for_small_images
 
 WIDTHS = (16, 32, 64)
 EXPANSION = 4  # of bottlenecks

@@ -16,10 +16,10 @@ from typing import Any
 from torch import nn
 from torchvision.models.resnet import BasicBlock, Bottleneck
 
-from pipeline.models.catalogue import numbers_of
 from pipeline.models.layered import Block, LayeredModel
+from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import average_and_classify, cifar_stem, in_layers, residual
-from pipeline.models.zoo.small_images import for_small_images
+from pipeline.models.zoo.common import for_small_images
 
 WIDTHS = (16, 32, 64)
 FIRST_CHOCO_BOTTLENECK = 44

@@ -12,10 +12,10 @@ from typing import Any
 from torch import nn
 from torchvision.models.resnet import Bottleneck
 
-from pipeline.models.catalogue import numbers_of
 from pipeline.models.layered import Block, LayeredModel
+from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import average_and_classify, cifar_stem, in_layers, residual
-from pipeline.models.zoo.small_images import for_small_images
+from pipeline.models.zoo.common import for_small_images
 
 WIDTHS = (256, 512, 1024)
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pipeline.core.catalogue import load
-from pipeline.core.own_file import is_own, own_function
+from pipeline.core.plugins import is_own, own_function
+from pipeline.core.registry import load
 from pipeline.errors import UserError
-from pipeline.sync.compression.catalogue import COMPRESSORS, read_compressor
+from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 
 if TYPE_CHECKING:
     from pipeline.sync.compression.protocol import Compressor
-    from pipeline.sync.from_settings import SyncSettings
+    from pipeline.sync.factory import SyncSettings
 
 __all__ = ["COMPRESSORS", "make_compressor"]
 

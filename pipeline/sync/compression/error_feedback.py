@@ -16,9 +16,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.by_parameter import ByParameter, of_part, put_back
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.per_parameter import ByParameter, of_part, put_back
 from pipeline.sync.compression.protocol import Compressor
-from pipeline.sync.dialogue import Payload
 from pipeline.sync.protocol import Part
 
 

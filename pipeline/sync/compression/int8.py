@@ -13,13 +13,13 @@ from itertools import repeat
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.bits import filled
-from pipeline.sync.compression.chance import noise, rounded
-from pipeline.sync.compression.fused import loops_for
-from pipeline.sync.compression.levels import unit_of
-from pipeline.sync.compression.pieces import largest_in, piece_size, pieces
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.ops.bit_packing import filled
+from pipeline.sync.compression.ops.chunking import largest_in, piece_size, pieces
+from pipeline.sync.compression.ops.dispatch import loops_for
+from pipeline.sync.compression.ops.rng import noise, rounded
+from pipeline.sync.compression.ops.stochastic_rounding import unit_of
 from pipeline.sync.compression.protocol import Drawing, Memoryless
-from pipeline.sync.dialogue import Payload
 
 BLOCK, MOST = 256, 127
 

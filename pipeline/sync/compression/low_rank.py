@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import UserError
+from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.protocol import Memoryless
-from pipeline.sync.dialogue import Payload
 
 
 @dataclass(frozen=True)

@@ -12,11 +12,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.bits import pack, unpack
-from pipeline.sync.compression.chance import noise
-from pipeline.sync.compression.pieces import pieces
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.ops.bit_packing import pack, unpack
+from pipeline.sync.compression.ops.chunking import pieces
+from pipeline.sync.compression.ops.rng import noise
 from pipeline.sync.compression.protocol import Drawing
-from pipeline.sync.dialogue import Payload
 
 MANTISSA, CODE = 23, 9  # bits
 LARGEST = 2.0**127

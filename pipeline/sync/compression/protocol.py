@@ -12,7 +12,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from pipeline.sync.dialogue import Payload
+from pipeline.sync.comm_ops import Payload
 
 
 class Compressor(Protocol):

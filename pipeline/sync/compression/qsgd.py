@@ -17,10 +17,10 @@ from math import sqrt
 from torch import Tensor
 
 from pipeline.errors import UserError
-from pipeline.sync.compression.levels import decode_levels, encode_levels, most, unit_of
-from pipeline.sync.compression.pieces import norm
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.ops.chunking import norm
+from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, most, unit_of
 from pipeline.sync.compression.protocol import Drawing
-from pipeline.sync.dialogue import Payload
 
 MOST_BITS = 17  # of ChocoSGD's level 16
 

@@ -13,10 +13,10 @@ from operator import ge
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.bits import flags, looked_up, pack, table
-from pipeline.sync.compression.pieces import pieces, sum_of_sizes
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.ops.bit_packing import flags, looked_up, pack, table
+from pipeline.sync.compression.ops.chunking import pieces, sum_of_sizes
 from pipeline.sync.compression.protocol import Memoryless
-from pipeline.sync.dialogue import Payload
 
 
 class ScaledSign(Memoryless):

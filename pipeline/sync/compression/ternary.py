@@ -12,10 +12,10 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.pieces import pieces, sum_of_sizes
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.ops.chunking import pieces, sum_of_sizes
 from pipeline.sync.compression.protocol import Memoryless
 from pipeline.sync.compression.two_bit import codes_of_large, large_ones
-from pipeline.sync.dialogue import Payload
 
 
 class Ternary(Memoryless):

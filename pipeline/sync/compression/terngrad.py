@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from pipeline.sync.compression.levels import decode_levels, encode_levels, unit_of
-from pipeline.sync.compression.pieces import largest_size
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.ops.chunking import largest_size
+from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, unit_of
 from pipeline.sync.compression.protocol import Drawing
-from pipeline.sync.dialogue import Payload
 
 
 class TernGrad(Drawing):

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import UserError
-from pipeline.sync.compression.bits import filled, flags, looked_up, table
-from pipeline.sync.compression.fused import loops_for
-from pipeline.sync.compression.pieces import piece_size, pieces
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.ops.bit_packing import filled, flags, looked_up, table
+from pipeline.sync.compression.ops.chunking import piece_size, pieces
+from pipeline.sync.compression.ops.dispatch import loops_for
 from pipeline.sync.compression.protocol import Memoryless
-from pipeline.sync.dialogue import Payload
 
 WORD = 16  # numbers
 _GATHER = 0x40100401  # times 4 bytes that are codes: the highest byte has them side by side, the first one highest

@@ -1,0 +1,117 @@
+"""How long two hosts with a slow cable between them need to a given loss, whole gradients beside small ones.
+
+    python bench/slow_link.py                                      about 8 minutes; needs root and Linux
+    python bench/slow_link.py --cable 1gbit --steps 200
+
+A ResNet-18 (45 MB of weights) learns handwritten digits, a replica and 8 images an update on each host (network
+namespaces, each with its own sshd, joined by a cable that carries so much both ways). All begin with the same weights
+and see the same images. The loss to be reached is the last one of all-reduce, and every loss the mean of 10 updates.
+The others have twice as many updates to get there.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import mean
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from bench.simulate import HETURUN, carry_out, training  # noqa: E402
+from heturun.compare.metrics import Curve, figures_of  # noqa: E402
+from tests.helpers.netns import NAMES, TwoHosts, two_hosts, why_not  # noqa: E402
+
+CLUSTER = "nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]"
+LAYOUT = 'from pipeline.placement import rcpu\none_each = [[rcpu("w0", 0), rcpu("w1", 0)]]\n'
+TRAINING = (
+    "train_resnet.py --model resnet18 --dataset digits --batch-size 8 --pipeline dp --learning-rate 0.02 "
+    "--lr-schedule constant --epochs 100 --validate-every 0 --disp-batches 2 --metrics metrics.jsonl"
+)
+WAYS = (
+    "",
+    "--sync ef_sgd --compressor sign --momentum 0.9",
+    "--sync parallel_choco --compressor sign",
+    "--local-sgd --local-steps 16",
+)
+RECENT = 5  # windows of 2 updates, whose mean is the loss at their end
+LIMIT_S = 900
+
+
+class Found(NamedTuple):
+    """What a way has come to: smoothed losses by seconds of training, and the seconds of an update."""
+
+    way: str
+    curve: Curve
+    step_s: float
+
+
+def smoothed(curve: Curve) -> Curve:
+    """Each loss as the mean of the last few.
+
+    >>> smoothed([(1, 5.0), (2, 4.0), (3, 3.0), (4, 2.0), (5, 1.0), (6, 1.0)])
+    [(5, 3.0), (6, 2.2)]
+    """
+    ends = range(RECENT, len(curve) + 1)
+    return [(curve[end - 1][0], mean(loss for _, loss in curve[end - RECENT : end])) for end in ends]
+
+
+def time_to(loss: float, curve: Curve) -> float | None:
+    """Seconds until a loss is reached for the first time."""
+    return next((at for at, reached in curve if reached <= loss), None)
+
+
+def run(way: str, net: TwoHosts, steps: int) -> Found:
+    """Trains so many updates over both hosts.
+
+    Raises:
+        SystemExit: it failed.
+    """
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "cluster.yml").write_text(CLUSTER)
+        (folder / "layout.py").write_text(LAYOUT)
+        heturun = [*HETURUN, "-c", str(folder / "cluster.yml"), "-i", str(net.key)]
+        words = [*TRAINING.split(), "--placement", f"{folder / 'layout.py'}:one_each", "--max-steps", str(steps)]
+        carry_out(net.command(NAMES[0], [*heturun, *training([*words, *way.split()])]), folder, limit_s=LIMIT_S)
+        events = [json.loads(line) for line in (folder / "metrics.jsonl").read_text(encoding="utf-8").splitlines()]
+    figures = figures_of(events=events, warmup=2)
+    return Found(way or "all-reduce", smoothed(figures.curve), figures.step_s or 0.0)
+
+
+def markdown(found: Sequence[Found]) -> str:
+    """The table of the documentation; the first way is what the others are compared with."""
+    first = found[0]
+    loss, needed = first.curve[-1][1], first.curve[-1][0]
+    rows = ["| | ms an update | s to a loss of " + f"{loss:.2f} | times as fast |", "|---|---:|---:|---:|"]
+    for each in found:
+        reached = time_to(loss, each.curve)
+        cells = ("not reached", "") if reached is None else (f"{reached:.0f}", f"{needed / reached:.1f}")
+        rows.append(f"| `{each.way}` | {each.step_s * 1e3:.0f} | {' | '.join(cells)} |")
+    return "\n".join(rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--cable", default="100mbit", help="what it carries, in the words of tc")
+    parser.add_argument("--steps", type=int, default=60, help="updates of all-reduce")
+    options = parser.parse_args()
+    if reason := why_not():
+        raise SystemExit(f"no two hosts here: {reason}")
+    with two_hosts() as net:
+        for host in NAMES:
+            net.limit(host, options.cable)
+        found = []
+        for way in WAYS:
+            found.append(run(way, net, options.steps * (2 if way else 1)))
+            print(f"{found[-1].way}: {found[-1].step_s * 1e3:.0f} ms an update", file=sys.stderr)
+    print(markdown(found))
+
+
+if __name__ == "__main__":
+    main()

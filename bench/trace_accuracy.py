@@ -1,0 +1,131 @@
+"""What a recording costs, and how well `heturun trace` foretells what mending a part of a job would gain.
+
+    python bench/trace_accuracy.py                           all
+    python bench/trace_accuracy.py --rounds 5 --factors 2
+
+Jobs run under heturun, with emulated devices (--emulate) and --trace. One is made slower (--hetero), by a factor, in
+one of these places; the recording foretells the speed with that mended, and a job where it really was says if so:
+
+    a pipeline    pipeline 1 of two that share gradients is slower; mended: as fast as the other
+    a stage       stage 1 of one pipeline is slower; mended: both stages take the mean of their times
+    one of four   pipeline 1 of four that mix weights (--preduce) is slower; mended: as fast as the others
+
+    step          milliseconds of an update in the slow job, as foretold for the mended one, and in the real mended one;
+                  medians over the updates, so that a moment in which the machine is busy counts little. Of those that
+                  mix weights, and do not go in step, a mean over all
+    error         of what was foretold; the median and the 90th percentile of all runs stand at the end. The method's
+                  paper has 1.3 % and 5.5 % on real clusters (Lin et al., OSDI 2025)
+    recording     microseconds an action, times the actions of an update, as a share of the update
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from time import perf_counter
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from pipeline.analysis.trace_replay import deciding  # noqa: E402
+from pipeline.core.actions import Action, Op  # noqa: E402
+from pipeline.core.trace import Recorder, Span, kind  # noqa: E402
+from pipeline.timelines.report import RunAccount, read_account  # noqa: E402
+from pipeline.timelines.wait_analysis import as_done  # noqa: E402
+from pipeline.timelines.what_if import Mend, as_the_others, even_cut, gains, replay, speed  # noqa: E402
+
+FORWARD_MS, BACKWARD_MS = 20.0, 40.0
+PLACES = ("a pipeline", "a stage", "one of four")
+LIMIT_S = 120
+WARMUP = 5  # updates that do not count
+
+
+def run(folder: Path, layout: str, *more: str, slow: str = "0", scale: float = 1.0, steps: int) -> RunAccount:
+    """One job as it was recorded."""
+    stages, pipelines = map(int, layout.split("x"))
+    schedule = ("1f1b", "--microbatches", "4") if stages > 1 else ("dp",)
+    command = [
+        sys.executable, "-m", "heturun", "-w", str(stages * pipelines), "--launcher", "local",
+        sys.executable, str(ROOT / "train_resnet.py"), "--emulate", f"{FORWARD_MS * scale},{BACKWARD_MS * scale},0.1",
+        "--placement", layout, "--pipeline", *schedule, "--batch-size", "8", "--epochs", "1", "--max-steps", str(steps),
+        "--hetero", slow, "--trace", str(folder / "trace"), "--runs", str(folder / "runs"),
+        "--out", str(folder / "out"), *more,
+    ]  # fmt: skip
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, cwd=folder)
+    if done.returncode:
+        sys.exit(done.stdout[-2000:] + done.stderr[-2000:])
+    return read_account(folder / "trace")
+
+
+def step_s(spans: Sequence[Span]) -> float:
+    """The seconds from one update of a worker to its next, their median; of the slowest worker."""
+    ends: dict[tuple[int, int], list[float]] = {}
+    for span in spans:
+        if kind(span.action) == "U":
+            ends.setdefault(span[:2], []).append(span.end)
+    return max(statistics.median(b - a for a, b in pairwise(each[WARMUP:])) for each in ends.values())
+
+
+def foretold(where: str, factor: float, steps: int) -> tuple[float, float, float]:
+    """Milliseconds of an update: slow, mended by replaying, and really mended."""
+    with tempfile.TemporaryDirectory() as one, tempfile.TemporaryDirectory() as other:
+        if where == "one of four":
+            account = run(Path(one), "1x4", "--preduce", slow=f"slow:pipeline=1,factor={factor}", steps=steps)
+            gain = gains(account.past, account.hosts, deciding(account))["pipeline 1 as fast as the others"]
+            mixed = run(Path(other), "1x4", "--preduce", steps=steps).past
+            slow_ms, mended_ms = (4e3 / speed(as_done(past)) for past in (account.past, mixed))
+            return slow_ms, slow_ms / (1 + gain), mended_ms
+        if where == "a pipeline":
+            slow = run(Path(one), "1x2", slow=f"slow:pipeline=1,factor={factor}", steps=steps).past
+            mend = Mend(pace=as_the_others(slow, [seat for seat in slow if seat[0] == 1]))
+            mended = run(Path(other), "1x2", steps=steps).past
+        else:
+            slow = run(Path(one), "2x1", slow=f"slow:stage=1,factor={factor}", steps=steps).past
+            mend = Mend(pace=even_cut(slow))
+            mended = run(Path(other), "2x1", scale=(1 + factor) / 2, steps=steps).past
+        return 1e3 * step_s(as_done(slow)), 1e3 * step_s(replay(slow, mend)), 1e3 * step_s(as_done(mended))
+
+
+def recording_us(actions: int = 50, steps: int = 4000) -> float:
+    """Of one action, with a full ring."""
+    recorder, action = Recorder(pipeline=0, stage=0, steps=4, actions=100_000), Action(Op.FORWARD, 0)
+    times = []
+    for _ in range(steps):
+        start = perf_counter()
+        for _ in range(actions):
+            recorder.record(action, start, start)
+        recorder.end_step()
+        times.append(perf_counter() - start)
+    return 1e6 * statistics.fmean(times) / actions
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=3, help="of every job (default: %(default)s)")
+    parser.add_argument("--steps", type=int, default=30, help="updates of a job (default: %(default)s)")
+    parser.add_argument("--factors", type=float, nargs="+", default=[1.2, 1.5, 2.0], help="default: 1.2 1.5 2")
+    parser.add_argument("--places", choices=PLACES, nargs="+", default=PLACES, help="default: all")
+    options = parser.parse_args()
+    cost_us, actions = recording_us(), 4 * 6 + 3  # of an update with 4 micro-batches
+    share = cost_us * actions / (4e3 * (FORWARD_MS + BACKWARD_MS))
+    print(f"recording: {cost_us:.2f} us an action, {share:.4%} of an update with {actions} actions\n")
+    print("| slower | factor | step, slow | foretold | mended | error |\n|---|---|---|---|---|---|", flush=True)
+    errors = []
+    for _ in range(options.rounds):
+        for where in options.places:
+            for factor in options.factors:
+                slow, told, true = foretold(where, factor, options.steps)
+                errors.append(abs(told / true - 1))
+                print(f"| {where} | {factor:g} | {slow:.1f} | {told:.1f} | {true:.1f} | {errors[-1]:.1%} |", flush=True)
+    worst = sorted(errors)[min(len(errors) - 1, int(0.9 * len(errors)))]
+    print(f"\nerror: median {statistics.median(errors):.1%}, 90th percentile {worst:.1%}, of {len(errors)}")
+
+
+if __name__ == "__main__":
+    main()

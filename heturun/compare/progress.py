@@ -1,0 +1,44 @@
+"""How far a comparison is: a bar on a terminal, and a line for every trial that is over."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from heturun.compare.metrics import SPEED
+from heturun.compare.results import WINDOWS
+
+
+class Screen:
+    """The bar moves with the speed lines of a trial; no thread draws it, for a trial is started by a fork."""
+
+    def __init__(self, trials: int) -> None:
+        from rich.console import Console as Terminal
+        from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+
+        terminal = Terminal(stderr=True)
+        columns = (BarColumn(), TimeRemainingColumn(), TextColumn("{task.description}", markup=False))
+        plain: Any = {"auto_refresh": False, "redirect_stdout": False, "redirect_stderr": False}
+        self._bar = Progress(*columns, console=terminal, transient=True, disable=not terminal.is_terminal, **plain)
+        self._task = self._bar.add_task("", total=trials)
+        self._begun = self._lines = 0
+
+    def __enter__(self) -> Screen:
+        self._bar.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._bar.stop()
+
+    def begin(self, number: int, text: str) -> None:
+        """Trial `number`, from 0, starts."""
+        self._begun, self._lines = number, 0
+        self._bar.update(self._task, completed=number, description=text, refresh=True)
+
+    def printed(self, text: str) -> None:
+        """More of what the trial has printed."""
+        self._lines += len(SPEED.findall(text))
+        self._bar.update(self._task, completed=self._begun + min(1.0, self._lines / WINDOWS), refresh=True)
+
+    def say(self, line: str) -> None:
+        """A line above the bar."""
+        self._bar.console.print(line, markup=False, emoji=False, highlight=False, soft_wrap=True)

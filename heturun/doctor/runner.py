@@ -1,0 +1,211 @@
+"""The doctor's rounds: starts a probe on every host at once, asks it, and has the hosts measure their links."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shlex
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, NamedTuple
+
+from heturun.agent.main import LOOPBACK, interface_address
+from heturun.doctor.host_info import HostFacts
+from heturun.doctor.link_benchmark import TOKEN_BYTES, Carried, rounds
+from heturun.doctor.probe import MARK
+from heturun.launch import hosts
+from heturun.launch.backends import ssh
+from heturun.launch.backends.launchers import PACKAGE_PARENT
+from heturun.launch.cluster_config import Cluster, Node
+from pipeline.core.clock_offset import HostClock, compared
+from pipeline.errors import UserError
+
+CONNECT_S = 5  # for ssh
+LINK_S = 6.0  # for one link: two connections, echoes and a moment of full speed
+CLOCKS = 3
+BOOT = f"import sys; sys.path.insert(0, {PACKAGE_PARENT!r}); from heturun.doctor.probe import main; main()"
+
+
+class Unanswered(Exception):
+    """A host has not answered; the words are what it or ssh has said instead."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Visited:
+    """What became of a host.
+
+    facts: None, and `trouble` in ssh's words, if it was not reached. skew_s: how far its clock is ahead of this one's,
+    give or take `unsure_s`. port: where its responder listens.
+    """
+
+    node: Node
+    here: bool
+    facts: HostFacts | None = None
+    trouble: str = ""
+    skew_s: float = 0.0
+    unsure_s: float = 0.0
+    port: int = 0
+
+
+class Road(NamedTuple):
+    """How bytes get from one host to another; `why` they do not."""
+
+    source: str
+    to: str
+    carried: Carried | None
+    why: str = ""
+
+
+class Probe:
+    """A probe at work, here or at the other end of an ssh."""
+
+    def __init__(self, argv: Sequence[str], token: bytes) -> None:
+        self._process = subprocess.Popen(
+            argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+        self._answers: SimpleQueue[dict[str, Any] | None] = SimpleQueue()  # None: there will be no more
+        self._words: list[str] = []
+        threading.Thread(target=self._listen, daemon=True).start()
+        self._write(token.hex())
+
+    def _listen(self) -> None:
+        assert self._process.stdout is not None
+        for line in self._process.stdout:
+            if line.startswith(MARK):
+                self._answers.put(json.loads(line.removeprefix(MARK)))
+            elif line.strip():
+                self._words.append(line.strip())
+        self._answers.put(None)
+
+    def _write(self, line: str) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # its last words tell
+            self._process.stdin.write(f"{line}\n")
+            self._process.stdin.flush()
+
+    def ask(self, kind: str, *, within_s: float, **question: Any) -> dict[str, Any]:
+        """The answer to a question.
+
+        Raises:
+            Unanswered: there is none.
+        """
+        self._write(json.dumps({"type": kind, **question}))
+        try:
+            answer = self._answers.get(timeout=within_s)
+        except Empty:
+            raise Unanswered(f"no answer within {within_s:g} s") from None
+        if answer is None:
+            raise Unanswered("\n".join(self._words) or f"it ended with status {self._process.wait()}")
+        return answer
+
+    def end(self) -> None:
+        """Ends it, and with it the probe behind an ssh, whose questions end."""
+        with suppress(BrokenPipeError):
+            assert self._process.stdin is not None
+            self._process.stdin.close()
+        self._process.terminate()
+        self._process.wait()
+
+
+def examine(
+    cluster: Cluster, *, identity: Path | None, directory: str, within_s: float
+) -> tuple[list[Visited], list[Road]]:
+    """All hosts of a cluster, and this one if it is none of them; and every link between those that were reached.
+
+    Args:
+        directory: where a job would run. within_s: for a host to tell of itself.
+    """
+    here = [node for node in cluster.nodes if hosts.is_here(node.host, node.address)]
+    nodes = [*cluster.nodes, *([] if here else [Node(host=hosts.LOCAL)])]
+    here = here or nodes[-1:]
+    far = [node for node in nodes if node not in here]
+    token, probes = secrets.token_bytes(TOKEN_BYTES), dict[str, Probe]()
+    with tempfile.TemporaryDirectory(prefix="heturun-") as folder, _ending(probes), ThreadPoolExecutor(32) as pool:
+        config = Path(folder) / "ssh_config"
+        if far:
+            ssh.write_config(config, far, identity=identity)
+        own = _own_address(here[0], config, far)
+
+        def visit(node: Node) -> Visited:
+            at_home = node in here
+            try:
+                probes[node.host] = Probe(_argv(None if at_home else config, node), token)
+                return _visited(probes[node.host], node, own if at_home else None, directory, within_s)
+            except (Unanswered, OSError) as error:
+                return Visited(node=node, here=at_home, trouble=str(error))
+
+        seen = list(pool.map(visit, nodes))
+        return seen, _ways(seen, probes, pool.map)
+
+
+@contextmanager
+def _ending(probes: Mapping[str, Probe]) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        for probe in probes.values():
+            probe.end()
+
+
+def _argv(config: Path | None, node: Node) -> list[str]:
+    """Starts a probe; `config`: of ssh, for another host."""
+    python = [sys.executable, "-I", "-c", BOOT]
+    if config is None:
+        return python
+    program, *rest = ssh.command(config, node, shlex.join(["exec", *python]))
+    return [program, "-o", f"ConnectTimeout={CONNECT_S}", *rest]
+
+
+def _own_address(node: Node, config: Path, far: Sequence[Node]) -> str:
+    """This machine's, as the first of the other hosts that has an address would call it."""
+    with suppress(ValueError):  # what is wrong with it, its own probe tells
+        if node.interface is not None:
+            return interface_address(node.interface)
+    for other in far:
+        with suppress(UserError):
+            return hosts.address_towards(other.address or ssh.real_name(config, other))
+    return LOOPBACK
+
+
+def _visited(probe: Probe, node: Node, own: str | None, directory: str, within_s: float) -> Visited:
+    asked = {"address": node.address, "interface": node.interface, "connected": own, "directory": directory}
+    told = probe.ask("look", within_s=within_s, **asked)
+    skew_s, unsure_s = min((_clock(probe, within_s) for _ in range(CLOCKS)), key=lambda clock: clock.within_s)
+    facts = HostFacts(**told["facts"])
+    return Visited(node=node, here=own is not None, facts=facts, skew_s=skew_s, unsure_s=unsure_s, port=told["port"])
+
+
+def _clock(probe: Probe, within_s: float) -> HostClock:
+    """How far its clock is ahead of the one here."""
+    asked, began = time.time(), time.perf_counter()
+    theirs = probe.ask("clock", within_s=within_s)["time"]
+    return compared(asked, theirs, asked + time.perf_counter() - began)
+
+
+def _ways(seen: Sequence[Visited], probes: Mapping[str, Probe], together: Callable[..., Any]) -> list[Road]:
+    """Every link in both directions; `together`: as `map`, at the same time."""
+    known = {each.node.host: each for each in seen if each.facts is not None and each.facts.address is not None}
+
+    def way(source: str, to: str) -> Road:
+        """`to` asks, so that it also learns whether `source` lets it in."""
+        facts = known[source].facts
+        assert facts is not None
+        try:
+            answer = probes[to].ask("link", within_s=LINK_S, address=facts.address, port=known[source].port)
+        except Unanswered as error:
+            return Road(source, to, None, str(error))
+        return Road(source, to, None, answer["why"]) if "why" in answer else Road(source, to, Carried(**answer))
+
+    def both(pair: tuple[str, str]) -> list[Road]:
+        return [way(*pair), way(*reversed(pair))]
+
+    return [way for pairs in rounds(list(known)) for ways in together(both, pairs) for way in ways]

@@ -1,0 +1,283 @@
+"""Cluster files: which hosts there are and how many processes each may run.
+
+nodes:
+  - host: w0            # a name or an address; `localhost` is this machine
+    servers: 1          # optional, default 0
+    workers: 8
+    chief: true         # exactly one node
+    address: 10.0.0.4   # optional: where the host is reached, when its name alone does not say
+    interface: eth1     # optional: the network whose address the host tells to others
+    user: alice         # optional, for ssh
+    port: 2222          # optional, for ssh
+    gpus: 8             # optional: how many GPUs it has, so that layouts can be checked; for `heturun plan` also
+                        #   what they are: [{name: V100, memory_gb: 16, speed: 1.5}, ...]
+  - {host: w1, workers: 8}
+env:                    # optional: for every process, exactly as typed
+  NCCL_DEBUG: WARN
+
+What a cluster file says of the GPUs of a host: how many there are, or what each of them is.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pipeline.core.io.safe_parse import parse_yaml
+from pipeline.core.io.text_files import read_text
+from pipeline.core.limits import (
+    MAX_ENV_CHARACTERS,
+    MAX_PROCESSES_PER_HOST,
+    MAX_WORKERS,
+    MAX_YAML_BYTES,
+    quoted,
+    shorten,
+)
+from pipeline.errors import UserError
+from pipeline.placement import HostLimits
+
+MOST = MAX_PROCESSES_PER_HOST
+EXAMPLE = "{name: V100, memory_gb: 16, speed: 1.5}"
+
+
+class Card(NamedTuple):
+    """A GPU; speed: how many times as fast as the device that was profiled. None where the file does not say."""
+
+    name: str = ""
+    memory_gb: float | None = None
+    speed: float | None = None
+
+
+def parse_gpus(value: object, key: str) -> tuple[Card, ...]:
+    """`gpus: 8` or a list with a GPU in a line, as in [{name: V100, memory_gb: 16, speed: 1.5}].
+
+    Raises:
+        UserError: it is neither.
+    """
+    if isinstance(value, list) and len(value) <= MOST:
+        return tuple(_card(each, f"{key}[{number}]") for number, each in enumerate(value))
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MOST:
+        raise UserError(
+            f"{key}: expected a whole number from 0 to {MOST}, or a list of GPUs, found {quoted(value)}; correct it"
+        )
+    return (Card(),) * value
+
+
+def _card(value: object, key: str) -> Card:
+    if not isinstance(value, dict) or not all(name in Card._fields for name in value):
+        raise UserError(f"{key}: expected {', '.join(Card._fields)}, found {quoted(value)}; write e.g. {EXAMPLE}")
+    for name in ("memory_gb", "speed"):
+        given = value.get(name, 1)
+        if isinstance(given, bool) or not isinstance(given, int | float) or not 0 < given < float("inf"):
+            raise UserError(f"{key}.{name}: expected a number above 0, found {quoted(given)}; write e.g. {EXAMPLE}")
+    return Card(**{**value, "name": str(value.get("name", ""))})
+
+
+LOCAL = "localhost"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Node:
+    """One host of the cluster."""
+
+    host: str
+    servers: int = 0
+    workers: int = 0
+    chief: bool = False
+    address: str | None = None
+    interface: str | None = None
+    user: str | None = None
+    port: int | None = None
+    cards: tuple[Card, ...] | None = None
+
+    @property
+    def gpus(self) -> int | None:
+        """How many it has, if the file says so."""
+        return None if self.cards is None else len(self.cards)
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The hosts in the order of the file, and variables for every process."""
+
+    nodes: tuple[Node, ...]
+    env: Mapping[str, str] = field(default_factory=dict)
+    from_file: bool = True  # else -w and -s say all
+
+    @property
+    def limits(self) -> dict[str, HostLimits]:
+        """What each host may hold."""
+        raised = "give it workers:" if self.from_file else "give -w"
+        return {node.host: HostLimits(node.workers, node.gpus, raised) for node in self.nodes}
+
+    @property
+    def chief(self) -> Node:
+        return next(node for node in self.nodes if node.chief)
+
+    @property
+    def servers(self) -> int:
+        return sum(node.servers for node in self.nodes)
+
+    @property
+    def workers(self) -> int:
+        return sum(node.workers for node in self.nodes)
+
+    def node(self, host: str) -> Node:
+        return next(node for node in self.nodes if node.host == host)
+
+
+def this_machine(*, workers: int, servers: int) -> Cluster:
+    """What `-w` and `-s` stand for: this machine alone."""
+    return Cluster((Node(host=LOCAL, workers=workers, servers=servers, chief=True),), from_file=False)
+
+
+def load_cluster(path: Path) -> Cluster:
+    """Reads a cluster file.
+
+    Raises:
+        UserError: in one line: the file, the key, what is wrong and what to write.
+    """
+    text = read_text(path, remedy="write one like config/local.yml, or give -w N instead", limit=MAX_YAML_BYTES)
+    try:
+        values = parse_yaml(text)
+        if isinstance(values, dict) and isinstance(values.get("env"), dict):
+            values["env"] = _as_typed(values["env"], parse_yaml(text, as_text=True)["env"])
+    except ValueError as error:
+        raise UserError(f"{path}: {error}; correct it, config/local.yml is an example") from None
+    try:
+        return parse_cluster(values)
+    except UserError as error:
+        raise UserError(f"{path}: {error}") from None
+
+
+def _as_typed(values: dict[Any, Any], typed: dict[Any, Any]) -> dict[Any, Any]:
+    """Variables as they were typed: 3.10 is not 3.1. Booleans stay, to be refused: programs spell them differently."""
+    return {name: values[name] if isinstance(values.get(name), bool) else text for name, text in typed.items()}
+
+
+def parse_cluster(values: object) -> Cluster:
+    """The cluster that a file's content describes; raises `UserError` without the file's name."""
+    if not isinstance(values, dict):
+        raise UserError(f"expected `nodes:` with a list of hosts, found {_shown(values)}; see config/local.yml")
+    _known(values, ("nodes", "env"), "top-level key")
+    nodes = values.get("nodes")
+    if not isinstance(nodes, list) or not nodes:
+        raise UserError(
+            f"nodes: expected a list of hosts, found {_shown(nodes)}; add `- {{host: localhost, workers: 4}}`"
+        )
+    hosts = tuple(_node(entry, f"nodes[{i}]") for i, entry in enumerate(nodes))
+    cluster = Cluster(hosts, _environment(values.get("env")))
+    _check_hosts(cluster)
+    return cluster
+
+
+def _node(entry: object, where: str) -> Node:
+    if not isinstance(entry, dict):
+        raise UserError(
+            f"{where}: expected a host with its keys, found {_shown(entry)}; write {{host: w0, workers: 8}}"
+        )
+    _known(entry, tuple(_CHECKS), f"{where}: key")
+    if "host" not in entry:
+        raise UserError(f"{where}.host: missing; add the host's name, e.g. host: localhost")
+    found = {key: _CHECKS[key](value, f"{where}.{key}") for key, value in entry.items()}
+    return Node(**{"cards" if key == "gpus" else key: value for key, value in found.items()})
+
+
+def _check_hosts(cluster: Cluster) -> None:
+    names, first = [node.host for node in cluster.nodes], dict[str, int]()
+    for i, name in enumerate(names):
+        if first.setdefault(name, i) != i:
+            raise UserError(f"nodes[{i}].host: {name} stands here twice; write each host once, with all its workers")
+    chiefs = [node.host for node in cluster.nodes if node.chief]
+    if not chiefs:
+        raise UserError(f"nodes: no host is chief; add `chief: true` to one of {shorten(', '.join(names), 200)}")
+    if len(chiefs) > 1:
+        raise UserError(
+            f"nodes: {len(chiefs)} chiefs ({shorten(', '.join(chiefs), 200)}); leave `chief: true` at one of them"
+        )
+    for i, node in enumerate(cluster.nodes):
+        if not (node.workers or node.servers or node.chief):
+            raise UserError(f"nodes[{i}].workers: {node.host} has zero; give it 1 or more, or leave the host out")
+    for what, number in (("workers", cluster.workers), ("servers", cluster.servers)):
+        if number > MAX_WORKERS:
+            raise UserError(f"nodes: {number:,} {what} in all, past the limit of {MAX_WORKERS:,}; give fewer")
+    if cluster.workers == 0:
+        raise UserError("nodes: zero workers in all; add e.g. `workers: 4` to a host")
+
+
+def _known(mapping: Mapping[object, object], keys: tuple[str, ...], what: str) -> None:
+    for key in mapping:
+        if key not in keys:
+            raise UserError(f"{what} {quoted(key)} is unknown; choose from {', '.join(keys)}")
+
+
+def _environment(value: object) -> dict[str, str]:
+    if value is None:
+        return {}
+    if not isinstance(value, dict):
+        raise UserError(f"env: expected NAME: value lines, found {_shown(value)}; write e.g. NCCL_DEBUG: WARN under it")
+    return {_variable(name): _value(name, content) for name, content in value.items()}
+
+
+def _variable(name: object) -> str:
+    if not isinstance(name, str) or re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) is None:
+        raise UserError(f"env: {quoted(name)} is no name of a variable; use letters, digits and _")
+    return name
+
+
+def _value(name: object, content: object) -> str:
+    if isinstance(content, bool) or not isinstance(content, str | int | float):
+        raise UserError(f"env.{name}: expected text or a number, found {_shown(content)}; put it in quotes")
+    if len(str(content)) > MAX_ENV_CHARACTERS or "\0" in str(content):
+        raise UserError(f"env.{name}: expected at most {MAX_ENV_CHARACTERS:,} characters and no NUL; correct it")
+    return str(content)
+
+
+def _name(value: object, key: str) -> str:
+    """A host, user or interface: nothing that ssh or mpirun could take for an option or split in two."""
+    if not isinstance(value, str) or not value:
+        raise UserError(f"{key}: expected text, found {_shown(value)}; put it in quotes")
+    if re.fullmatch(r"[A-Za-z0-9_.:%@+-]{1,255}", value) is None or value.startswith("-"):
+        raise UserError(f"{key}: {quoted(value)} is no name or address; use letters, digits and . : _ - only")
+    return value
+
+
+def _number(smallest: int, largest: int) -> Callable[[object, str], int]:
+    def check(value: object, key: str) -> int:
+        if isinstance(value, bool) or not isinstance(value, int) or not smallest <= value <= largest:
+            raise UserError(
+                f"{key}: expected a whole number from {smallest} to {largest}, found {_shown(value)}; correct it"
+            )
+        return value
+
+    return check
+
+
+def _truth(value: object, key: str) -> bool:
+    if not isinstance(value, bool):
+        raise UserError(f"{key}: expected true or false, found {_shown(value)}; correct it")
+    return value
+
+
+def _shown(value: object) -> str:
+    if value is None:
+        return "nothing"
+    if isinstance(value, dict | list):
+        return "a list" if isinstance(value, list) else "keys"
+    return quoted(value)
+
+
+_CHECKS: dict[str, Callable[[object, str], Any]] = {
+    "host": _name,
+    "servers": _number(0, MAX_PROCESSES_PER_HOST),
+    "workers": _number(0, MAX_PROCESSES_PER_HOST),
+    "chief": _truth,
+    "address": _name,
+    "interface": _name,
+    "user": _name,
+    "port": _number(1, 65535),
+    "gpus": parse_gpus,
+}

@@ -1,0 +1,505 @@
+"""What an elastic job survives: one `Outcome` per pipeline; events and times in, orders and a verdict out.
+
+a failure before "elastic" was said       the end of the job, as `outcome` has it
+      but: killed, or its host gone       of a job that is to be elastic: as below, the others begin without it
+after it: rank 4 of pipeline 2 fails      Tell the helpers, at once
+          why is known                    GiveUp the other ranks; the end of the job if too few pipelines go on
+          all its ranks are closed        Gone; Restart, if that is allowed and somebody is left to copy from
+a helper fails that may not start again   the workers get its role's patience to end by themselves
+      but: a server of whose weights others   the job goes on Without it; when nobody asks for it any more, it starts
+      have copies                             again as often as a pipeline may, and its copies bring it up to date
+a pipeline ended well                     the others get END_S; one that is frozen would never end
+                                          and nobody waits for one whose host does not answer
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from math import inf
+from typing import NamedTuple
+
+from heturun.launch.roles import Helper
+from heturun.launch.supervisor.root_cause import (
+    SETTLE_S,
+    Elastic,
+    JobEvent,
+    Lost,
+    Outcome,
+    Published,
+    Signalled,
+    Silent,
+    Verdict,
+)
+from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED
+from pipeline.core.server_ring import ServerRing
+
+CUT_OFF = "its host was switched off or cut off"
+END_S = 20.0  # for the other pipelines when one has ended well: they end together, but one may be frozen or starting
+
+
+class Tolerance(NamedTuple):
+    """What the user allows.
+
+    min_replicas: fewer pipelines are an error (None: as the processes say). max_restarts: of each pipeline.
+    start_s: for the processes of a restarted pipeline to check in.
+    """
+
+    min_replicas: int | None = None
+    max_restarts: int = 0
+    start_s: float = 60.0
+
+
+class Tell(NamedTuple):
+    """Tell the helpers that this incarnation of a pipeline is lost."""
+
+    pipeline: int
+    incarnation: int
+    message: str
+
+
+class GiveUp(NamedTuple):
+    """Say why a pipeline is lost and how many go on, and end those of its ranks that are still there."""
+
+    pipeline: int
+    incarnation: int
+    verdict: Verdict
+    left: int
+
+
+class Gone(NamedTuple):
+    """Nothing of a lost pipeline runs any more; what started it may end."""
+
+    pipeline: int
+    incarnation: int
+
+
+class Restart(NamedTuple):
+    """Start the processes of a pipeline again, in this incarnation."""
+
+    pipeline: int
+    incarnation: int
+
+
+class HelpAgain(NamedTuple):
+    """Say why a helper ended, and start it again, in this incarnation."""
+
+    rank: int
+    incarnation: int
+    verdict: Verdict
+
+
+class Without(NamedTuple):
+    """Say why a server ended, and that the job goes on: others have copies of all that it kept."""
+
+    rank: int
+    verdict: Verdict
+
+
+FleetOrder = Tell | GiveUp | Gone | Restart | HelpAgain | Without
+
+
+class TooFew(NamedTuple):
+    """The end of an elastic job: `left` pipelines, though `wanted` are needed; and the loss that led to it."""
+
+    left: int
+    wanted: int
+    first: Verdict
+
+
+class Loss(NamedTuple):
+    """A pipeline was lost, and why; `follows`: it had only waited for others."""
+
+    pipeline: int
+    incarnation: int
+    verdict: Verdict
+    follows: bool
+
+
+@dataclass(frozen=True)
+class PipelineRanks:
+    """One pipeline: what is known of its ranks in their present incarnation, and how far its loss was dealt with.
+
+    `silent`: ranks whose hosts do not answer at present.
+    """
+
+    number: int
+    outcome: Outcome
+    incarnation: int = 0
+    start_by: float = inf
+    told: bool = False
+    lost: bool = False
+    gone: bool = False
+    silent: frozenset[int] = frozenset()
+
+    def after(self, event: JobEvent, now: float) -> PipelineRanks:
+        """With one more event; those of an earlier incarnation change nothing."""
+        if getattr(event, "incarnation", self.incarnation) != self.incarnation:
+            return self
+        if isinstance(event, Silent):
+            ranks = frozenset(event.ranks) & frozenset(self.outcome.ranks)
+            return replace(self, silent=self.silent | ranks if event.silent else self.silent - ranks)
+        return replace(self, outcome=self.outcome.after(event, now))
+
+    def at(self, now: float) -> PipelineRanks:
+        """At a time when those who have not started may have to be given up."""
+        missing = self.outcome.missing
+        if self.lost or now < self.start_by or not missing:
+            return self
+        return self.after(Lost(missing, "it did not start in time", self.incarnation), now)
+
+    def again(self, start_by: float) -> PipelineRanks:
+        """The next incarnation, of which nothing is known yet."""
+        return PipelineRanks(self.number, Outcome(self.outcome.ranks), self.incarnation + 1, start_by)
+
+    def given_up(self, text: str, now: float) -> PipelineRanks:
+        """Nobody waits any longer for those of its ranks that are not through."""
+        return self.after(Lost(tuple(self.outcome.ranks), text, self.incarnation), now)
+
+    @property
+    def runs(self) -> bool:
+        return not self.lost and not self.outcome.over
+
+    @property
+    def out_of_reach(self) -> bool:
+        return bool(self.silent - self.outcome.closed)
+
+    def look_again_at(self, now: float) -> float | None:
+        if self.lost:
+            return None
+        start_by = self.start_by if self.outcome.missing else inf
+        return min(start_by, self.outcome.look_again_at(now) or inf)
+
+
+@dataclass(frozen=True)
+class HelperState:
+    """What is known of a helper in its present incarnation.
+
+    usable: it has said that it can be used. spared: it is a server that the job goes on without, whatever it does.
+    unasked: the coordinator has said so to all.
+    """
+
+    helper: Helper
+    outcome: Outcome
+    incarnation: int = 0
+    usable: bool = False
+    spared: bool = False
+    unasked: bool = False
+
+    def after(self, event: JobEvent, now: float) -> HelperState:
+        """With one more event; those of an earlier incarnation change nothing."""
+        if isinstance(event, Published):
+            if event.key in (SERVER_LOST, SERVER_RETURNED) and event.value == self.helper.name:
+                lost = event.key == SERVER_LOST
+                return replace(self, spared=lost, unasked=lost)
+            return replace(self, usable=self.usable or event.key == self.helper.name)
+        if getattr(event, "incarnation", self.incarnation) != self.incarnation:
+            return self
+        return replace(self, outcome=self.outcome.after(event, now))
+
+    @property
+    def failed_at(self) -> float:
+        """When it failed for good; inf while it has not, may start again, or is not needed."""
+        if self.spared:
+            return inf
+        final = self.incarnation >= self.helper.role.restarts or self.outcome.mistake is not None
+        return self.outcome.complaints[0].time if self.outcome.complaints and final else inf
+
+    def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[HelpAgain]]:
+        """It after it was started again, if that is due, and the order to do so; `max_restarts`: of a lost server."""
+        may = self.incarnation < max_restarts if self.unasked else not self.spared and self.failed_at == inf
+        verdict = self.outcome.verdict(now) if may and self.outcome.over else None
+        if verdict is None:
+            return self, []
+        known = {"spared": self.spared, "unasked": self.unasked}
+        state = HelperState(self.helper, Outcome(self.outcome.ranks), self.incarnation + 1, **known)
+        return state, [HelpAgain(self.helper.rank, state.incarnation, verdict)]
+
+
+@dataclass(frozen=True)
+class Fleet:
+    """All pipelines of a job and its helpers.
+
+    Attributes:
+        whole: all ranks as one, which is what counts until the job is elastic.
+        helpers: all that it may have.
+        least: the least number of replicas of a job that is to become elastic; None of one that never will.
+        elastic: what the processes asked for; None until they have begun, all of them.
+        losses: so far, in their order.
+        end_by: when a pipeline that still runs is given up, since another has ended well.
+        stopped: whether the coordinator has seen too few pipelines left: none is started again.
+        server_copies: of all that servers keep.
+    """
+
+    pipelines: tuple[PipelineRanks, ...]
+    whole: Outcome
+    helpers: tuple[HelperState, ...]
+    rules: Tolerance
+    least: int | None = None
+    elastic: int | None = None
+    losses: tuple[Loss, ...] = ()
+    end_by: float = inf
+    stopped: bool = False
+    server_copies: int = 1
+
+    @classmethod
+    def of(
+        cls,
+        pipelines: Sequence[Collection[int]],
+        *,
+        helpers: Sequence[Helper],
+        rules: Tolerance,
+        least: int | None = None,
+        server_copies: int = 1,
+    ) -> Fleet:
+        """A job of which nothing is known yet, from the ranks of its pipelines."""
+        return cls(
+            pipelines=tuple(PipelineRanks(number, Outcome(tuple(ranks))) for number, ranks in enumerate(pipelines)),
+            whole=Outcome(tuple(sorted(rank for ranks in pipelines for rank in ranks))),
+            helpers=tuple(HelperState(helper, Outcome((helper.rank,))) for helper in helpers),
+            rules=rules,
+            least=least,
+            server_copies=server_copies,
+        )
+
+    def after(self, event: JobEvent, now: float) -> Fleet:
+        """What is known after one more event, which arrived at time `now`."""
+        if isinstance(event, Elastic):
+            begins = self.elastic is None and not self._at_fault.complaints
+            return replace(self, elastic=event.min_replicas) if begins else self
+        if isinstance(event, Published) and event.key == STOPPED:
+            return replace(self, stopped=True)
+        if isinstance(event, Signalled):
+            return self
+        if isinstance(event, Silent) and event.silent and self.elastic is None:
+            event = Lost(event.ranks, CUT_OFF, event.incarnation)
+        return replace(
+            self,
+            pipelines=tuple(pipeline.after(event, now) for pipeline in self.pipelines),
+            whole=self.whole.after(event, now),
+            helpers=tuple(helper.after(event, now) for helper in self.helpers),
+        )
+
+    # --- orders
+
+    def orders(self, now: float) -> tuple[Fleet, list[FleetOrder]]:
+        """What is to be done now about pipelines and helpers that were lost, and the fleet after it."""
+        fleet, orders = self._with_copies(now)
+        if any(helper.failed_at < inf for helper in fleet.helpers):
+            return fleet, orders
+        fleet, more = fleet._with_helpers(now)
+        fleet, orders = fleet._at(now), [*orders, *more]
+        for pipeline in fleet.pipelines:
+            if fleet.elastic is not None or pipeline.number in fleet._excused:
+                fleet, more = fleet._orders(pipeline.at(now), now)
+                orders += more
+        return fleet, orders
+
+    def _with_copies(self, now: float) -> tuple[Fleet, list[FleetOrder]]:
+        """The job goes on without a server that was of use and failed, if others have copies of all that it kept."""
+        servers = [helper for helper in self.helpers if helper.helper.role.keeps_weights]
+        lost = frozenset(number for number, server in enumerate(servers) if server.spared)
+        ring = ServerRing(len(servers), self.server_copies, lost)
+        for number, server in enumerate(servers):
+            verdict = server.outcome.verdict(now) if server.usable and server.failed_at < inf else None
+            if verdict is not None and ring.without(number).whole:
+                spared = replace(server, spared=True)
+                helpers = tuple(spared if helper is server else helper for helper in self.helpers)
+                fleet, more = replace(self, helpers=helpers)._with_copies(now)
+                return fleet, [Without(server.helper.rank, verdict), *more]
+        return self, []
+
+    def _with_helpers(self, now: float) -> tuple[Fleet, list[FleetOrder]]:
+        """Helpers start again as long as there is somebody to help."""
+        if self.closed:
+            return self, []
+        states = [helper.again(now, self.rules.max_restarts) for helper in self.helpers]
+        return replace(self, helpers=tuple(state for state, _ in states)), [each for _, more in states for each in more]
+
+    @property
+    def _excused(self) -> frozenset[int]:
+        """Pipelines that were lost before the job had begun, which begins without them."""
+        if self.elastic is not None or self.least is None:
+            return frozenset()
+        lost = {loss.pipeline for loss in self.losses}
+        return frozenset(p.number for p in self.pipelines if p.number in lost or p.outcome.ended_from_outside)
+
+    @property
+    def _at_fault(self) -> Outcome:
+        """The failures that end a job which has not begun."""
+        excused = {rank for number in self._excused for rank in self.pipelines[number].outcome.ranks}
+        if not excused:
+            return self.whole
+        return replace(self.whole, complaints=tuple(c for c in self.whole.complaints if c.rank not in excused))
+
+    def _at(self, now: float) -> Fleet:
+        """Once a pipeline has ended well, nothing is left to do for the others."""
+        ended_well = any(pipeline.outcome.over and not pipeline.outcome.complaints for pipeline in self.pipelines)
+        if self.elastic is None or not ended_well:
+            return self
+        end_by = min(self.end_by, now + END_S)
+        late = f"it had not ended {END_S:g} s after the others" if now >= end_by else None
+        whys = [CUT_OFF if pipeline.out_of_reach else late for pipeline in self.pipelines]
+        pipelines = [p if why is None else p.given_up(why, now) for p, why in zip(self.pipelines, whys, strict=True)]
+        return replace(self, end_by=end_by, pipelines=tuple(pipelines))
+
+    def _orders(self, pipeline: PipelineRanks, now: float) -> tuple[Fleet, list[FleetOrder]]:
+        fleet, orders, known = self, list[FleetOrder](), (pipeline.number, pipeline.incarnation)
+        if pipeline.outcome.complaints and not pipeline.told:
+            pipeline = replace(pipeline, told=True)
+            orders.append(Tell(*known, _last_line(pipeline.outcome.complaints[0].message) or "a process ended"))
+        verdict = None if pipeline.lost else pipeline.outcome.verdict(now)
+        if verdict is not None:
+            pipeline = replace(pipeline, lost=True)
+            loss = Loss(*known, verdict, follows=pipeline.outcome.primary is None)
+            fleet = replace(fleet._with(pipeline), losses=(*fleet.losses, loss))
+            orders.append(GiveUp(*known, verdict, fleet.left))
+        if pipeline.lost and not pipeline.gone and pipeline.outcome.over:
+            pipeline = replace(pipeline, gone=True)
+            orders.append(Gone(*known))
+            if fleet._may_restart(pipeline):
+                pipeline = pipeline.again(now + self.rules.start_s)
+                orders.append(Restart(pipeline.number, pipeline.incarnation))
+        return fleet._with(pipeline), orders
+
+    def _with(self, changed: PipelineRanks) -> Fleet:
+        return replace(self, pipelines=tuple(changed if p.number == changed.number else p for p in self.pipelines))
+
+    def _may_restart(self, pipeline: PipelineRanks) -> bool:
+        allowed = pipeline.incarnation < self.rules.max_restarts and self.left >= self.wanted
+        return (
+            allowed
+            and not self.stopped
+            and any(other.runs for other in self.pipelines if other.number != pipeline.number)
+        )
+
+    # --- what it comes to
+
+    @property
+    def left(self) -> int:
+        """How many pipelines were not lost."""
+        return sum(not pipeline.lost for pipeline in self.pipelines)
+
+    @property
+    def wanted(self) -> int:
+        """The least number of pipelines."""
+        asked = self.least if self.elastic is None else self.elastic
+        return max(1, asked or 1) if self.rules.min_replicas is None else self.rules.min_replicas
+
+    def verdict(self, now: float) -> Verdict | TooFew | None:
+        """Why the job must end; None while it may go on."""
+        failed = self._failed
+        if failed is not None:
+            return failed.outcome.verdict(now) if now >= self._judged_at(failed) else None
+        if self.elastic is None:
+            return self._verdict_at_the_beginning(now)
+        mistakes = (pipeline.outcome.mistake for pipeline in self.pipelines)
+        mistake = next((found for found in mistakes if found is not None), None)
+        if mistake is not None:
+            return mistake
+        if self.left >= self.wanted or now < self._blamed_at:
+            return None
+        return TooFew(self.left, self.wanted, self._cause)
+
+    def _verdict_at_the_beginning(self, now: float) -> Verdict | TooFew | None:
+        verdict = self._at_fault.verdict(now)
+        if verdict is not None or not self.losses:
+            return verdict
+        if self.left < self.wanted:
+            return TooFew(self.left, self.wanted, self._cause)
+        return self.losses[0].verdict if self.closed else None  # the others have ended: it never was elastic
+
+    @property
+    def _cause(self) -> Verdict:
+        """Why the first pipeline was lost that had not only waited for others; if all had, the first."""
+        return min(self.losses, key=lambda loss: loss.follows).verdict
+
+    @property
+    def _blamed_at(self) -> float:
+        """Until then a failure of a helper may yet be heard of, of which those of the pipelines only follow."""
+        outcomes = [pipeline.outcome for pipeline in self.pipelines]
+        helped = any(helper.usable for helper in self.helpers)
+        if not helped or any(outcome.primary is not None for outcome in outcomes):
+            return 0.0
+        times = [complaint.time for outcome in outcomes for complaint in outcome.complaints]
+        return max(times, default=0.0) + SETTLE_S
+
+    @property
+    def _failed(self) -> HelperState | None:
+        """The helper whose failure ends the job, unless that of a worker came first."""
+        others = self._at_fault.primary if self.elastic is None else None
+        failed = min(self.helpers, key=lambda helper: helper.failed_at, default=None)
+        if failed is None or failed.failed_at == inf or (others is not None and others.time < failed.failed_at):
+            return None
+        return failed
+
+    def _judged_at(self, failed: HelperState) -> float:
+        """When its failure ends the job: the workers have ended, had their time to, or never began."""
+        waits = failed.usable and not self.closed
+        return failed.failed_at + (failed.helper.role.patience_s if waits else 0.0)
+
+    def look_again_at(self, now: float) -> float | None:
+        """When time alone may bring orders or a verdict."""
+        failed = self._failed
+        if failed is not None:
+            return self._judged_at(failed) if now < self._judged_at(failed) else failed.outcome.look_again_at(now)
+        helped = [helper.outcome.look_again_at(now) for helper in self.helpers]
+        times = [self._look_at_pipelines_at(now), *[time for time in helped if time is not None and time > now]]
+        return min((time for time in times if time is not None), default=None)
+
+    def _look_at_pipelines_at(self, now: float) -> float | None:
+        if self.elastic is None:
+            times = [self.pipelines[number].look_again_at(now) for number in self._excused]
+            times.append(self._at_fault.look_again_at(now))
+            return min((time for time in times if time is not None and time < inf), default=None)
+        times = [pipeline.look_again_at(now) for pipeline in self.pipelines]
+        times.append(self.end_by if now < self.end_by and not self.closed else None)
+        times.append(self._blamed_at if self.left < self.wanted else None)
+        return min((time for time in times if time is not None and time < inf), default=None)
+
+    @property
+    def over(self) -> bool:
+        """Every rank of every pipeline has ended, for good if `orders` were asked for, and nothing failed."""
+        enough = not self.losses if self.elastic is None else self.left >= self.wanted
+        judged = all(pipeline.lost or not pipeline.outcome.complaints for pipeline in self.pipelines)
+        return self.closed and enough and judged and all(helper.failed_at == inf for helper in self.helpers)
+
+    @property
+    def closed(self) -> bool:
+        """Nothing of any pipeline runs."""
+        return all(pipeline.outcome.over for pipeline in self.pipelines)
+
+    @property
+    def missing(self) -> tuple[int, ...]:
+        """Ranks that have never started though they should have."""
+        expected = [pipeline for pipeline in self.pipelines if not pipeline.lost and pipeline.incarnation == 0]
+        outcomes = [pipeline.outcome for pipeline in expected]
+        outcomes += [each.outcome for each in self.helpers if not each.helper.role.asked and each.incarnation == 0]
+        return tuple(sorted(rank for outcome in outcomes for rank in outcome.missing))
+
+    def unstarted(self, ranks: Collection[int], incarnation: int) -> tuple[int, ...]:
+        """Those of `ranks` that have not started in this incarnation, which is their present one."""
+        return tuple(rank for part in self._parts(incarnation) for rank in part.missing if rank in ranks)
+
+    def open(self, ranks: Collection[int], incarnation: int) -> tuple[int, ...]:
+        """Those of `ranks` that are not through in this incarnation, which is their present one."""
+        return tuple(
+            rank
+            for part in self._parts(incarnation)
+            for rank in part.ranks
+            if rank in ranks and rank not in part.closed
+        )
+
+    def has_lost(self, ranks: Collection[int], incarnation: int) -> bool:
+        """Whether any of `ranks` was lost in this incarnation."""
+        lost = [(loss.incarnation, self.pipelines[loss.pipeline].outcome.ranks) for loss in self.losses]
+        return any(when == incarnation and set(theirs) & set(ranks) for when, theirs in lost)
+
+    def _parts(self, incarnation: int) -> list[Outcome]:
+        all_parts: list[PipelineRanks | HelperState] = [*self.pipelines, *self.helpers]
+        return [part.outcome for part in all_parts if part.incarnation == incarnation]
+
+
+def _last_line(message: str | None) -> str:
+    """Of a traceback, what went wrong."""
+    return (message or "").strip().rpartition("\n")[2].strip()

@@ -1,0 +1,100 @@
+"""Finds the jobs that this user runs on this machine, and looks at one of them."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from heturun.launch.supervisor.status_server import FILE
+from heturun.top.snapshot import JobSight
+from pipeline.cluster import channel
+from pipeline.errors import UserError
+
+CONNECT_S = 5.0
+
+
+class FoundJob(NamedTuple):
+    """A job's window: `pid` is its launcher's, `key` opens the window alone."""
+
+    pid: int
+    command: str
+    address: str
+    key: bytes
+
+
+def found_jobs(places: Iterable[str] | None = None) -> list[FoundJob]:
+    """The windows that stand in private folders of this user, also of jobs that were killed; by pid."""
+    found = {}
+    for place in dict.fromkeys((tempfile.gettempdir(), "/tmp") if places is None else places):
+        for folder in Path(place).glob("heturun-*"):
+            job = _read(folder)
+            if job is not None:
+                found[job.pid] = job
+    return [found[pid] for pid in sorted(found)]
+
+
+def _read(folder: Path) -> FoundJob | None:
+    """None for a folder of somebody else, or of anything else."""
+    try:
+        if folder.lstat().st_uid != os.geteuid():
+            return None
+        values = json.loads((folder / FILE).read_text(encoding="utf-8"))
+        return FoundJob(int(values["pid"]), values["command"], values["address"], bytes.fromhex(values["key"]))
+    except (OSError, ValueError, KeyError, TypeError):  # it has just ended, or is a folder of another kind
+        return None
+
+
+class Viewer:
+    """Looks at one job through its window."""
+
+    def __init__(self, job: FoundJob) -> None:
+        self.job = job
+        self._channel = channel.connect(job.address, job.key, timeout_s=CONNECT_S)
+
+    def look(self) -> JobSight | None:
+        """The job as it is now; None when it has ended."""
+        try:
+            self._channel.send({"type": "look"})
+        except OSError:
+            return None
+        answer = self._channel.receive()
+        if answer is None:
+            return None
+        try:
+            return JobSight.from_values(answer)
+        except (KeyError, TypeError, ValueError):
+            raise UserError("that job was started with another version of heturun; use that one's top") from None
+
+    def close(self) -> None:
+        self._channel.close()
+
+
+def attach(pid: int | None, jobs: Sequence[FoundJob]) -> Viewer:
+    """To the job whose launcher has this pid, or to the only one.
+
+    Raises:
+        UserError: there is none, or there are several to choose from.
+    """
+    viewers = []
+    for job in jobs:
+        if pid in (None, job.pid):
+            try:
+                viewers.append(Viewer(job))
+            except OSError:  # it was killed, and left its folder behind
+                continue
+    if len(viewers) == 1:
+        return viewers[0]
+    for viewer in viewers:
+        viewer.close()
+    if viewers:
+        listed = "\n".join(f"    heturun top {viewer.job.pid}    {viewer.job.command}" for viewer in viewers)
+        raise UserError(f"{len(viewers)} jobs run here; choose one:\n{listed}")
+    which = "" if pid is None else f" with process {pid}"
+    raise UserError(
+        f"no job of yours{which} runs on this machine; call this where heturun was started, by the same user and with "
+        "the same TMPDIR"
+    )

@@ -1,0 +1,67 @@
+"""The live table of `heturun top`: on a terminal in place, elsewhere one picture after the other."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import time
+from typing import TYPE_CHECKING
+
+from heturun.top.discovery import Viewer
+from heturun.top.snapshot import JobSight
+from heturun.top.table import as_lines
+from pipeline.core.io.encoding import write_line
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+EVERY_S = 1.0
+COLOURS = {"trains": "green", "lost": "bold red", "silent": "bold red", "joins": "yellow", "starts": "yellow"}
+
+
+def show_once(viewer: Viewer) -> bool:
+    """Prints the job as it is now; whether it still runs."""
+    sight = viewer.look()
+    if sight is None:
+        return False
+    wide = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
+    for line in as_lines(sight, width=wide):
+        write_line(line, sys.stdout)
+    return True
+
+
+def follow(viewer: Viewer) -> None:
+    """Until the job has ended."""
+    if sys.stdout.isatty():
+        _follow_in_place(viewer)
+        return
+    while show_once(viewer):
+        write_line("", sys.stdout)
+        time.sleep(EVERY_S)
+
+
+def _follow_in_place(viewer: Viewer) -> None:
+    from rich.console import Console
+    from rich.live import Live
+
+    last, console = None, Console()
+    with Live(console=console, screen=True, auto_refresh=False) as live:
+        while (sight := viewer.look()) is not None:
+            last = sight
+            live.update(coloured(sight, width=console.width, height=console.height), refresh=True)
+            time.sleep(EVERY_S)
+    if last is not None:  # what was on the screen is gone with it
+        console.print(coloured(last, width=console.width, height=None))
+
+
+def coloured(sight: JobSight, *, width: int, height: int | None) -> Text:
+    """The lines of the picture with the states in colours."""
+    from rich.text import Text
+
+    lines = as_lines(sight, width=width, height=height)
+    text = Text("\n".join(lines), no_wrap=True, overflow="crop")
+    text.stylize("bold", 0, len(lines[0]))
+    text.highlight_regex(r"(?m)^pipeline +stage .*$", style="underline")
+    for state, colour in COLOURS.items():
+        text.highlight_regex(rf"(?m)^\d+ {state}\b", style=colour)
+    return text

@@ -1,0 +1,83 @@
+"""How speed grows with the number of pipelines, for every synchroniser: jobs on a virtual clock, up to a thousand."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from math import inf
+from time import perf_counter
+
+from pipeline.analysis.stage_costs import FURTHER
+from pipeline.errors import UserError
+from pipeline.placement import Device, Placement
+from pipeline.settings import Settings
+from pipeline.sync.registry import SYNCHRONISERS
+
+MOST = 1024  # pipelines
+STEPS = 10  # updates of each: enough to fill the pipe, and to average a few times
+LONGEST_S = 180.0  # a job that would probably take longer to simulate is left out
+Predict = Callable[[Settings, Placement], float]  # -> samples per second
+
+
+def growth(
+    settings: Settings,
+    placement: Placement,
+    predict: Predict,
+    *,
+    names: Iterable[str] = SYNCHRONISERS,
+    most: int = MOST,
+    say: Callable[[str], None],
+) -> dict[str, list[tuple[int, float]]]:
+    """Synchroniser -> (pipelines, samples per second), from the layout's own number of pipelines in fours.
+
+    One that does not go with the other settings is left out; `say` is told why.
+    """
+    found: dict[str, list[tuple[int, float]]] = {}
+    for name in names:
+        try:
+            curve = _curve(with_sync(settings, name), placement, predict, most=most)
+        except UserError as error:
+            say(f"without {name}: {error}")
+            continue
+        found[name] = curve
+        if curve[-1][0] < most:
+            say(f"{name} up to {curve[-1][0]} pipelines: more would take minutes to simulate")
+    return found
+
+
+def with_sync(settings: Settings, name: str) -> Settings:
+    """The same settings with another synchroniser.
+
+    Raises:
+        UserError: they do not go together.
+    """
+    schedule = "hetpipe" if name == "hetpipe" else settings.pipeline.replace("hetpipe", "pipedream")
+    plain: Mapping[str, bool] = {"preduce": False, "adpsgd": False, "local_sgd": False}
+    return replace(settings, sync=name, pipeline=schedule, kvstore=None, max_steps=STEPS, **plain)  # type: ignore[arg-type]
+
+
+def _curve(settings: Settings, placement: Placement, predict: Predict, *, most: int) -> list[tuple[int, float]]:
+    curve, count, took_s = [], placement.num_pipelines, inf
+    while True:
+        started = perf_counter()
+        curve.append((count, predict(settings, with_pipelines(placement, count))))
+        before_s, took_s = took_s, perf_counter() - started
+        expected_s = took_s * max(4.0, took_s / before_s)
+        if count >= most or expected_s > LONGEST_S:
+            return curve
+        count = min(4 * count, most)
+
+
+def with_pipelines(placement: Placement, count: int) -> Placement:
+    """The layout with so many pipelines; those that it does not have stand on further machines like its own.
+
+    >>> from pipeline.placement import rgpu
+    >>> print(*with_pipelines(Placement("one", ((rgpu("w0", 0),),)), 3).rows[0])
+    w0:gpu0 w0+1:gpu0 w0+2:gpu0
+    """
+    return Placement(f"{placement.num_stages}x{count}", tuple(_longer(row, count) for row in placement.rows))
+
+
+def _longer(row: Sequence[Device], count: int) -> tuple[Device, ...]:
+    rounds = (divmod(number, len(row)) for number in range(count))
+    return tuple(replace(row[at], host=f"{row[at].host}{FURTHER}{turn}") if turn else row[at] for turn, at in rounds)

@@ -1,0 +1,126 @@
+"""A recorded run whose replicas mix weights, lived again at another pace: they find partners and share the work anew.
+
+    what each worker's micro-batches took ─► TimedJob with the run's own synchroniser and coordinator ─► speed
+
+Messages and averages last as long as they usually did. What else a simulation leaves out is left out of both speeds of
+which a gain is the ratio.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+from pipeline.analysis.simulate import job_of, pace_of
+from pipeline.analysis.stage_costs import StageCosts
+from pipeline.core.actions import Op
+from pipeline.errors import UserError
+from pipeline.hetero.slowdowns import SLOWED
+from pipeline.models.profile_file import BlockCost
+from pipeline.placement import Device, Placement
+from pipeline.schedules.validator import Seat
+from pipeline.settings import Settings
+from pipeline.simulation.perf.prediction import forecast
+from pipeline.timelines import report as telling
+from pipeline.timelines.report import RunAccount
+from pipeline.timelines.wait_analysis import Deed, Deeds
+from pipeline.timelines.what_if import Decide, Mend, mended_costs
+from pipeline.train.checkpointing.migrations import restore_settings
+
+MOST_UPDATES, LEAST_UPDATES, BATCHES = 200, 20, 4000  # that are simulated for a speed
+
+Costs = dict[Op, list[float]]
+
+
+def tell(folders: Sequence[Path]) -> str:
+    """`timelines.tell.tell`, with replicas that decide anew."""
+    return telling.tell(folders, deciding=deciding)
+
+
+def deciding(account: RunAccount) -> Decide | None:
+    """The speed of this run at any pace; None where replicas do not mix weights, or its settings are not known."""
+    past = _whole(account.past)
+    if account.settings is None or len({pipeline for pipeline, _ in past}) < 2:
+        return None
+    try:
+        settings = restore_settings(account.settings)
+        if not settings.elastic:
+            return None
+        again = partial(speed_again, settings, past, account.hosts)
+        again(Mend(), updates=1)
+    except UserError:  # settings of another version, or a file of the user's that is not here
+        return None
+    return again
+
+
+def _whole(past: Deeds) -> Deeds:
+    """Without pipelines of which a worker has left nothing."""
+    there = Counter(pipeline for pipeline, _ in past)
+    return {seat: deeds for seat, deeds in past.items() if there[seat[0]] == max(there.values())}
+
+
+def speed_again(
+    settings: Settings, past: Deeds, hosts: Mapping[Seat, str], mend: Mend, *, updates: int | None = None
+) -> float:
+    """Samples per second of so many updates (by default as many as are soon done)."""
+    pipelines, workers = sorted({pipeline for pipeline, _ in past}), 1 + max(worker for _, worker in past)
+    rows = [
+        tuple(Device(hosts[pipeline, worker], "cpu", number) for number, pipeline in enumerate(pipelines, start=first))
+        for worker, first in zip(range(workers), range(0, workers * len(pipelines), len(pipelines)), strict=True)
+    ]
+    placement = Placement("recorded", tuple(rows))
+    updates = updates or max(LEAST_UPDATES, min(MOST_UPDATES, BATCHES // len(past)))
+    settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
+    stages, pace = workers * settings.num_stages_per_worker, partial(pace_of, settings, None)
+    leaving, mixed = _messages(past, hosts, settings, stages), _averages(past, hosts, settings)
+    blocks = [
+        BlockCost(f"stage {stage}", 0.0, 0.0, leaving[stage], mixed[stage % workers] if stage < workers else 0)
+        for stage in range(stages)
+    ]
+    costs = StageCosts(blocks=blocks, counts=(1,) * stages, seconds={}, input_bytes=0)
+    places = {
+        (number, worker): _costs(past[pipeline, worker], worker, stages, mend.pace.get((pipeline, worker), 1.0))
+        for number, pipeline in enumerate(pipelines)
+        for worker in range(workers)
+    }
+    job = replace(job_of(settings, placement, costs, pace=pace), of_places=places)
+    return forecast(job, placement, memory_bytes=(0,) * workers).samples_per_s
+
+
+def _costs(deeds: Sequence[Deed], worker: int, stages: int, pace: float) -> list[Costs]:
+    """Of each stage, what one micro-batch after another took, an update with the backward before it."""
+    seconds, last = mended_costs(deeds, pace), list[float]()
+    found = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
+    for deed in deeds:
+        if deed.action.op in SLOWED:
+            last = found[deed.action.stage_on(worker)][deed.action.op]
+            last.append(seconds[deed.action])
+        elif deed.action.op is Op.UPDATE and last:
+            last[-1] += seconds[deed.action]
+    return [{op: times or [0.0] for op, times in stage.items()} for stage in found]
+
+
+def _messages(past: Deeds, hosts: Mapping[Seat, str], settings: Settings, stages: int) -> list[int]:
+    """The bytes that each stage would have to give the next one for a message to last as long as it usually did."""
+    found = defaultdict[int, list[float]](list)
+    for (pipeline, worker), deeds in past.items():
+        for deed in deeds:
+            if deed.action.op is Op.RECV_ACTIVATION and deed.whom is not None:
+                latency_s, rate = pace_of(settings, None, hosts[deed.whom], hosts[pipeline, worker])
+                found[deed.action.stage_on(worker) - 1].append(max(0.0, deed.travel - latency_s) * rate)
+    return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
+
+
+def _averages(past: Deeds, hosts: Mapping[Seat, str], settings: Settings) -> list[int]:
+    """The same of the weights that each worker mixes: of the shortest times, in which nobody was waited for."""
+    found = defaultdict[int, list[float]](list)
+    for (pipeline, worker), deeds in past.items():
+        host = hosts[pipeline, worker]
+        other = next((hosts[seat] for seat in past if seat[1] == worker and hosts[seat] != host), host)
+        rate = pace_of(settings, None, host, other).bytes_per_s
+        found[worker] += [(deed.end - deed.start) * rate for deed in deeds if deed.action.op is Op.MIX]
+    return [round(sorted(found[worker])[len(found[worker]) // 10]) if found[worker] else 0 for worker in sorted(found)]

@@ -1,0 +1,209 @@
+"""What keeps ChocoSGD's workers together, in our options: --optimizer, --graph_topology, --comm_op and --local_step.
+
+sgd            all-reduce, or D-PSGD where the graph is not complete; with several local steps local SGD
+adam           the same, with Adam's updates
+any other      the synchroniser that is called so (`pipeline.sync.registry`)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+
+from pipeline.compat.chocosgd.flags import written
+from pipeline.compat.chocosgd.lr_options import neighbourhoods
+from pipeline.compat.flag_table import Asked
+from pipeline.core.registry import meant
+from pipeline.core.topologies.registry import spelt_as_here
+from pipeline.errors import UserError
+from pipeline.settings import FLAGS as OURS
+from pipeline.sync.registry import ALLREDUCE, ALSO, EF_SIGN_SGD, LOCAL, SYNCHRONISERS, spelt, sync_option
+
+COMPRESSORS: Mapping[str, str] = {
+    "sign": "sign",
+    "sign+norm": "sign",
+    "compress_top_k": "top-k",
+    "top-k": "top-k",
+    "compress_random_k": "random-k",
+    "random-k": "random-k",
+    "quantize_qsgd": "qsgd",
+}
+USED: Mapping[str, tuple[str, ...]] = {  # by which compressor
+    "sign": (),
+    "qsgd": ("quantize_level", "is_biased"),
+    "top-k": ("compress_ratio", "keep_ratio"),
+    "random-k": ("compress_ratio", "keep_ratio", "is_biased"),
+}
+OWN_COMPRESSOR: Mapping[str, str] = {"ef_sign_sgd": "sign", "powersgd": "low-rank:4"}
+ADAM = "adam"
+TREATMENTS = ("keep", "average", "reset")  # of its moments, where weights are averaged
+VOTING = ("signum", "sign_sgd")  # whose votes have a momentum of their own
+
+
+def synchroniser_of(asked: Asked) -> str:
+    """Ours that does what an --optimizer of theirs does.
+
+    Raises:
+        UserError: there is none, or it does not go with the other flags.
+    """
+    optimizer, steps = asked["optimizer"], asked["local_step"]
+    complete = spelt_as_here(asked["graph_topology"]) == "complete"
+    if steps < 1:
+        raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
+    if optimizer in ("sgd", ADAM):
+        return "d_psgd" if not complete else ALLREDUCE if steps == 1 else "local_sgd"
+    name = "signum" if optimizer == "sign_sgd" and asked["majority_vote"] else spelt(optimizer)
+    known = (*ALSO, *(each for each, sync in SYNCHRONISERS.items() if not sync.servers and each not in ALSO.values()))
+    known = (*known, ADAM)
+    if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
+        raise UserError(
+            f"--optimizer {optimizer}: expected {', '.join(known)}; give one of them{meant(optimizer, known)}"
+        )
+    if not SYNCHRONISERS[name].gossips and not complete:
+        raise UserError(f"--optimizer {optimizer}: all hear all; give --graph_topology complete")
+    if steps > 1 and name not in LOCAL:
+        raise UserError(f"--local_step {steps}: --optimizer {optimizer} exchanges after every step; give 1")
+    return name
+
+
+def together_words(asked: Asked) -> Iterator[str]:
+    name = synchroniser_of(asked)
+    if asked["n_mpi_process"] == 1:
+        return
+    sync = SYNCHRONISERS[name]
+    yield from ("--sync", EF_SIGN_SGD if sync_option(asked["optimizer"]) == EF_SIGN_SGD else name)
+    if name in LOCAL and (asked["local_step"] > 1 or not sync.gossips):
+        yield from ("--local-steps", str(asked["local_step"]))
+    if asked["n_sub_process"] > 1 and name != ALLREDUCE:
+        yield from ("--team", str(asked["n_sub_process"]))
+    given = {"--momentum": {"momentum_factor", "use_nesterov"}, "--topology": {"graph_topology"}}
+    suits = () if sync.beside and given[sync.beside[0]] & asked.given and name not in VOTING else sync.beside
+    if sync.gossips and "--topology" not in suits and neighbourhoods(asked):  # else it is refused
+        yield from ("--topology", spelt_as_here(asked["graph_topology"]))
+    yield from suits
+    if sync.compresses:
+        yield from ("--compressor", compressor_of(asked) or "none")
+    if name in _of("consensus_stepsize") and ("consensus_stepsize" in asked.given or name not in ("beer", "motef")):
+        yield from ("--consensus-stepsize", written(asked["consensus_stepsize"]))
+    if name == "dgc" and not asked["mask_momentum"]:
+        yield "--unmasked-momentum"
+    if asked["evaluate_consensus"] and sync.elastic:
+        yield from ("--consensus-every", str(asked["summary_freq"]))
+
+
+def adam_words(asked: Asked) -> Iterator[str]:
+    """Those of --optimizer adam; none of any other."""
+    if asked["optimizer"] != ADAM:
+        return
+    betas, treatment = (asked["adam_beta_1"], asked["adam_beta_2"]), asked["local_adam_memory_treatment"]
+    if treatment not in (None, *TREATMENTS):
+        raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; give one")
+    yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(written, betas)))
+    yield from ("--adam-eps", written(asked["adam_eps"]))
+    if treatment and _mixes(asked):
+        yield from ("--sync-momentum", treatment)
+
+
+def _mixes(asked: Asked) -> bool:
+    return asked["n_mpi_process"] > 1 and SYNCHRONISERS[synchroniser_of(asked)].mixes
+
+
+def votes(asked: Asked) -> bool:
+    return asked["n_mpi_process"] > 1 and synchroniser_of(asked) in VOTING
+
+
+def words_of_epochs(asked: Asked, *, iterations: int) -> Iterator[str]:
+    """What they count in epochs and we in updates, of which an epoch has so many."""
+    name, begin = synchroniser_of(asked), asked["turn_on_local_step_from"]
+    if asked["n_mpi_process"] == 1:
+        return
+    if begin and asked["local_step"] > 1:
+        yield from ("--initial-steps", str(begin * iterations))
+        if name == "local_sgd":
+            yield from ("--initial-step-method", "multiple_processes")
+    if asked["compress_warmup_epochs"] and name == "dgc":
+        yield from ("--compress-warmup", str(asked["compress_warmup_epochs"] * iterations))
+        if "compress_warmup_values" in asked.given:
+            yield from ("--compress-warmup-parts", ",".join(map(written, _kept_at_first(asked))))
+
+
+def _kept_at_first(asked: Asked) -> list[float]:
+    """What each of --compress_warmup_values does not drop."""
+    given = asked["compress_warmup_values"]
+    with suppress(ValueError):
+        parts = [1 - float(dropped) for dropped in given.split(",")]
+        if all(0 < part <= 1 for part in parts):
+            return parts
+    raise UserError(f"--compress_warmup_values {given}: expected parts of 1 that are dropped; give e.g. 0.75,0.9375")
+
+
+def compressor_of(asked: Asked) -> str | None:
+    """What makes messages small; None: nothing does."""
+    name, given = synchroniser_of(asked), asked["comm_op"]
+    if not SYNCHRONISERS[name].compresses:
+        return None
+    if asked["optimizer"] in OWN_COMPRESSOR:
+        return OWN_COMPRESSOR[asked["optimizer"]]
+    if given not in COMPRESSORS:
+        known = ", ".join(COMPRESSORS)
+        raise UserError(f"--comm_op {given}: --optimizer {asked['optimizer']} expects one of {known}; give e.g. sign")
+    kind = COMPRESSORS[given]
+    if kind == "qsgd":
+        level = asked["quantize_level"]
+        if level is None or not 1 <= level <= 16:
+            raise UserError(f"--quantize_level {level}: expected bits from 1 to 16 for {given}; give e.g. 8")
+        return f"{'qsgd-biased' if asked['is_biased'] else 'qsgd'}:{level + 1}"  # and a bit for the sign
+    if kind == "sign":
+        return kind
+    unbiased = kind == "random-k" and "is_biased" in asked.given and not asked["is_biased"]
+    return f"{kind}{'-unbiased' if unbiased else ''}:{written(kept(asked))}"
+
+
+def like_its_messages(asked: Asked) -> str | None:
+    """A compressor whose messages are as large as those of this --optimizer; None: it sends numbers as they are."""
+    return compressor_of(asked) or ("sign" if "sign" in synchroniser_of(asked) else None)
+
+
+def kept(asked: Asked) -> float:
+    """The part of the numbers that is sent: --keep_ratio, or what --compress_ratio does not drop."""
+    dropped, keep = asked["compress_ratio"], asked["keep_ratio"]
+    if (dropped is None) == (keep is None):
+        told = "neither was given" if keep is None else f"--keep_ratio {keep:g} and --compress_ratio {dropped:g}"
+        raise UserError(f"--comm_op {asked['comm_op']}: {told}; give one, as --keep_ratio 0.01 (or 0.99, dropped)")
+    part = float(1 - dropped if keep is None else keep)
+    if not 0 < part <= 1:
+        name, value = ("compress_ratio", dropped) if keep is None else ("keep_ratio", keep)
+        raise UserError(f"--{name} {value:g}: nothing, or too much, would be sent; give a part of 1, as 0.5")
+    return part
+
+
+def idle_together(asked: Asked) -> Iterator[tuple[str, bool, str]]:
+    """(flag, whether it has an effect, beside what it has none) of all that only some --optimizer use."""
+    name, optimizer = synchroniser_of(asked), f"--optimizer {asked['optimizer']}"
+    told = SYNCHRONISERS[name].compresses and asked["optimizer"] not in OWN_COMPRESSOR
+    kind = COMPRESSORS.get(asked["comm_op"] or "", "") if told else ""
+    why = f"--comm_op {asked['comm_op']}" if kind else optimizer
+    yield ("comm_op", bool(kind), why)
+    for flag in ("compress_ratio", "keep_ratio", "quantize_level", "is_biased"):
+        yield (flag, bool(kind) and flag in USED[kind], why)
+    yield ("consensus_stepsize", name in _of("consensus_stepsize"), optimizer)
+    yield ("majority_vote", asked["optimizer"] == "sign_sgd", f"{optimizer}: it is of sign_sgd")
+    for flag in ("compress_warmup_epochs", "mask_momentum"):
+        yield (flag, name == "dgc", f"{optimizer}: it is of dgc")
+    warms_up = name == "dgc" and asked["compress_warmup_epochs"] > 0
+    yield ("compress_warmup_values", warms_up, "no --compress_warmup_epochs of dgc")
+    adam = asked["optimizer"] == ADAM
+    for flag in ("adam_beta_1", "adam_beta_2", "adam_eps", "local_adam_memory_treatment"):
+        yield (flag, adam, f"{optimizer}: it is of adam")
+    yield ("local_adam_memory_treatment", not adam or _mixes(asked), "workers that always agree")
+    yield ("turn_on_local_step_from", asked["local_step"] > 1, "--local_step 1")
+    for flag in ("momentum_factor", "use_nesterov"):
+        yield (flag, not votes(asked), f"{optimizer}, whose votes have a momentum of 0.9")
+        yield (flag, not adam, f"{optimizer}, which has --adam_beta_1")
+    agree = name in (ALLREDUCE, "d_psgd") and asked["graph_topology"] == "complete"
+    yield ("evaluate_consensus", not agree, "workers that always agree")
+
+
+def _of(field: str) -> Collection[str]:
+    """The synchronisers that have this setting."""
+    return next(flag.of for flag in OURS if flag.field == field)

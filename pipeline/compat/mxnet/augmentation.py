@@ -1,0 +1,52 @@
+"""What the flags of MXNet's scripts do to an image, in the words of `pipeline.datasets.recordio.augment`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pipeline.compat.mxnet.flags import MxAsked
+from pipeline.compat.mxnet.translate import pictures_of
+from pipeline.errors import UserError
+
+SAME = (  # under the same name there
+    "max_random_scale", "min_random_scale", "min_random_area", "max_random_area", "min_crop_size", "max_crop_size",
+    "brightness", "contrast", "saturation", "pca_noise", "fill_value",
+)  # fmt: skip
+OTHER = {
+    "max_random_rotate_angle": "max_rotate_angle",
+    "max_random_shear_ratio": "max_shear_ratio",
+    "max_random_aspect_ratio": "max_aspect_ratio",
+    "min_random_aspect_ratio": "min_aspect_ratio",
+    "max_random_h": "random_h",
+    "max_random_s": "random_s",
+    "max_random_l": "random_l",
+    "pad_size": "pad",
+}
+SWITCHES = {"random_crop": "rand_crop", "random_mirror": "rand_mirror", "random_resized_crop": "random_resized_crop"}
+
+
+def for_training(asked: MxAsked) -> dict[str, Any]:
+    """Fields of `Augmentation` for images to train on."""
+    values = for_validation(asked) | {name: asked[name] for name in SAME}
+    values |= {ours: asked[theirs] for theirs, ours in OTHER.items()}
+    return values | {ours: bool(asked[theirs]) for theirs, ours in SWITCHES.items()}
+
+
+def for_validation(asked: MxAsked) -> dict[str, Any]:
+    """For images to validate on, of which the middle is cut out."""
+    return {
+        "data_shape": tuple(pictures_of(asked)),
+        "mean": _colour(asked, "rgb_mean"),
+        "std": _colour(asked, "rgb_std"),
+    }
+
+
+def _colour(asked: MxAsked, name: str) -> tuple[float, ...]:
+    given = asked[name]
+    try:
+        red, green, blue = map(float, given.split(","))
+    except ValueError:
+        raise UserError(
+            f"--{name.replace('_', '-')} {given}: expected a number for red, green and blue; give e.g. 1,1,1"
+        ) from None
+    return red, green, blue

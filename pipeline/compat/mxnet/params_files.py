@@ -1,0 +1,109 @@
+"""What MXNet's scripts leave: PREFIX-0001.params after each epoch, and PREFIX-symbol.json, which says of what network.
+
+MXNet reads these weights, and its own are read here. The description is ours; MXNet's is a graph of operators, which
+is taken for what it is: then names and shapes of the weights alone say whether they fit. MXNet cannot load a
+checkpoint without its graph, so that file is never replaced.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from torch import Tensor
+
+from pipeline.compat.mxnet.flags import MxAsked
+from pipeline.compat.mxnet.translate import weights_file
+from pipeline.core.io.atomic_write import replacing
+from pipeline.core.io.encoding import write_line
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.errors import UserError
+from pipeline.models.mxnet.params import named_as_mxnet, to_bytes
+from pipeline.train.output_paths import Output, try_outputs
+
+DESCRIBES = ("network", "num_layers", "num_classes", "image_shape", "dtype")
+OURS = "heturun"  # what our description stands under
+
+
+def description(asked: MxAsked) -> dict[str, object]:
+    return {name: asked[name] for name in DESCRIBES}
+
+
+def _may_replace(path: Path) -> bool:
+    """Return whether `path` is absent or holds a description of ours, as opposed to MXNet's graph or anything else."""
+    try:
+        found = parse_json(path.read_bytes())
+    except FileNotFoundError:
+        return True
+    except (OSError, ValueError):
+        return False
+    return isinstance(found, dict) and found.keys() == {OURS}
+
+
+def check_description(asked: MxAsked) -> None:
+    """Whether PREFIX-symbol.json is of the network that is asked for.
+
+    Raises:
+        UserError: it is of another one, or cannot be read.
+    """
+    path = Path(f"{asked['model_prefix']}-symbol.json")
+    try:
+        found = parse_json(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise UserError(f"{path}: cannot be read ({error}); --load-epoch needs it beside the weights") from None
+    theirs = found.get(OURS) if isinstance(found, dict) else None
+    if theirs is None:
+        return
+    for name, value in description(asked).items():
+        if name != "dtype" and theirs.get(name) != value:
+            flag = f"--{name.replace('_', '-')}"
+            raise UserError(f"{flag} {value}: {path} has {theirs.get(name)}; give that, or another --model-prefix")
+
+
+class ParamsFiles:
+    """Writes the weights after every `period` epochs.
+
+    Args:
+        first_epoch: how many were made by the run that this one goes on with. say: prints a line.
+
+    Raises:
+        UserError: they could not be written.
+    """
+
+    def __init__(self, asked: MxAsked, *, first_epoch: int, say: Callable[[str], None]) -> None:
+        self._prefix, self._period = asked["model_prefix"], asked["save_period"]
+        self._description, self._first_epoch, self._say = description(asked), first_epoch, say
+        if asked["network"] == "googlenet":
+            self._description["pooling"] = "floor"  # read by `pipeline.train.checkpointing.googlenet_pooling`
+        self._symbol = Path(f"{self._prefix}-symbol.json")
+        self._failure = ""  # why the newest are missing
+        try_outputs([Output("model_prefix", self._symbol, "whole file")])
+
+    def keep(self, epochs: int, state: Mapping[str, Tensor]) -> None:
+        """After so many epochs of this run; names in `state` begin with "model."."""
+        epoch = self._first_epoch + epochs
+        if epoch % self._period:
+            return
+        weights = named_as_mxnet({name.removeprefix("model."): tensor for name, tensor in state.items()})
+        path = weights_file(self._prefix, epoch)
+        files = {Path(path): to_bytes(weights)}
+        continued = self._first_epoch > 0 and self._symbol.exists()
+        if not continued and _may_replace(self._symbol):
+            files = {self._symbol: json.dumps({OURS: self._description}, indent=1).encode(), **files}
+        try:
+            for name, data in files.items():
+                with replacing(f"--model-prefix {self._prefix}", name) as unfinished:
+                    unfinished.write_bytes(data)
+        except UserError as error:
+            self._failure = str(error)
+            write_line(f"WARNING: {self._failure}; it is tried again after the next epoch", sys.stderr)
+            return
+        self._failure = ""
+        self._say(f'Saved checkpoint to "{path}"')
+
+    def complain(self) -> None:
+        """At the end; raises `UserError` if the newest weights are missing."""
+        if self._failure:
+            raise UserError(self._failure)

@@ -1,0 +1,117 @@
+"""How messages travel between workers and the coordinator: as text between processes, as they are within one.
+
+Session ── JoinGroup(5, "") ──► worded, numbered ──► read ──► Director       AS_TEXT: b'{"type":"ready","n":7,...}'
+        ◄─ GroupFormed(41, ...) ◄─ read ◄─ worded, numbered ◄─               a simulation: the values themselves
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from reprlib import repr as shortened
+from typing import Any, NamedTuple, Protocol, TypeAlias
+
+from pipeline.coordination.rpc.codec import Malformed, Message, encode, fields_of, joined, parse, read, write
+from pipeline.coordination.rpc.messages import (
+    FRAME_BYTES,
+    NEWS,
+    QUESTIONS,
+    Heading,
+    Ping,
+    QuestionKind,
+    Refusal,
+    name_of,
+)
+
+HEADING_BYTES = 4096  # of a question, at most
+
+Payload: TypeAlias = Any  # what travels: bytes, but within one process
+
+
+class Answered(NamedTuple):
+    """The answer to the question of this number."""
+
+    number: int
+    answer: Message
+
+
+class Garbled(NamedTuple):
+    """An answer that cannot be one, in words."""
+
+    text: str
+
+
+class Speech(Protocol):
+    """Both ends of the way."""
+
+    def question(self, question: Message) -> Payload:
+        """A question without its heading, worded once however often it is asked; raises `ValueError`: too long."""
+
+    def asked(self, heading: Heading, question: Payload) -> Payload:
+        """The whole of it."""
+
+    def ping(self, ping: Ping) -> Payload: ...
+
+    def read_told(self, payload: Payload, open_question: Callable[[int], QuestionKind | None]) -> Message | None:
+        """An `Answered`, or a piece of news; None for an answer that nobody waits for; raises `Malformed`."""
+
+    def read_asked(self, payload: Payload) -> Ping | tuple[Heading, Message]:
+        """What a worker sent: a question, or that it is there; raises `Malformed`."""
+
+    def answers(self, answer: Message, *numbers: int) -> list[Payload]:
+        """The same answer to the questions of these numbers."""
+
+    def news(self, news: Message) -> Payload: ...
+
+
+class AsText:
+    """Compact JSON, whose every field is looked at by whoever reads it."""
+
+    def question(self, question: Message) -> bytes:
+        text = write(question)
+        if len(text) > FRAME_BYTES - HEADING_BYTES:
+            name, most = name_of(type(question)), FRAME_BYTES - HEADING_BYTES
+            raise ValueError(f"{name} of {len(text)} bytes; the coordinator takes {most}")
+        return text
+
+    def asked(self, heading: Heading, question: bytes) -> bytes:
+        said = {name: value for name, value in fields_of(heading).items() if value is not None}
+        return joined(encode(said), question)
+
+    def ping(self, ping: Ping) -> bytes:
+        return write(ping, type="ping")
+
+    def read_told(self, payload: bytes, open_question: Callable[[int], QuestionKind | None]) -> Message | None:
+        raw = parse(payload)
+        if "n" not in raw:
+            name = raw.get("type")
+            if not isinstance(name, str) or name not in NEWS:
+                raise Malformed(f"unknown type {shortened(name)}")
+            return read(NEWS[name], raw, name)
+        number = raw["n"]
+        kind = open_question(number) if isinstance(number, int) else None
+        if kind is None:
+            return None
+        name = name_of(kind.asks)
+        try:
+            return Answered(number, read(Refusal if "error" in raw else kind.answer, raw, name))
+        except Malformed:
+            return Answered(number, Garbled(shortened(raw)))
+
+    def read_asked(self, payload: bytes) -> Ping | tuple[Heading, Message]:
+        raw = parse(payload)
+        name = raw.get("type")
+        if name == "ping":
+            return read(Ping, raw, "ping")
+        if not isinstance(name, str) or name not in QUESTIONS:
+            raise Malformed(f"unknown type {shortened(name)}")
+        return read(Heading, raw, name), read(QUESTIONS[name].asks, raw, name)
+
+    def answers(self, answer: Message, *numbers: int) -> list[bytes]:
+        text = write(answer)
+        return [joined(b'{"n":%d}' % number, text) for number in numbers]
+
+    def news(self, news: Message) -> bytes:
+        return write(news, type=next(name for name, cls in NEWS.items() if cls is type(news)))
+
+
+AS_TEXT = AsText()

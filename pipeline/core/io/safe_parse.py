@@ -1,0 +1,47 @@
+"""Text from outside, files and networks alike: whatever is wrong with it is one `ValueError` of one line.
+
+>>> parse_json("[" * 100_000)
+Traceback (most recent call last):
+ValueError: not JSON: nested too deeply
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import Any
+
+from pipeline.core.limits import quoted
+
+
+def parse_json(text: str | bytes | bytearray, *, unique_keys: bool = False) -> Any:
+    """The value of a JSON text. With `unique_keys`, for files that people edit, a key given twice is an error.
+
+    Raises:
+        ValueError: it is no JSON, no UTF-8, nested too deeply, or has a number of thousands of digits.
+    """
+    try:
+        return json.loads(text, object_pairs_hook=_without_duplicates if unique_keys else None)
+    except RecursionError:
+        raise ValueError("not JSON: nested too deeply") from None
+    except ValueError as error:
+        raise ValueError(f"not JSON: {' '.join(str(error).split())}") from None
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"key {quoted(key)} stands twice in one object")
+    return found
+
+
+def parse_yaml(text: str, *, as_text: bool = False) -> Any:
+    """The value of a YAML text, as `pipeline.core.io.yaml_loader.load_yaml` gives it.
+
+    Raises:
+        ValueError: it is no YAML, has a key twice, or is past a limit; with the line where it is known.
+    """
+    from pipeline.core.io.yaml_loader import load_yaml  # PyYAML takes a moment to import, and few commands need it
+
+    return load_yaml(text, as_text=as_text)

@@ -1,0 +1,145 @@
+"""Graphs that change from step to step: functions from the number of replicas to their mixing matrices, by turns.
+
+    one-peer exponential of 4          base-k of 5, k = 2                                two trees of 6
+    0-1 1-2 2-3 3-0 │ 0-2 1-3          0-1 2-3 │ 0-2 1-3 │ 4-0 │ 0-1 2-3 │ 0-2 1-3       4 above 2 6 │ 3 above 5 1
+
+After all matrices of the first, if n is a power of 2, and of the second, always, every replica has the mean of all.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from pipeline.core.topologies.matrices import graph_of, metropolis
+from pipeline.core.topologies.static import Matrices
+
+Pairs = dict[tuple[int, int], float]  # what two different nodes take of each other in one step, both ways
+
+
+def one_peer_exponential(nodes: int) -> Matrices:
+    """Each takes a half of one other: that 1, 2, 4, 8 ... places before it (Ying et al., NeurIPS 2021)."""
+    if nodes == 1:
+        return (({0: 1.0},),)
+    steps = [1 << power for power in range((nodes - 1).bit_length())]
+    return tuple(tuple({node: 0.5, (node - step) % nodes: 0.5} for node in range(nodes)) for step in steps)
+
+
+def binary_trees(nodes: int) -> Matrices:
+    """Two trees, in which a node has three neighbours at most, and is a leaf in one of them at least.
+
+    Sanders, Speck, Träff, "Two-tree algorithms for full bandwidth broadcast", 2009: leaves of the first are at odd
+    places, from 1; the second is the first turned round, or shifted by one where n is odd.
+    """
+    first = [(place - 1, _above(place, nodes) - 1) for place in range(1, nodes + 1) if _above(place, nodes)]
+    turned = [(nodes - 1 - one, nodes - 1 - other) for one, other in first]
+    shifted = [((one + 1) % nodes, (other + 1) % nodes) for one, other in first]
+    return tuple(metropolis(graph_of(nodes, edges)) for edges in (first, shifted if nodes % 2 else turned))
+
+
+def _above(place: int, nodes: int) -> int:
+    """The parent of a place, from 1, in the tree whose heights are the zeros at the end of a place; 0 of the root."""
+    low = place & -place
+    if place == low and 2 * place > nodes:
+        return 0
+    above = (place - low) | 2 * low
+    return above if above <= nodes else _above(above, nodes)
+
+
+def base_k(nodes: int, base: int) -> Matrices | None:
+    """Finite-time consensus of any number: after the last step all have the mean; nobody ever has `base` neighbours.
+
+    Takezawa, Sato, Bao, Niwa, Yamada, "Beyond Exponential Graph", NeurIPS 2023, algorithms 1 to 3.
+    """
+    if base < 2:
+        return None
+    everybody = range(nodes)
+    ways = [_by_digits(everybody, base)]
+    smooth = max(size for size in range(1, nodes + 1) if nodes % size == 0 and _factors(size, base) is not None)
+    if 1 < smooth < nodes:  # first inside parts that are alike, then across them
+        parts = [range(start, nodes, smooth) for start in range(smooth)]
+        inside = [_together(steps) for steps in zip(*(_by_digits(part, base) for part in parts), strict=True)]
+        rows = [range(start, start + smooth) for start in range(0, nodes, smooth)]
+        across = [_together(steps) for steps in zip(*(_averages(row, base) for row in rows), strict=True)]
+        ways.append(inside + across)
+    return tuple(_matrix(nodes, step) for step in min(ways, key=len)) or (({0: 1.0},),)
+
+
+def _by_digits(nodes: Sequence[int], base: int) -> list[Pairs]:
+    """The nodes in blocks of a b^e, one for each digit a of their number: averages inside, between, and inside again.
+
+    Between blocks, from the largest on, every node of the later ones meets one in each b^e of it. Then the mean of
+    that block is the mean of all, and so is what the later ones come to.
+    """
+    if _factors(len(nodes), base) is not None:
+        return _averages(nodes, base)
+    blocks = _blocks(nodes, base)
+    alone = [_averages(block, base) for block, _ in blocks]
+    steps: defaultdict[int, Pairs] = defaultdict(dict)
+    for before in alone:
+        _add(steps, 0, before)
+    first = max(map(len, alone))
+    for turn, (block, power) in enumerate(blocks[:-1]):
+        later = [node for other, _ in blocks[turn + 1 :] for node in other]
+        digit = len(block) // power
+        weight = len(block) / (len(block) + len(later)) / digit
+        met = [(node, block[part * power + at]) for at, node in enumerate(later) for part in range(digit)]
+        _add(steps, first + turn, [{pair: weight for one, other in met for pair in ((one, other), (other, one))}])
+        for part in range(digit):
+            _add(steps, first + turn + 1, _averages(block[part * power : (part + 1) * power], base))
+    return [steps[turn] for turn in range(max(steps) + 1)]
+
+
+def _blocks(nodes: Sequence[int], base: int) -> list[tuple[Sequence[int], int]]:
+    """The nodes cut by the digits of their number, highest first: a b^e of them, and b^e."""
+    found, power, start = [], 1, 0
+    while power * base <= len(nodes):
+        power *= base
+    while start < len(nodes):
+        size = (len(nodes) - start) // power * power
+        if size:
+            found.append((nodes[start : start + size], power))
+        start, power = start + size, power // base
+    return found
+
+
+def _averages(nodes: Sequence[int], base: int) -> list[Pairs]:
+    """Groups of at most `base` average, step by step, until all nodes have the same: a hypercube of any sides."""
+    steps, stride = [], 1
+    for side in _factors(len(nodes), base) or ():
+        firsts = [at for at in range(len(nodes)) if at // stride % side == 0]
+        groups = [nodes[at : at + side * stride : stride] for at in firsts]
+        steps.append({(one, other): 1 / side for group in groups for one in group for other in group if one != other})
+        stride *= side
+    return steps
+
+
+def _factors(number: int, most: int) -> list[int] | None:
+    """The fewest factors of a number that are none above `most`; None where a prime is.
+
+    >>> _factors(12, 4), _factors(16, 2), _factors(10, 4), _factors(1, 2)
+    ([4, 3], [2, 2, 2, 2], None, [])
+    """
+    if number <= most:
+        return [number] if number > 1 else []
+    rests = {side: _factors(number // side, most) for side in range(most, 1, -1) if number % side == 0}
+    found = [[side, *rest] for side, rest in rests.items() if rest is not None]
+    return min(found, key=len, default=None)
+
+
+def _add(steps: defaultdict[int, Pairs], start: int, more: Iterable[Pairs]) -> None:
+    for turn, weights in enumerate(more, start):
+        steps[turn] |= weights
+
+
+def _together(steps: Iterable[Pairs]) -> Pairs:
+    return {pair: weight for step in steps for pair, weight in step.items()}
+
+
+def _matrix(nodes: int, weights: Pairs) -> tuple[dict[int, float], ...]:
+    """What a node does not take of others is its own."""
+    rows: list[dict[int, float]] = [{node: 1.0} for node in range(nodes)]
+    for (one, other), weight in weights.items():
+        rows[one][other] = weight
+        rows[one][one] -= weight
+    return tuple({other: weight for other, weight in row.items() if weight > 1e-12} for row in rows)

@@ -1,0 +1,53 @@
+"""The data sets by name: `load("digits", seed=0)` gives what to train on and what to validate on.
+
+Their names stand in `catalogue.py`. Modules are imported when they are needed: preparing text needs no torch, and BERT
+no torchvision.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pipeline.core import registry as core_registry
+from pipeline.core.lazy_import import exports
+from pipeline.core.plugins import is_own
+from pipeline.datasets.registry import DATASETS, PHOTOS
+from pipeline.errors import UserError
+
+if TYPE_CHECKING:
+    from pipeline.datasets.base import Options, Split, Splits
+    from pipeline.datasets.io_benchmark import test_io
+
+__all__ = ["DATASETS", "PHOTOS", "Options", "Split", "Splits", "load", "test_io"]
+__getattr__ = exports(
+    __name__,
+    {
+        "test_io": "pipeline.datasets.io_benchmark",
+        **dict.fromkeys(("Options", "Split", "Splits"), "pipeline.datasets.base"),
+    },
+)
+
+
+def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None, **options: Any) -> Splits:
+    """The data set of that name among the images or the tokens, or what a file of the user's own has (FILE.py:NAME).
+
+    The other options are those of `Options`.
+
+    Raises:
+        UserError: an unknown name, a missing folder, damaged files, a vocabulary or length that does not fit.
+    """
+    from pipeline.datasets.base import Options
+
+    folder = None if data_dir is None else Path(data_dir)
+    asked = Options(data_dir=folder, **options)
+    if is_own(name):
+        from pipeline.datasets.user_dataset import own_splits
+
+        return own_splits(name, asked)
+    table = DATASETS[kind]
+    if name not in table:
+        near = core_registry.meant(name, table)
+        raise UserError(f"unknown dataset {name!r} of {kind}; choose from {', '.join(table)}{near}")
+    splits: Splits = core_registry.load(table[name])(asked)
+    return splits

@@ -1,0 +1,255 @@
+"""Open .rec files: where every record lies, and its bytes."""
+
+from __future__ import annotations
+
+import os
+import re
+import weakref
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pipeline.datasets.recordio.container import MAGIC, WHOLE, chunks, frame, unframe
+from pipeline.datasets.recordio.index_files import index_line, read_offsets
+from pipeline.datasets.recordio.record import HEADER, ImageRecord, unpack
+from pipeline.errors import UserError
+
+T = TypeVar("T")
+READERS = 16  # threads that read labels: a disk or a network answers many questions at a time
+# The head of a chunk, the header of an image, and the label behind it where it was packed as a list.
+START = np.dtype("<u4, <u4, <u4, <f4, <u8, <u8, <f4")
+
+
+class RecordFile:
+    """An open .rec; processes and threads may read it at the same time, also after a fork."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        try:
+            self._descriptor = os.open(path, os.O_RDONLY)
+        except OSError as error:
+            raise UserError(f"{path}: cannot be read ({os.strerror(error.errno or 0)})") from error
+        weakref.finalize(self, os.close, self._descriptor)
+        self.size = os.fstat(self._descriptor).st_size
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return RecordFile, (self.path,)
+
+    def read(self, at: int, length: int) -> bytes:
+        return os.pread(self._descriptor, length, at)
+
+    def offsets(self) -> NDArray[np.int64]:
+        """Where its records begin, (records,): as the .idx beside it says, if that fits, else as the file does.
+
+        Raises:
+            UserError: the file is truncated, or no RecordIO.
+        """
+        indexed = self._indexed()
+        if indexed is not None and self._fits(indexed):
+            return indexed
+        try:
+            found = [chunk.at for chunk in chunks(self.read, self.size) if chunk.begins_a_record]
+        except ValueError as error:
+            raise UserError(f"{self.path}: {error}; copy it again, or make it with im2rec.py") from error
+        if indexed is not None and len(indexed) > len(found):
+            raise UserError(
+                f"{self.path}: truncated: {len(found)} records, and the .idx beside it knows {len(indexed)}; "
+                "copy it again, or delete the .idx if it belongs to another file"
+            )
+        return np.array(found, dtype=np.int64)
+
+    def _indexed(self) -> NDArray[np.int64] | None:
+        try:
+            return read_offsets(self.path.with_suffix(".idx"))
+        except (OSError, ValueError):
+            return None
+
+    def _fits(self, offsets: NDArray[np.int64]) -> bool:
+        """Whether the first record begins the file and the last one ends it."""
+        if not len(offsets) or offsets[0] or offsets[-1] >= self.size:
+            return False
+        last = int(offsets[-1])
+        try:
+            unframe(self.read(last, self.size - last))
+        except ValueError:
+            return False
+        return True
+
+
+@dataclass(frozen=True, eq=False)
+class Records:
+    """The records of some files, one file after the other; `records[n]` gives the bytes of one.
+
+    Raises, when a record is read:
+        UserError: it is damaged, or of another layout; the message names file and record.
+    """
+
+    files: tuple[RecordFile, ...]
+    spans: NDArray[np.int64]  # (records, 3): number of the file, first byte, end
+
+    def __len__(self) -> int:
+        return len(self.spans)
+
+    def __getitem__(self, index: int) -> bytes:
+        return self._read(index, bytes)
+
+    def image_record(self, index: int) -> ImageRecord:
+        return self._read(index, unpack)
+
+    def _read(self, index: int, understand: Callable[[bytes], T]) -> T:
+        file, start, stop = self.spans[index].tolist()
+        try:
+            record = unframe(self.files[file].read(start, stop - start))
+        except ValueError as error:
+            raise UserError(f"{self.place(index)}: {error}; make the file again, and its .idx") from error
+        except OSError as error:
+            raise UserError(f"{self.place(index)}: cannot be read ({os.strerror(error.errno or 0)})") from error
+        try:
+            return understand(record)
+        except ValueError as error:
+            raise UserError(
+                f"{self.place(index)}: {error}; the file is valid RecordIO of another layout (such as detection, "
+                "multi-label or non-image data): give records of one image and one class each, as im2rec.py packs "
+                "them without --pack-label"
+            ) from error
+
+    def place(self, index: int) -> str:
+        """Where record `index` lies."""
+        file, start, _ = self.spans[index].tolist()
+        return f"{self.files[file].path}, record at byte {start}"
+
+    @property
+    def size(self) -> int:
+        """Bytes of all files."""
+        return sum(file.size for file in self.files)
+
+    @property
+    def offsets(self) -> NDArray[np.int64]:
+        """Where records begin if the files are thought one behind the other, (records,)."""
+        before = np.cumsum([0, *(file.size for file in self.files)])
+        offsets: NDArray[np.int64] = before[self.spans[:, 0]] + self.spans[:, 1]
+        return offsets
+
+    def only(self, chosen: slice) -> Records:
+        return replace(self, spans=self.spans[chosen])
+
+    def labels(self) -> NDArray[np.float32]:
+        """The one label of every record, (records,); the images are not read.
+
+        Raises:
+            UserError: no image, or one with several labels.
+        """
+        return self.labelled_images(faces=False)[1]
+
+    def labelled_images(self, *, faces: bool = True) -> tuple[Records, NDArray[np.float32]]:
+        """Return the records that hold an image, and the label of each, (images,); the images are not read.
+
+        Args:
+            faces: accept InsightFace's layout. Records with two numbers and no image, which say where each person's
+                images are, are left out, and in a file that has them an image's first label is its class.
+
+        Raises:
+            UserError: a record that is damaged, or of another layout.
+        """
+        with ThreadPoolExecutor(READERS) as pool:
+            starts = np.frombuffer(b"".join(pool.map(self._starts, np.array_split(self.spans, READERS))), START)
+        magic, word, count, label, _, _, listed = (starts[name] for name in START.names or ())
+        whole = (magic == MAGIC) & (word >> 29 == WHOLE) & (np.diff(self.spans)[:, 1] == 8 + word + -word % 4)
+        ranges = whole & (count == 2) & (word == HEADER.size + 8)
+        if not faces or ranges.all():
+            ranges[:] = False
+        of_faces = np.isin(self.spans[:, 0], self.spans[ranges, 0])
+        usual = whole & (word >= HEADER.size + 4 * count.astype(np.int64)) & ((count <= 1) | of_faces)
+        labels = np.where(count >= 1, listed, label)
+        for index in np.flatnonzero(~usual).tolist():  # cut in its header, or damaged, which reading it will say
+            labels[index] = self._read(index, _first_label if of_faces[index] else _only_label)
+        return replace(self, spans=self.spans[~ranges]), labels[~ranges]
+
+    def _starts(self, spans: NDArray[np.int64]) -> bytes:
+        size = START.itemsize
+        return b"".join([self.files[file].read(at, size).ljust(size, b"\0") for file, at, _ in spans.tolist()])
+
+
+def _only_label(record: bytes) -> float:
+    return unpack(record).only_label()
+
+
+def _first_label(record: bytes) -> float:
+    label = unpack(record).label
+    return label[0] if isinstance(label, tuple) else label
+
+
+def open_records(paths: Sequence[Path]) -> Records:
+    """All records of these files.
+
+    Raises:
+        UserError: a file that is not there, truncated, empty, or no RecordIO; the message names it.
+    """
+    files = tuple(map(RecordFile, paths))
+    return Records(files, np.concatenate([_spans(number, file) for number, file in enumerate(files)]))
+
+
+def _spans(number: int, file: RecordFile) -> NDArray[np.int64]:
+    starts = file.offsets()
+    if not len(starts):
+        raise UserError(f"{file.path}: no record in it; make it with im2rec.py")
+    return np.stack([np.full_like(starts, number), starts, np.append(starts[1:], file.size)], axis=1)
+
+
+def find_files(given: str) -> list[Path]:
+    """What ImageRecordIter's path_imgrec means: a file, a folder (all .rec in it), several with `;` between them,
+    or a regular expression for the last part of a path.
+
+    Raises:
+        UserError: nothing is there.
+    """
+    return [path for part in given.split(";") if part for path in _find(Path(part).expanduser())]
+
+
+def _find(path: Path) -> list[Path]:
+    if path.is_file():
+        return [path]
+    folder, pattern = (path, r".*\.rec") if path.is_dir() else (path.parent, path.name)
+    try:
+        matching = re.compile(pattern).fullmatch
+        found = sorted(file for file in folder.iterdir() if file.is_file() and matching(file.name))
+    except (OSError, re.error):
+        found = []
+    if not found:
+        raise UserError(f"{path}: no such file; give a .rec, which im2rec.py makes of a folder of images")
+    return found
+
+
+class RecordWriter:
+    """Writes STEM.rec and STEM.idx, which have these names only once they are whole.
+
+    with RecordWriter(Path("pets")) as writer:
+        writer.write(17, pack(ImageRecord(3.0, 17, jpeg)))
+    """
+
+    def __init__(self, stem: Path) -> None:
+        self._paths = [stem.with_name(f"{stem.name}.{kind}") for kind in ("rec", "idx")]
+        self._parts = [path.with_name(f"{path.name}.part") for path in self._paths]
+        self._records, self._index = (part.open("wb") for part in self._parts)
+
+    def __enter__(self) -> RecordWriter:
+        return self
+
+    def write(self, number: int, record: bytes) -> None:
+        """Adds a record under its number in the index."""
+        self._index.write(index_line(number, self._records.tell()).encode())
+        self._records.write(frame(record))
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._records.close()
+        self._index.close()
+        for part, path in zip(self._parts, self._paths, strict=True):
+            if kind is None:
+                part.replace(path)
+            else:
+                part.unlink()

@@ -1,0 +1,101 @@
+"""Records as a data set: DIR/*train*.rec and DIR/*val*.rec, or the path of the one to train on.
+
+Images are treated as those of a folder are: the same pictures give the same samples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from io import BytesIO
+from pathlib import Path
+
+import numpy as np
+import torch
+from PIL import Image as Pillow
+
+from pipeline.datasets.base import Labels, Options, Split, Splits
+from pipeline.datasets.image_io import decode, size_of, to_rgb
+from pipeline.datasets.images import Images
+from pipeline.datasets.recordio.files import Records, find_files, open_records
+from pipeline.datasets.transforms import Step
+from pipeline.datasets.vision.imagefolder import default_size, treatments
+from pipeline.errors import UserError
+
+HELD_OUT = ("val", "test")
+
+
+@dataclass(frozen=True, eq=False)
+class RecordImages:
+    """The pictures in records; called with an index it decodes one."""
+
+    records: Records
+
+    def __call__(self, index: int) -> Pillow.Image:
+        return decode(BytesIO(self.records.image_record(index).image), place=self.place(index), convert=to_rgb)
+
+    def place(self, index: int) -> str:
+        return self.records.place(index)
+
+    def size(self, index: int) -> tuple[int, int] | None:
+        """(width, height), if the picture says so."""
+        return size_of(BytesIO(self.records.image_record(index).image))
+
+
+def load(options: Options) -> Splits:
+    """What to train on and, where there is one, what to validate on."""
+    train_files = _training_files(options.data_dir)
+    val_files = [held_out for path in train_files if (held_out := _held_out(path)) is not None]
+    if not val_files and options.validation:
+        options.warn(f"recordio: no *val*.rec beside {train_files[0]}; training goes on without validation")
+    train = open_records(train_files)
+    val = open_records(val_files) if val_files and options.validation else None
+    size = options.image_size or default_size(
+        RecordImages(train).size, len(train), place=train_files[0], warn=options.warn
+    )
+    training, validation = treatments(size)
+    split = record_split(train, training, seed=options.seed)
+    if val is None:
+        return Splits(split, None)
+    assert split.num_classes is not None
+    return Splits(split, record_split(val, validation, seed=options.seed, num_classes=split.num_classes))
+
+
+def record_split(records: Records, transform: Step, *, seed: int, num_classes: int | None = None) -> Split:
+    """These records with their labels as classes; `transform` makes of a PIL image (3, height, width) float32.
+
+    `num_classes` None: one more than the largest label.
+
+    Raises:
+        UserError: a record that is damaged or of another layout, or a label that is no class.
+    """
+    records, labels = records.labelled_images()
+    most = int(labels.max(initial=0, where=np.isfinite(labels))) + 1 if num_classes is None else num_classes
+    wrong = np.flatnonzero((labels < 0) | (labels >= most) | (labels != np.floor(labels)))
+    if len(wrong):
+        raise UserError(
+            f"{records.place(int(wrong[0]))}: label {labels[wrong[0]]:g} is none of the classes 0 to {most - 1}"
+        )
+    classes = Labels(torch.from_numpy(labels.astype(np.int64)))
+    images = Images(RecordImages(records), len(records), transform, seed)
+    return Split(inputs=images, targets=classes, size=len(records), num_classes=most)
+
+
+def _training_files(given: Path | None) -> Sequence[Path]:
+    """The files given; of a folder, the one that is for training."""
+    if given is None:
+        raise UserError("recordio: no file given; give --data DIR with train.rec in it, or --data FILE.rec")
+    files = find_files(str(given))
+    if not given.expanduser().is_dir():
+        return files
+    train = [path for path in files if "train" in path.stem] or files
+    if len(train) > 1:
+        names = ", ".join(path.name for path in train)
+        raise UserError(f"{given}: which one is to be trained on, {names}? Give --data {train[0]}")
+    return train
+
+
+def _held_out(train: Path) -> Path | None:
+    """The file to validate on that belongs to one to train on: `val` or `test` stands for `train` in its name."""
+    names = [train.name.replace("train", word) for word in HELD_OUT if "train" in train.name]
+    return next((path for name in names if (path := train.with_name(name)).is_file()), None)

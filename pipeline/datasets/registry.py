@@ -1,0 +1,80 @@
+"""The data sets by name: a new one is one new file with a function `Options -> Splits`, and one line here."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from pipeline.core.registry import CatalogueEntry, Chosen, as_markdown
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataSet(CatalogueEntry):
+    """photos: files that take time to decode; trained on at the rates of ImageNet, where none are asked for."""
+
+    photos: bool = False
+
+
+CIFAR = "`--data DIR` with torchvision's `cifar-10-batches-py` or `cifar-100-python`"
+MADE_UP = "images or tokens made up on the fly, for measuring"
+
+DATASETS: Mapping[str, dict[str, DataSet]] = {  # by what a sample is
+    "images": {
+        "cifar10": DataSet(home="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
+        "cifar100": DataSet(home="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
+        "imagenet": DataSet(
+            home="pipeline.datasets.vision.imagenet:load",
+            help="`--data DIR` with `train/` and `val/`, a folder per class; or `IMAGENET_TRAIN_ROOT` and "
+            "`IMAGENET_VAL_ROOT`",
+            photos=True,
+        ),
+        "imagenet-lmdb": DataSet(
+            home="pipeline.datasets.vision.imagenet_lmdb:load",
+            help="`--data DIR` with `train.lmdb` and `val.lmdb`, as tensorpack packs them for ChocoSGD",
+            photos=True,
+        ),
+        "imagefolder": DataSet(
+            home="pipeline.datasets.vision.imagefolder:load",
+            help="`--data DIR` with `train/` and `val/` (or `test/`), any classes, any size",
+            photos=True,
+        ),
+        "recordio": DataSet(
+            home="pipeline.datasets.recordio.images:load",
+            help="`--data DIR` with MXNet's `*train*.rec` and `*val*.rec`, or `--data FILE.rec`; "
+            "`examples/mxnet/im2rec.py` makes them of folders",
+            photos=True,
+        ),
+        "digits": DataSet(
+            home="pipeline.datasets.vision.digits:load",
+            help="scikit-learn's 1797 handwritten digits, upscaled to 32x32; nothing to download",
+        ),
+        "fashion-mnist": DataSet(
+            home="pipeline.datasets.vision.fashion_mnist:load",
+            help="70,000 pictures of clothes; Debian's and Ubuntu's package `dataset-fashion-mnist` brings them, or "
+            "`--data DIR` with the four files",
+        ),
+        "synthetic": DataSet(home="pipeline.datasets.synthetic:load_images", help=MADE_UP),
+    },
+    "tokens": {
+        "synthetic": DataSet(home="pipeline.datasets.synthetic:load_tokens", help=MADE_UP),
+        "wiki": DataSet(
+            home="pipeline.datasets.nlp.bert_shards:load",
+            help="`--data DIR` of HDF5 shards as NVIDIA's DeepLearningExamples writes them",
+        ),
+        "wikitext2": DataSet(
+            home="pipeline.datasets.nlp.language_modeling:load_wikitext2",
+            help="for an lstm: `--data DIR` with `wiki.train.tokens` and `wiki.valid.tokens`, or torchtext's folder",
+        ),
+        "ptb": DataSet(
+            home="pipeline.datasets.nlp.language_modeling:load_ptb",
+            help="for an lstm: `--data DIR` with the Penn Treebank's `ptb.train.txt` and `ptb.valid.txt`",
+        ),
+    },
+}
+PHOTOS = Chosen(DATASETS["images"], lambda data: data.photos)
+
+
+def datasets_as_markdown() -> str:
+    """The table of docs/models-and-data.md."""
+    entries = [item for table in DATASETS.values() for item in table.items()]
+    return as_markdown("| `--dataset` | what it reads |", entries)

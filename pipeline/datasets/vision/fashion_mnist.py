@@ -1,0 +1,64 @@
+"""Fashion-MNIST: 60,000 + 10,000 pictures of clothes, 28x28, grey; `apt-get install dataset-fashion-mnist` brings it.
+
+Xiao, Rasul, Vollgraf, "Fashion-MNIST: a Novel Image Dataset for Benchmarking Machine Learning Algorithms", 2017. Its
+files are like MNIST's (IDX, LeCun et al.): | 0 0 type dimensions | sizes, big-endian | numbers |
+"""
+
+from __future__ import annotations
+
+import gzip
+import struct
+from pathlib import Path
+
+import torch
+import torch.nn.functional
+from torch import Tensor
+
+from pipeline.datasets.base import Labels, Options, Split, Splits, given_folder
+from pipeline.datasets.images import Images, Stored
+from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop, RandomFlip
+from pipeline.errors import UserError
+
+DEBIAN = Path("/usr/share/datasets/fashion-mnist")
+MEAN, STD = 0.2860, 0.3530  # of the training images, from 0 to 1
+BYTES = 8  # the type of what is read here
+
+
+def load(options: Options) -> Splits:
+    """Images of (3, 28, 28), or as large as asked; 10 classes."""
+    remedy = "apt-get install dataset-fashion-mnist, or give --data DIR with its four files"
+    folder = given_folder(options.data_dir or DEBIAN, what="Fashion-MNIST", remedy=remedy)
+    normalise = Normalise((MEAN,) * 3, (STD,) * 3)
+    moved = Chain((PadAndCrop(2), RandomFlip(), normalise))
+    return Splits(
+        _split(folder, "train", moved, options),
+        _split(folder, "t10k", normalise, options) if options.validation else None,
+    )
+
+
+def _split(folder: Path, name: str, transform: Chain | Normalise, options: Options) -> Split:
+    labels = read_idx(folder / f"{name}-labels-idx1-ubyte.gz").long()
+    pixels = read_idx(folder / f"{name}-images-idx3-ubyte.gz")[:, None]
+    if options.image_size not in (None, pixels.shape[-1]):
+        small = pixels.float()
+        larger = torch.nn.functional.interpolate(small, size=options.image_size, mode="bilinear", align_corners=False)
+        pixels = larger.round().to(torch.uint8)
+    images = Images(Stored(pixels), len(labels), transform, options.seed)
+    return Split(inputs=images, targets=Labels(labels), size=len(labels), num_classes=10)
+
+
+def read_idx(path: Path) -> Tensor:
+    """The bytes in a file, uint8, in the shape that it says.
+
+    Raises:
+        UserError: it is not there, or no such file.
+    """
+    try:
+        data = gzip.decompress(path.read_bytes())
+        _, kind, dimensions = struct.unpack_from("!HBB", data)
+        shape = struct.unpack_from(f"!{dimensions}I", data, 4)
+        if kind != BYTES:
+            raise ValueError(f"it has numbers of type {kind}, not bytes")
+        return torch.frombuffer(bytearray(data[4 + 4 * dimensions :]), dtype=torch.uint8).view(shape)
+    except (OSError, EOFError, struct.error, ValueError, RuntimeError) as error:
+        raise UserError(f"{path}: cannot be read as IDX: {error}") from None

@@ -1,0 +1,152 @@
+"""ImageNet as tensorpack packs it and ChocoSGD reads it: train.lmdb and val.lmdb, in DIR or in DIR/lmdb.
+
+    key         value, in MessagePack
+    00000000    [the bytes of a picture's file, its class]      either may be NumPy's, as msgpack-numpy writes it
+    __keys__    [00000000, ...]                                 may be missing
+
+Images are treated as those of a folder are: the same pictures give the same samples. Nothing is unpickled or written.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from io import BytesIO
+from operator import index as whole_number
+from pathlib import Path
+from typing import Any
+
+import lmdb
+import msgpack
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from PIL import Image as Pillow
+
+from pipeline.data.loader import Key
+from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, given_folder
+from pipeline.datasets.image_io import decode, to_rgb
+from pipeline.datasets.images import Images
+from pipeline.datasets.transforms import Step
+from pipeline.datasets.vision.imagefolder import treatments
+from pipeline.errors import UserError
+
+NUM_CLASSES = 1000  # to count them, all of the file would have to be read
+KEYS, LENGTH = b"__keys__", b"__len__"  # entries that are no samples
+_REMEDY = "give --data DIR with train.lmdb and val.lmdb in it"
+_NOT_MESSAGEPACK = (ValueError, TypeError, KeyError, msgpack.UnpackException)
+
+# LMDB lets a process open a file only once, and workers may be threads of one.
+_OPEN: dict[tuple[int, int], lmdb.Environment] = {}  # by device and inode
+_OPENING = threading.Lock()
+
+
+@dataclass(frozen=True, eq=False)
+class LmdbImages:
+    """The pictures in a database; called with an index it decodes one."""
+
+    path: Path
+    keys: NDArray[np.bytes_]  # (size,)
+
+    def __call__(self, index: int) -> Pillow.Image:
+        return decode(BytesIO(self.entry(index)[0]), place=self.place(index), convert=to_rgb)
+
+    def place(self, index: int) -> str:
+        return f"{self.path}, key {self.keys[index].decode(errors='replace')}"
+
+    def entry(self, index: int) -> tuple[bytes, int]:
+        """The picture's file and its class.
+
+        Raises:
+            UserError: something else stands there.
+        """
+        try:
+            with _opened(self.path).begin() as reading:
+                picture, label = msgpack.unpackb(reading.get(bytes(self.keys[index])), raw=True, object_hook=_array)
+            picture, label = memoryview(picture).tobytes(), whole_number(np.asarray(label).item())
+        except (*_NOT_MESSAGEPACK, lmdb.Error):
+            raise UserError(
+                f"{self.place(index)}: expected a picture and its class in MessagePack; "
+                "pack it again with TENSORPACK_SERIALIZE=msgpack, or give folders to --dataset imagenet"
+            ) from None
+        if not 0 <= label < NUM_CLASSES:
+            raise UserError(f"{self.place(index)}: label {label} is none of the classes 0 to {NUM_CLASSES - 1}")
+        return picture, label
+
+
+@dataclass(frozen=True, eq=False)
+class LmdbLabels:
+    """Their classes as targets, each read when it is wanted."""
+
+    images: LmdbImages
+
+    def __len__(self) -> int:
+        return len(self.images.keys)
+
+    def __getitem__(self, key: Key) -> tuple[torch.Tensor, ...]:
+        _, index = epoch_and_index(key)
+        return (torch.tensor(self.images.entry(index)[1]),)
+
+
+def load(options: Options) -> Splits:
+    """Images of 224 pixels unless asked otherwise; no validation, and a line saying so, without val.lmdb.
+
+    Raises:
+        UserError: there is no train.lmdb, or a database is empty, cut off, or of something else.
+    """
+    given = given_folder(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
+    folder = next((each for each in (given, given / "lmdb") if (each / "train.lmdb").exists()), None)
+    if folder is None:
+        raise UserError(f"imagenet-lmdb: no train.lmdb in {given} or {given / 'lmdb'}; {_REMEDY}")
+    training, validation = treatments(options.image_size or 224)
+    train, val = _split(folder / "train.lmdb", training, options.seed), folder / "val.lmdb"
+    if options.validation and not val.exists():
+        options.warn(f"imagenet-lmdb: no {val}; training goes on without validation")
+    return Splits(train, _split(val, validation, options.seed) if options.validation and val.exists() else None)
+
+
+def _split(path: Path, transform: Step, seed: int) -> Split:
+    try:
+        keys = _keys(path)
+    except (lmdb.Error, OSError) as error:
+        reason = str(error).removeprefix(f"{path}: ")
+        raise UserError(f"{path}: cannot be read as an LMDB ({reason}); {_REMEDY}") from None
+    if not keys:
+        raise UserError(f"{path}: no pictures in it; {_REMEDY}")
+    images = LmdbImages(path, np.array(keys))
+    images.entry(0)  # another format is found before the training
+    inputs = Images(images, len(keys), transform, seed)
+    return Split(inputs=inputs, targets=LmdbLabels(images), size=len(keys), num_classes=NUM_CLASSES)
+
+
+def _keys(path: Path) -> list[bytes]:
+    """As they are listed, which spares a walk through all of the file; else in their order."""
+    with _opened(path).begin() as reading:
+        with suppress(*_NOT_MESSAGEPACK):
+            return [memoryview(key).tobytes() for key in msgpack.unpackb(reading.get(KEYS), raw=True)]
+        return [key for key in reading.cursor().iternext(values=False) if key not in (KEYS, LENGTH)]
+
+
+def _opened(path: Path) -> lmdb.Environment:
+    """A database, which is a file or a folder with one."""
+    file = os.stat(path / "data.mdb" if path.is_dir() else path)
+    identity = file.st_dev, file.st_ino
+    if identity in _OPEN:
+        return _OPEN[identity]
+    with _OPENING:
+        if identity not in _OPEN:
+            found = lmdb.open(str(path), subdir=path.is_dir(), readonly=True, lock=False, readahead=False)
+            needed = (found.info()["last_pgno"] + 1) * found.stat()["psize"]
+            if file.st_size < needed:  # reading there would end the process by SIGBUS
+                found.close()
+                raise UserError(f"{path}: cut off after {file.st_size} of {needed} bytes; copy it again")
+            _OPEN[identity] = found
+        return _OPEN[identity]
+
+
+def _array(written: Mapping[bytes, Any]) -> NDArray[Any]:
+    """The numbers of what msgpack-numpy wrote. Its own reader would unpickle arrays of objects."""
+    return np.frombuffer(written[b"data"], dtype=np.dtype(written[b"type"]))

@@ -1,0 +1,34 @@
+"""Profiles from files: `parse_profile.py` beside it makes sense of them, this module reads them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pipeline.core.io.text_files import UnreadableFile, read_text
+from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_YAML_BYTES
+from pipeline.core.options.hetero_presets import FOLDER
+from pipeline.errors import UserError
+from pipeline.hetero.parse import is_yaml, parse_profile
+from pipeline.hetero.slowdowns import Slowdowns
+
+
+def read_profile(text: str) -> Slowdowns:
+    """The profile that --hetero describes, its files read.
+
+    Raises:
+        UserError: a profile that makes no sense, or a file that cannot be read.
+    """
+    return parse_profile(text, read=_read_file)
+
+
+PROJECT = Path(__file__).resolve().parents[2]
+
+
+def _read_file(name: str) -> str:
+    path = Path(name).expanduser()
+    if name.startswith(FOLDER) and not path.exists():  # one that comes with heturun, and this is not its folder
+        path = PROJECT / name
+    try:
+        return read_text(path, option="--hetero", limit=MAX_YAML_BYTES if is_yaml(name) else MAX_CONFIG_BYTES)
+    except UnreadableFile as error:
+        raise UserError(f"--hetero {name}: {error.reason}; give a file that every host can read") from None

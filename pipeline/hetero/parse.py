@@ -1,0 +1,398 @@
+"""Profiles from text: what --hetero may say, on a command line and in files.
+
+A profile is written as NAME:ARGUMENTS, several of them joined with "+":
+
+    0.1                                         as the SDPipe reference: random:probability=0.1,seconds=0.1
+    random:probability=0.2,seconds=0.05         a pause before that share of forwards and backwards
+    slow:pipeline=3,factor=5                    always
+    window:host=w1,factor=3,start=30,stop=90    for a while, in seconds since training began
+    trace:speeds.csv                            speeds over time, from a file (`parse_trace`)
+    link:stage=0,bandwidth=100Mbit              what each direction of a link carries
+    busy.yml                                    a list of the same, also as slow: {stage: 1, factor: 2}
+    neighbours:scale=60                         config/hetero/neighbours.yml, an hour of it in a minute
+
+and by chance, where 3-5 is a number between the two:
+
+    collect:every=75,seconds=0.15-0.3           a pause once in so many micro-batches, each worker by itself
+    lengths:spread=0.2                          micro-batches that differ in length
+    spells:every=600,probability=0.3,lasts=60-300,factor=2-5      one in a stretch of 600 s, if at all
+    flap:bandwidth=1Gbit,every=600,probability=1,lasts=10-60,factor=4-10      a link with such spells
+    away:stays=9360,lasts=180-600               the pipeline's processes end, and may come back after a while
+
+Each may name a pipeline, a stage and a host; `last` is the last pipeline or stage.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Mapping
+from itertools import pairwise
+from pathlib import PurePath
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from pipeline.core.io.csv_table import parse_table
+from pipeline.core.io.safe_parse import parse_yaml
+from pipeline.core.limits import quoted, shorten
+from pipeline.core.options.hetero_presets import PROFILES, file_of
+from pipeline.core.options.units import AmbiguousUnit, bytes_per_second
+from pipeline.core.registry import meant
+from pipeline.errors import UserError
+from pipeline.hetero.slowdowns import (
+    LAST,
+    Away,
+    Between,
+    Collection,
+    Lengths,
+    Link,
+    Pause,
+    Rule,
+    Slow,
+    Slowdowns,
+    Spells,
+    Trace,
+    Whom,
+    sped_up,
+)
+
+Read = Callable[[str], str]
+_PLUS = re.compile(r"(?<![\d.][eE])\+|\+(?!\d)")  # but not that of 1e+9
+_DASH = re.compile(r"(?<![\d.][eE])[-\u2013]")  # but not that of 5e-05
+_TIME = "time_s"
+
+
+def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
+    """The profile that --hetero describes.
+
+    Args:
+        read: a file's name -> its text. Without it files are taken for good and left out: the words alone are checked.
+
+    Raises:
+        UserError: in one line, what was given, what is expected, what to write.
+    """
+    rules = [rule for part in _PLUS.split(text) for rule in _rules_of(part.strip(), read)]
+    return Slowdowns(
+        pauses=tuple(rule for rule in rules if isinstance(rule, Pause | Collection)),
+        slowdowns=tuple(rule for rule in rules if isinstance(rule, Slow | Trace)),
+        spells=tuple(rule for rule in rules if isinstance(rule, Spells)),
+        lengths=tuple(rule for rule in rules if isinstance(rule, Lengths)),
+        links=tuple(rule for rule in rules if isinstance(rule, Link)),
+        leaving=tuple(rule for rule in rules if isinstance(rule, Away)),
+    )
+
+
+def is_yaml(name: str) -> bool:
+    """Whether a file name ends as those of YAML files do."""
+    return name.lower().endswith((".yml", ".yaml"))
+
+
+def _rules_of(part: str, read: Read | None) -> tuple[Rule, ...]:
+    name, _, rest = part.partition(":")
+    if name in PROFILES:
+        scale = _scale(part, rest)
+        return () if read is None else tuple(sped_up(rule, scale) for rule in _rules_in(file_of(name), read))
+    if is_yaml(part) and part.partition(":")[0] not in _KINDS:
+        return () if read is None else _rules_in(part, read)
+    return _rules_of_entry(_written(part, _shown(part)), read, folder=PurePath())
+
+
+def _scale(part: str, rest: str) -> float:
+    """How many times as fast the clock of a profile with a name runs."""
+    key, _, value = rest.partition("=") if rest else ("scale", "=", "1")
+    if key.strip() == "scale" and _is_number(value) and 0 < float(value) < math.inf:
+        return float(value)
+    raise UserError(f"--hetero {part}: expected NAME, or NAME:scale=60 to see an hour of it in a minute")
+
+
+def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
+    """The rules of a YAML file, whose own files lie beside it."""
+    text = read(file)
+    try:
+        entries = parse_yaml(text, as_text=True)
+    except ValueError as error:
+        raise UserError(f"--hetero {file}: {error}") from None
+    if not isinstance(entries, list):
+        raise UserError(f"--hetero {file}: expected a list of profiles, one per line, as in - slow:pipeline=3,factor=5")
+    rules: list[Rule] = []
+    for number, entry in enumerate(entries, 1):
+        rules += _rules_of_entry(_listed(entry, f"{file}, entry {number}"), read, folder=PurePath(file).parent)
+    return tuple(rules)
+
+
+class _Entry(NamedTuple):
+    """NAME:ARGUMENTS taken apart; `text` is what to call it in messages."""
+
+    text: str
+    name: str
+    arguments: Mapping[str, str]
+
+
+def _written(text: str, shown: str) -> _Entry:
+    """An entry as it stands on a command line."""
+    name, colon, rest = text.partition(":")
+    if not colon and name not in _KINDS:
+        if not _is_number(name):
+            raise UserError(
+                f"--hetero {shown}: neither seconds, as 0.1, nor slow:pipeline=3,factor=5, nor a FILE.yml, nor one of "
+                f"{', '.join(PROFILES)}{_meant(name)}"
+            )
+        return _Entry(shown, "random", {"probability": "0.1", "seconds": name})
+    words = [word.strip() for word in rest.split(",") if word.strip()]
+    if name == "trace" and words and "=" not in words[0]:
+        words[0] = f"file={words[0]}"
+    for word in words:
+        if "=" not in word:
+            raise UserError(f"--hetero {shown}: {quoted(word)} is no KEY=VALUE; {_example(name)}")
+    arguments: dict[str, str] = {}
+    for key, _, value in (word.partition("=") for word in words):
+        if key.strip() in arguments:
+            raise UserError(f"--hetero {shown}: {quoted(key.strip())} stands twice; join two profiles with +")
+        arguments[key.strip()] = value.strip()
+    return _Entry(shown, name.strip(), arguments)
+
+
+def _shown(text: str) -> str:
+    return shorten(" ".join(text.split()), 200)
+
+
+def _meant(name: str) -> str:
+    return meant(name, (*PROFILES, *_KINDS))
+
+
+def _is_index(word: str) -> bool:
+    return word.isdecimal() and len(word) < 19
+
+
+def _is_number(word: str) -> bool:
+    try:
+        float(word)
+    except ValueError:
+        return False
+    return True
+
+
+def _listed(entry: Any, shown: str) -> _Entry:
+    """An entry as it stands in a file: the same text, or a mapping of the name to its arguments."""
+    if isinstance(entry, str | int | float) and not isinstance(entry, bool):
+        return _written(str(entry), f"{shown}: {_shown(str(entry))}")
+    if isinstance(entry, dict) and len(entry) == 1:
+        ((name, arguments),) = entry.items()
+        if isinstance(arguments, str) and ("=" in arguments or name == "trace"):  # a space after the colon
+            return _listed(f"{name}:{arguments}", shown)
+        if isinstance(arguments, dict):
+            return _Entry(
+                f"{shown}: {_shown(str(name))}", str(name), {str(key): str(value) for key, value in arguments.items()}
+            )
+    raise UserError(
+        f"--hetero {shown}: expected slow:pipeline=3,factor=5, or slow: {{pipeline: 3, factor: 5}}; got {quoted(entry)}"
+    )
+
+
+def _rules_of_entry(entry: _Entry, read: Read | None, *, folder: PurePath) -> tuple[Rule, ...]:
+    kind = _KINDS.get(entry.name)
+    if kind is None:
+        raise UserError(
+            f"--hetero {entry.text}: no profile is called {quoted(entry.name)}; choose from "
+            f"{', '.join(sorted(_KINDS))}, or from {', '.join(PROFILES)}, or give seconds or a FILE.yml"
+            f"{_meant(entry.name)}"
+        )
+    arguments = _Arguments(entry, kind)
+    if entry.name != "trace":
+        return (kind.make(arguments),)
+    file = str(folder / arguments.given["file"])
+    return () if read is None else parse_trace(read(file), file=file, whom=arguments.whom())
+
+
+class _Arguments:
+    """The arguments of an entry, checked when they are asked for."""
+
+    def __init__(self, entry: _Entry, kind: _RuleKind) -> None:
+        self.given, self._text, self._example = entry.arguments, entry.text, kind.example
+        for key in kind.needs:
+            if key not in self.given:
+                raise self.complaint(f"{key} is missing")
+        for key in self.given:
+            if key not in (*kind.needs, *kind.may, *_SELECTORS):
+                raise self.complaint(f"{_shown(key)} means nothing to it")
+
+    def complaint(self, what: str) -> UserError:
+        return UserError(f"--hetero {self._text}: {what}; expected something like {self._example}")
+
+    def whom(self) -> Whom:
+        given = self.given
+        return Whom(
+            text=self._text, pipeline=self._whole("pipeline"), stage=self._whole("stage"), host=given.get("host")
+        )
+
+    def _whole(self, key: str) -> int | None:
+        if key not in self.given:
+            return None
+        if self.given[key] == "last":
+            return LAST
+        if not _is_index(self.given[key]):
+            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a whole number from 0")
+        return int(self.given[key])
+
+    def number(self, key: str, *, least: float = 0.0, most: float = math.inf) -> float:
+        try:
+            value = float(self.given[key])
+        except ValueError:
+            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a number") from None
+        if not (math.isfinite(value) and least <= value <= most):
+            limits = f"{least:g} or more" if most == math.inf else f"a number from {least:g} to {most:g}"
+            raise self.complaint(f"{key} is {value:g}, not {limits}")
+        return value
+
+    def between(self, key: str, *, least: float = 0.0) -> Between:
+        """Two numbers, or one that is both."""
+        words = _DASH.split(self.given[key])
+        if len(words) > 2 or not all(map(_is_number, words)):
+            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a number, or two as in 3-5")
+        found = Between(float(words[0]), float(words[-1]))
+        if not (least <= found.least <= found.most < math.inf):
+            raise self.complaint(f"{key} is {_shown(self.given[key])}, not {least:g} or more, the smaller number first")
+        return found
+
+    def rate(self) -> float:
+        try:
+            rate = bytes_per_second(self.given["bandwidth"])
+        except AmbiguousUnit as error:
+            raise UserError(f"--hetero {self._text}: bandwidth {error}") from None
+        except ValueError:
+            rate = 0.0
+        if not 0 < rate < math.inf:
+            raise self.complaint(f"bandwidth is {quoted(self.given['bandwidth'])}, not a rate above 0")
+        return rate
+
+
+def _pause(a: _Arguments) -> Pause:
+    return Pause(a.whom(), a.number("probability", most=1.0), a.number("seconds"))
+
+
+def _slow(a: _Arguments) -> Slow:
+    start_s = a.number("start") if "start" in a.given else 0.0
+    return Slow(a.whom(), a.number("factor", least=1.0), start_s)
+
+
+def _window(a: _Arguments) -> Slow:
+    start_s, stop_s = a.number("start"), a.number("stop")
+    if stop_s <= start_s:
+        raise a.complaint(f"it stops at {stop_s:g} and starts at {start_s:g}")
+    return Slow(a.whom(), a.number("factor", least=1.0), start_s, stop_s)
+
+
+def _link(a: _Arguments) -> Link:
+    return Link(a.whom(), a.rate())
+
+
+def _collect(a: _Arguments) -> Collection:
+    return Collection(a.whom(), int(a.number("every", least=1.0)), a.between("seconds"))
+
+
+def _lengths(a: _Arguments) -> Lengths:
+    return Lengths(a.whom(), a.number("spread", most=2.0))
+
+
+def _spells(a: _Arguments) -> Spells:
+    every_s = a.number("every")
+    if every_s == 0:
+        raise a.complaint("every is 0, not seconds above it")
+    probability = a.number("probability", most=1.0)
+    return Spells(a.whom(), every_s, probability, a.between("lasts"), a.between("factor", least=1.0))
+
+
+def _flap(a: _Arguments) -> Link:
+    return Link(a.whom(), a.rate(), _spells(a))
+
+
+def _away(a: _Arguments) -> Away:
+    return Away(a.whom(), a.number("stays"), a.between("lasts"))
+
+
+def _no_rule(a: _Arguments) -> Rule:
+    raise AssertionError("a trace makes rules of its own, one per column")
+
+
+class _RuleKind(NamedTuple):
+    """A kind of profile: the rule made of its arguments, those it needs, how it is written, and what it may have."""
+
+    make: Callable[[_Arguments], Rule]
+    needs: tuple[str, ...]
+    example: str
+    may: tuple[str, ...] = ()
+
+
+_SELECTORS = ("pipeline", "stage", "host")
+_SPELL = ("every", "probability", "lasts", "factor")
+_KINDS: Mapping[str, _RuleKind] = MappingProxyType(
+    {
+        "random": _RuleKind(_pause, ("probability", "seconds"), "random:probability=0.1,seconds=0.1"),
+        "slow": _RuleKind(_slow, ("factor",), "slow:pipeline=3,factor=5", ("start",)),
+        "window": _RuleKind(_window, ("factor", "start", "stop"), "window:host=w1,factor=3,start=30,stop=90"),
+        "trace": _RuleKind(_no_rule, ("file",), "trace:FILE.csv"),
+        "link": _RuleKind(_link, ("bandwidth",), "link:stage=0,bandwidth=100Mbit"),
+        "collect": _RuleKind(_collect, ("every", "seconds"), "collect:every=75,seconds=0.15-0.3"),
+        "lengths": _RuleKind(_lengths, ("spread",), "lengths:spread=0.2"),
+        "spells": _RuleKind(_spells, _SPELL, "spells:every=600,probability=0.3,lasts=60-300,factor=2-5"),
+        "flap": _RuleKind(
+            _flap, ("bandwidth", *_SPELL), "flap:bandwidth=1Gbit,every=600,probability=1,lasts=10-60,factor=4-10"
+        ),
+        "away": _RuleKind(_away, ("stays", "lasts"), "away:stays=9360,lasts=180-600"),
+    }
+)
+
+
+def _example(name: str) -> str:
+    return f"expected something like {_KINDS[name].example if name in _KINDS else 'slow:pipeline=3,factor=5'}"
+
+
+def parse_trace(text: str, *, file: str, whom: Whom) -> tuple[Trace, ...]:
+    """The speeds of a CSV file, one trace per column after the first.
+
+        time_s,pipeline=0,host=w1      or time_s,speed for everybody, or for those that the profile names
+        0,1,0.5
+        30,0.25,1                      a speed above 0, up to the full speed of 1, holds until the next line
+
+    `pipeline.core.io.csv_table` says how it may be written.
+
+    Raises:
+        UserError: with the file and the line.
+    """
+    try:
+        table = parse_table(text, column=_TIME)
+    except ValueError as error:
+        raise UserError(f"--hetero {file}, {error}") from None
+    if table is None or not table.rows or len(table.header) < 2:
+        raise UserError(f"--hetero {file}: expected a line time_s,speed or time_s,pipeline=0,host=w1, then numbers")
+    columns: dict[str, tuple[float, ...]] = {}
+    for name, values in zip(table.header, zip(*table.rows.values(), strict=True), strict=True):
+        key, equals, value = name.partition("=")
+        name = key.strip().lower() + equals + value.strip()
+        if name in columns:
+            raise UserError(f"--hetero {file}: column {quoted(name)} stands twice; keep one of them")
+        columns[name] = values
+    times = columns.pop(_TIME)
+    for number, speeds in zip(table.rows, zip(*columns.values(), strict=True), strict=True):
+        if not all(0 < speed <= 1 for speed in speeds):
+            remedy = "divide them all by that of the fastest"
+            raise UserError(f"--hetero {file}, line {number}: speeds are above 0, up to 1; {remedy}")
+    for (_, before), (number, after) in pairwise(zip(table.rows, times, strict=True)):
+        if after <= before:
+            raise UserError(f"--hetero {file}, line {number}: time {after:g} after {before:g}; sort the lines by time")
+    return tuple(Trace(_column(name, whom, file), times, column) for name, column in columns.items())
+
+
+def _column(name: str, whom: Whom, file: str) -> Whom:
+    """Whom a column concerns: those of the profile, and of them those that its name selects."""
+    if name == "speed":
+        return whom
+    key, _, value = name.partition("=")
+    text = f"{whom.text}, column {name}"
+    if key == "host" and value:
+        return Whom(text=text, pipeline=whom.pipeline, stage=whom.stage, host=value)
+    if key == "pipeline" and _is_index(value):
+        return Whom(text=text, pipeline=int(value), stage=whom.stage, host=whom.host)
+    if key == "stage" and _is_index(value):
+        return Whom(text=text, pipeline=whom.pipeline, stage=int(value), host=whom.host)
+    raise UserError(f"--hetero {file}: column {quoted(name)}; call it speed, pipeline=0, stage=0 or host=w1")

@@ -1,0 +1,124 @@
+"""MXNet's `alexnet`, `vgg`, `lenet` and `mlp`: layers one after another, the last ones linear, with MXNet's names.
+
+A block is a layer with all up to the next. How many numbers are left of an image before the first linear layer follows
+from its size, so weights fit images of one size only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from torch import nn
+
+from pipeline.errors import UserError
+from pipeline.models.layered import Block, LayeredModel
+from pipeline.models.mxnet.initializers import network
+from pipeline.models.mxnet.resnet import made_up_pictures
+from pipeline.models.registry import numbers_of
+from pipeline.models.resnet import sequence
+
+MakeLayers = Mapping[str, Callable[[], nn.Module]]  # by name, in order
+RELU, HALF_DROPPED = partial(nn.ReLU, inplace=True), partial(nn.Dropout, 0.5)
+VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}  # before a pooling
+VGG_CHANNELS = (64, 128, 256, 512, 512)
+
+
+def alexnet(
+    name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
+) -> LayeredModel:
+    """Images (batch, channels, side, side) -> scores (batch, num_classes); Krizhevsky et al. 2012, on one GPU."""
+    side = image_size or 224
+    pool, local = partial(nn.MaxPool2d, 3, stride=2), partial(nn.LocalResponseNorm, 5, alpha=1e-4, beta=0.75, k=2.0)
+    left = _pooled(_pooled(_pooled((side - 11) // 4 + 1, 3), 3), 3)
+    layers: list[MakeLayers] = [
+        {"conv1": partial(nn.Conv2d, channels, 96, 11, stride=4), "relu1": RELU, "lrn1": local, "pool1": pool},
+        {"conv2": partial(nn.Conv2d, 96, 256, 5, padding=2), "relu2": RELU, "lrn2": local, "pool2": pool},
+        {"conv3": partial(nn.Conv2d, 256, 384, 3, padding=1), "relu3": RELU},
+        {"conv4": partial(nn.Conv2d, 384, 384, 3, padding=1), "relu4": RELU},
+        {"conv5": partial(nn.Conv2d, 384, 256, 3, padding=1), "relu5": RELU, "pool3": pool},
+        *_linear(("fc1", "fc2", "fc3"), _numbers(name, 256, left, side=side), num_classes),
+    ]
+    return network(name, _blocks(layers), sample=partial(made_up_pictures, channels, side), initializer="normal")
+
+
+def vgg(
+    name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
+) -> LayeredModel:
+    """mxnet-vgg11, 13, 16, 19: the same; Simonyan and Zisserman 2014, arXiv:1409.1556."""
+    side = image_size or 224
+    layers: list[dict[str, Callable[[], nn.Module]]] = []
+    inputs = channels
+    for stage, (count, width) in enumerate(zip(VGG_COUNTS[numbers_of(name)[0]], VGG_CHANNELS, strict=True), start=1):
+        for number in range(1, count + 1):
+            convolution = partial(nn.Conv2d, inputs, width, 3, padding=1)
+            layers.append({f"conv{stage}_{number}": convolution, f"relu{stage}_{number}": RELU})
+            inputs = width
+        layers[-1][f"pool{stage}"] = partial(nn.MaxPool2d, 2)
+    linear = _linear(("fc6", "fc7", "fc8"), _numbers(name, inputs, side // 32, side=side), num_classes)
+    blocks = _blocks([*layers, *linear])
+    return network(name, blocks, sample=partial(made_up_pictures, channels, side), initializer="xavier")
+
+
+def lenet(
+    name: str, *, num_classes: int = 10, image_size: int | None = None, channels: int = 3, stem: str = ""
+) -> LayeredModel:
+    """The same for small images; LeCun et al. 1998."""
+    side = image_size or 28
+    left = ((side - 4) // 2 - 4) // 2
+    pool = partial(nn.MaxPool2d, 2)
+    flat = _numbers(name, 50, left, side=side)
+    layers: list[MakeLayers] = [
+        {"convolution0": partial(nn.Conv2d, channels, 20, 5), "activation0": nn.Tanh, "pooling0": pool},
+        {"convolution1": partial(nn.Conv2d, 20, 50, 5), "activation1": nn.Tanh, "pooling1": pool},
+        {"flatten0": nn.Flatten, "fullyconnected0": partial(nn.Linear, flat, 500), "activation2": nn.Tanh},
+        {"fullyconnected1": partial(nn.Linear, 500, num_classes)},
+    ]
+    return network(name, _blocks(layers), sample=partial(made_up_pictures, channels, side))
+
+
+def mlp(
+    name: str, *, num_classes: int = 10, image_size: int | None = None, channels: int = 3, stem: str = ""
+) -> LayeredModel:
+    """Two hidden layers, 128 and 64 wide."""
+    side = image_size or 28
+    layers: list[MakeLayers] = [
+        {"flatten0": nn.Flatten, "fc1": partial(nn.Linear, channels * side * side, 128), "relu1": RELU},
+        {"fc2": partial(nn.Linear, 128, 64), "relu2": RELU},
+        {"fc3": partial(nn.Linear, 64, num_classes)},
+    ]
+    return network(name, _blocks(layers), sample=partial(made_up_pictures, channels, side))
+
+
+def _pooled(side: int, kernel: int) -> int:
+    """What a pooling that moves by 2 leaves."""
+    return (side - kernel) // 2 + 1
+
+
+def _numbers(name: str, channels: int, left: int, *, side: int) -> int:
+    """How many there are in what is `left` of the side of an image.
+
+    Raises:
+        UserError: nothing is.
+    """
+    if left < 1:
+        raise UserError(f"{name} leaves nothing of images of {side} pixels; give larger ones")
+    return channels * left * left
+
+
+def _linear(names: Sequence[str], numbers: int, num_classes: int) -> list[MakeLayers]:
+    """Two hidden layers, 4096 wide, and the last one."""
+    first, second, last = names
+    return [
+        {"flatten": nn.Flatten, first: partial(nn.Linear, numbers, 4096), f"{first}_relu": RELU, "drop1": HALF_DROPPED},
+        {second: partial(nn.Linear, 4096, 4096), f"{second}_relu": RELU, "drop2": HALF_DROPPED},
+        {last: partial(nn.Linear, 4096, num_classes)},
+    ]
+
+
+def _blocks(layers: Sequence[MakeLayers]) -> list[Block]:
+    return [Block(next(iter(made)), "", partial(_together, made)) for made in layers]
+
+
+def _together(layers: MakeLayers) -> nn.Module:
+    return sequence(**{name: make() for name, make in layers.items()})

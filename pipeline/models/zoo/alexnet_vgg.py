@@ -1,0 +1,110 @@
+"""Convolutions in a row, for small images: AlexNet (Krizhevsky et al. 2012) and VGG (Simonyan and Zisserman 2014,
+arXiv:1409.1556), each with one linear layer where the originals have three.
+
+    features.0 conv, .1 relu | features.2 conv, .3 relu, .4 pool | ... | classifier
+
+A block is a convolution with all up to the next. Names are those of torchvision's `features`, which load with
+`strict=True` into torchvision.models.vgg16, and back. Pooling rounds up, so that no image is too small.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from torch import nn
+
+from pipeline.models.layered import Block, LayeredModel
+from pipeline.models.registry import numbers_of
+from pipeline.models.resnet import initialise, sequence
+from pipeline.models.zoo.common import for_small_images
+
+MakeLayer = Callable[[], nn.Module]
+
+RELU, POOL = partial(nn.ReLU, inplace=True), partial(nn.MaxPool2d, kernel_size=2, stride=2, ceil_mode=True)
+VGG_WIDTHS = (64, 128, 256, 512, 512)
+VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}  # before each pooling
+
+
+def alexnet(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
+    """Images (batch, 3, side, side) -> scores (batch, num_classes); `images`: the options of `for_small_images`."""
+    features: list[list[MakeLayer]] = [
+        [partial(nn.Conv2d, 3, 64, kernel_size=11, stride=4, padding=5), RELU, POOL],
+        [partial(nn.Conv2d, 64, 192, kernel_size=5, padding=2), RELU, POOL],
+        [partial(nn.Conv2d, 192, 384, kernel_size=3, padding=1), RELU],
+        [partial(nn.Conv2d, 384, 256, kernel_size=3, padding=1), RELU],
+        [partial(nn.Conv2d, 256, 256, kernel_size=3, padding=1), RELU, POOL],
+    ]
+    head = Block("head", "", partial(_classifier, 256, num_classes))
+    return for_small_images(name, [*_numbered(features), head], **images)
+
+
+def vgg(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
+    """vgg11, vgg16_bn, ...: the same; `_bn` has a batch norm after each convolution."""
+    return _vgg(name, partial(_vgg_classifier, VGG_WIDTHS[-1], num_classes), **images)
+
+
+def choco_vgg(name: str, *, num_classes: int = 10, dropout: float = 0.0, **images: Any) -> LayeredModel:
+    """choco-vgg11, choco-vgg16_bn, ...: with ChocoSGD's three linear layers, before two of which it drops."""
+    return _vgg(name, partial(_three_layers, VGG_WIDTHS[-1], num_classes, dropout), **images)
+
+
+def _vgg(name: str, head: MakeLayer, **images: Any) -> LayeredModel:
+    features: list[list[MakeLayer]] = []
+    channels = 3
+    for width, count in zip(VGG_WIDTHS, VGG_COUNTS[numbers_of(name)[0]], strict=True):
+        norm = [partial(nn.BatchNorm2d, width)] if name.endswith("_bn") else []
+        for _ in range(count):
+            features.append([partial(_convolution, channels, width), *norm, RELU])
+            channels = width
+        features[-1].append(POOL)
+    return for_small_images(name, [*_numbered(features), Block("head", "", head)], **images)
+
+
+def _numbered(features: Iterable[Sequence[MakeLayer]]) -> Iterable[Block]:
+    """A block of each list of layers, which are numbered on from block to block."""
+    first = 0
+    for layers in features:
+        yield Block(f"features.{first}", "features.", partial(_built, layers, first))
+        first += len(layers)
+
+
+def _built(layers: Sequence[MakeLayer], first: int) -> nn.Module:
+    return sequence(**{str(number): layer() for number, layer in enumerate(layers, start=first)})
+
+
+def _convolution(channels: int, outputs: int) -> nn.Module:
+    convolution = initialise(nn.Conv2d(channels, outputs, kernel_size=3, padding=1))
+    nn.init.zeros_(convolution.get_parameter("bias"))
+    return convolution
+
+
+def _classifier(channels: int, num_classes: int) -> nn.Module:
+    return sequence(
+        avgpool=nn.AdaptiveAvgPool2d((1, 1)), flatten=nn.Flatten(1), classifier=nn.Linear(channels, num_classes)
+    )
+
+
+def _vgg_classifier(channels: int, num_classes: int) -> nn.Module:
+    head = _classifier(channels, num_classes)
+    nn.init.normal_(head.get_parameter("classifier.weight"), std=0.01)
+    nn.init.zeros_(head.get_parameter("classifier.bias"))
+    return head
+
+
+def _three_layers(width: int, num_classes: int, dropout: float) -> nn.Module:
+    drop = partial(nn.Dropout, dropout) if dropout > 0 else nn.Identity
+    return sequence(
+        avgpool=nn.AdaptiveAvgPool2d((1, 1)),
+        flatten=nn.Flatten(1),
+        classifier=sequence(
+            drop1=drop(),
+            fc1=nn.Linear(width, width),
+            relu1=nn.ReLU(inplace=True),
+            drop2=drop(),
+            fc2=nn.Linear(width, width),
+            relu2=nn.ReLU(inplace=True),
+            fc3=nn.Linear(width, num_classes),
+        ),
+    )

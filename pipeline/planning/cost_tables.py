@@ -1,0 +1,182 @@
+"""What any stage would cost, as arrays over its ends: [i, j] is that of the blocks i to j - 1.
+
+      j  0   1   2   3        seconds of a batch, on a device:
+i 0      ∞   2   5   6          steps x forward and backward of a micro-batch, or of its messages, if longer
+  1      ∞   ∞   3   4          or the time in which replicas add up their weights (PipeDream's max, section 3.1)
+  2      ∞   ∞   ∞   1          ∞ where it does not fit into the device's memory
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import accumulate, pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pipeline.core.memory_footprint import ALONE
+from pipeline.planning.problem import Manner, Question, Seats, at_once
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import peak_versions, updates_of
+
+Floats = NDArray[np.float64]
+Indices = NDArray[np.int64]
+LARGE_BYTES = 1 << 24  # of the message that tells a link's bandwidth
+
+
+class WayTables:
+    """Costs of all stages that there could be, for one way to train.
+
+    Attributes:
+        seconds: (kind, i, j) of a micro-batch, ∞ where i is not before j. weights, kept: (i, j), bytes.
+        entering: (i,) bytes that a micro-batch brings to block i; 0 behind the last. room: (kind,) bytes of memory.
+    """
+
+    def __init__(self, question: Question, way: Manner) -> None:
+        parts = way.microbatches
+        self.question, self.way = question, way
+        blocks = question.kinds[0].costs[parts]
+        self.seconds = np.stack(
+            [_spans([b.forward_s + b.backward_s for b in kind.costs[parts]], np.inf) for kind in question.kinds]
+        )
+        self.weights = _spans([block.parameter_bytes for block in blocks])
+        self.kept = _spans([b.output_bytes if b.activation_bytes is None else b.activation_bytes for b in blocks])
+        self.entering = np.array([question.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
+        self._workspace = _largest([block.workspace_bytes or 0 for block in blocks])
+        lent = [each for each in question.tied if not each.frozen]
+        self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
+        self.room = np.array([kind.memory_bytes for kind in question.kinds])
+        self._lines: dict[tuple[str, str], tuple[float, float]] = {}
+        self._needs: dict[tuple[int, bool], Floats] = {}
+
+    def needs(self, stages: int, *, replicas: int) -> Floats:
+        """(stage, i, j) -> bytes on a device at its worst moment, at most; `stage.memory` knows more of a given cut."""
+        key = stages, replicas > 1
+        if key not in self._needs:
+            versions, flying = np.array(self.held(stages), np.float64).T[:, :, None, None]
+            sync, weights = self.way.footprint if replicas > 1 else ALONE, self.weights
+            entering, leaving = self.entering[:, None], self.entering[None, :]
+            messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
+            messages = messages + (stages > 1) * (versions + 1) * self._lent
+            waiting = (flying - 1) * (entering if self.question.recompute else entering + self.kept)
+            backward = (1 + sync.kept) * weights + waiting + entering + self.kept + self._workspace
+            update = (1 + sync.exchange) * weights + waiting
+            worst = np.maximum(np.maximum(backward, update), sync.stop * weights)
+            self._needs[key] = (versions + self.question.moments) * weights + worst + messages
+        return self._needs[key]
+
+    def held(self, stages: int) -> list[tuple[int, int]]:
+        """By stage: versions of the weights, and micro-batches between forward and backward, as programs have them."""
+        shape = Shape(stages=stages, microbatches=self.way.microbatches)
+        return [_held_by(self.way, shape, worker) for worker in range(stages)]
+
+    def seated(self, seats: Seats) -> Floats:
+        """(stage, i, j, pipeline) -> seconds of a batch, on these devices and with the links between them."""
+        stages, devices = len(seats), self.question.devices
+        hosts = [[devices[number][0].host for number in row] for row in seats]
+        kinds = np.array([[devices[number][1] for number in row] for row in seats])
+        times = self.seconds[kinds]  # (stage, pipeline, i, j)
+        if self.question.message_s is not at_once:
+            messages = self._message_times(hosts)  # (boundary, pipeline, block behind it)
+            times = np.maximum(times, messages[:-1, :, :, None])
+            times = np.maximum(times, messages[1:, :, None, :])
+        times = times * self.way.steps(stages)
+        if self.question.message_s is not at_once:
+            times = np.maximum(times, self._exchange_times(hosts)[:, None])
+        room = self.room[kinds]
+        if np.isfinite(room).any():
+            needs = self.needs(stages, replicas=len(seats[0]))[:, None]
+            times = np.where(needs <= room[:, :, None, None], times, np.inf)
+        by_cut: Floats = np.moveaxis(times, 1, 3)
+        return by_cut
+
+    def _message_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
+        """(boundary, pipeline, i) -> seconds of a micro-batch's message, if the boundary is before block i.
+
+        Pipelines that cross between the same two hosts share the link; there is nothing before the first stage.
+        """
+        ways = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
+        sharing = Counter(way for row in ways for way in row if way[0] != way[1])
+        times = {way: self._sent(*way, self.entering * max(1, sharing[way])) for row in ways for way in row}
+        nothing = [np.zeros_like(self.entering)] * len(hosts[0])
+        return np.array([nothing, *([times[way] for way in row] for row in ways), nothing])
+
+    def _exchange_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
+        """(stage, i, j) -> seconds in which replicas in a ring send 2 (P - 1) / P of their weights each."""
+        replicas = len(hosts[0])
+        if replicas == 1:
+            return np.zeros((len(hosts), *self.weights.shape))
+        rings = [{(row[at - 1], row[at]) for at in range(replicas)} for row in hosts]
+        sharing = Counter(way for ring in rings for way in ring if way[0] != way[1])
+        share = self.weights * (2 * (replicas - 1) / replicas)
+        times = {way: self._sent(*way, share * max(1, sharing[way])) for ring in rings for way in ring}
+        return np.stack([np.max([times[way] for way in ring], axis=0) for ring in rings])
+
+    def _sent(self, source: str, to: str, num_bytes: Floats) -> Floats:
+        """Seconds of messages of so many bytes; links are straight lines, so two points are enough."""
+        if (source, to) not in self._lines:
+            first, large = self.question.message_s(source, to, 1), self.question.message_s(source, to, LARGE_BYTES)
+            self._lines[source, to] = first, max(0.0, large - first) / LARGE_BYTES
+        first, per_byte = self._lines[source, to]
+        found: Floats = np.where(num_bytes > 0, first + per_byte * num_bytes, 0.0)
+        return found
+
+
+def _spans(values: Sequence[float], nothing: float = 0.0) -> Floats:
+    """(i, j) -> sum of the values i to j - 1; `nothing` where there is none."""
+    sums = np.array([*accumulate(values, initial=0.0)])
+    spans = sums[None, :] - sums[:, None]
+    return np.where(_before(len(sums)), spans, nothing)
+
+
+def _largest(values: Sequence[float]) -> Floats:
+    """(i, j) -> largest of the values i to j - 1."""
+    found = np.zeros((len(values) + 1, len(values) + 1))
+    for i in range(len(values)):
+        found[i, i + 1 :] = np.maximum.accumulate(values[i:])
+    return found
+
+
+def _before(size: int) -> NDArray[np.bool_]:
+    return np.arange(size)[:, None] < np.arange(size)[None, :]
+
+
+def _held_by(way: Manner, shape: Shape, worker: int) -> tuple[int, int]:
+    batches = -(-2 * shape.stages // shape.microbatches)  # until the pipe is full
+    order = list(updates_of(SCHEDULES[way.schedule], shape, worker, range(batches * shape.microbatches)))
+    flying = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
+    return peak_versions(order), max(flying)
+
+
+def least_left(tables: WayTables) -> Floats:
+    """(i,) -> seconds of a micro-batch with the blocks from i on, each on the device that is best at it."""
+    blocks = _of_blocks(tables).min(0)
+    return np.append(np.cumsum(blocks[::-1])[::-1], 0.0)
+
+
+def paces(tables: WayTables) -> Floats:
+    """(kind,) -> at most so many times as fast as the best device at each block; no one is above 1."""
+    blocks = _of_blocks(tables)
+    found: Floats = np.max(blocks.min(0) / np.maximum(blocks, 1e-300), axis=1)
+    return found
+
+
+def _of_blocks(tables: WayTables) -> Floats:
+    """(kind, block) seconds."""
+    return np.diagonal(tables.seconds, offset=1, axis1=1, axis2=2)
+
+
+def speeds_of(pipelines: int, *, shared: bool) -> Callable[[Floats], Floats]:
+    """(..., pipeline) seconds of a batch -> batches a second of all.
+
+    shared: they go at the pace of the slowest, and its seconds are given alone, (..., 1).
+    """
+
+    def speeds(times: Floats) -> Floats:
+        with np.errstate(divide="ignore"):
+            found: Floats = pipelines / times[..., 0] if shared else (1 / times).sum(-1)
+        return found
+
+    return speeds

@@ -1,0 +1,94 @@
+"""From devices that are offered, and what was measured, to their kinds and the costs of blocks on each."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from math import inf, log
+
+from pipeline.errors import UserError
+from pipeline.models.profile_file import BlockCost, DeviceCosts
+from pipeline.placement import Device, Offer
+from pipeline.planning.problem import DeviceKind
+
+GB = 1e9
+CPU = "cpu"  # as a profile calls it
+
+
+def kinds_of(
+    offers: Sequence[Offer], measured: Sequence[DeviceCosts], *, batch: int, parts: Collection[int]
+) -> tuple[tuple[DeviceKind, ...], tuple[tuple[Device, int], ...]]:
+    """The kinds, and every device with the number of its own.
+
+    batch: samples of a pipeline's batch, which may be split into so many `parts`. Costs are those measured with the
+    nearest number of samples, in proportion.
+
+    Raises:
+        UserError: nobody says how fast a device is.
+    """
+    kinds: list[DeviceKind] = []
+    devices = []
+    for offer in offers:
+        like, speed = _like(offer, measured)
+        kind = DeviceKind(
+            name=offer.name or like[0].conditions.device,
+            costs={each: _scaled(like, max(1, batch // each), speed) for each in sorted(parts)},
+            memory_bytes=_memory(offer, like, offers),
+            cores=None if offer.name else like[0].cores,
+        )
+        kinds += [] if kind in kinds else [kind]
+        # a cluster file need not say which hosts have GPUs: then whoever measured there has found them
+        device = offer.device if offer.name or like[0].conditions.device == CPU else replace(offer.device, kind="gpu")
+        devices.append((device, kinds.index(kind)))
+    return tuple(kinds), tuple(devices)
+
+
+def _memory(offer: Offer, like: Sequence[DeviceCosts], offers: Sequence[Offer]) -> float:
+    """As its owner says, else as measured on its host, or of such a card elsewhere; workers on cores share theirs."""
+    if offer.memory_gb is not None:
+        return offer.memory_gb * GB
+    host, on_cores = offer.device.host, like[0].conditions.device == CPU
+    known = [each.memory_bytes for each in like if each.memory_bytes and (each.host == host or not on_cores)]
+    if not known:
+        return inf
+    return min(known) / (sum(each.device.host == host for each in offers) if on_cores else 1)
+
+
+def _like(offer: Offer, measured: Sequence[DeviceCosts]) -> tuple[list[DeviceCosts], float]:
+    """What was measured of such a device, or of another, and how many times as fast this one is."""
+    host = offer.device.host
+    for fits in (
+        [each for each in measured if each.conditions.device == offer.name and each.host == host],
+        [each for each in measured if each.conditions.device == offer.name],
+    ):
+        if fits:
+            return fits, 1.0
+    there = [each for each in measured if each.host == host and not offer.name]
+    like = there or [each for each in measured if each.conditions.device == measured[0].conditions.device]
+    if offer.name and offer.speed is None:
+        known = ", ".join(dict.fromkeys(each.conditions.device for each in measured))
+        raise UserError(
+            f"{offer.device} is a {offer.name}, and the profile knows {known}; give it a speed: {{speed: 2}}"
+        )
+    return like, offer.speed or 1.0
+
+
+def _scaled(measured: Sequence[DeviceCosts], samples: int, speed: float) -> tuple[BlockCost, ...]:
+    nearest = min(measured, key=lambda each: abs(log(each.conditions.batch / samples)))
+    share = samples / nearest.conditions.batch
+
+    def size(value: int | None, *, fixed: int = 0) -> int | None:
+        return None if value is None else min(value, fixed) + round(max(0, value - fixed) * share)
+
+    return tuple(
+        replace(
+            cost,
+            forward_s=cost.forward_s * share / speed,
+            backward_s=cost.backward_s * share / speed,
+            output_bytes=round(cost.output_bytes * share),
+            activation_bytes=size(cost.activation_bytes),
+            workspace_bytes=size(cost.workspace_bytes, fixed=cost.parameter_bytes),  # gradients are among it
+            update_s=cost.update_s / speed,
+        )
+        for cost in nearest.costs
+    )

@@ -1,0 +1,98 @@
+"""What is said of plans: a table, why the first one wins, the file of their layouts, and the options of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from pipeline.models.partition import shown_bytes
+from pipeline.planning.problem import Proposal, Question
+
+
+@dataclass(frozen=True, kw_only=True)
+class Judged:
+    """A proposal that was simulated.
+
+    busy: the mean share of time in which devices compute. memory_bytes: by stage.
+
+    memory: the same as a table, by what it is for.
+    """
+
+    proposal: Proposal
+    samples_per_s: float
+    busy: float
+    memory_bytes: tuple[int, ...]
+    memory: str
+
+
+def options_of(proposal: Proposal, *, placement: str) -> list[str]:
+    """What makes a training script do it."""
+    way = proposal.way
+    words = ["--placement", placement, "--pipeline", way.schedule, "--sync", way.synchroniser]
+    words += ["--microbatches", str(way.parts)] if way.parts else []
+    return words + (["--partition", ",".join(map(str, proposal.counts))] if proposal.num_stages > 1 else [])
+
+
+def without(words: Sequence[str], names: Sequence[str]) -> list[str]:
+    """The words but for these options and their values.
+
+    >>> without(["--a", "1", "--b=2", "--c"], ["--a", "--b"])
+    ['--c']
+    """
+    left, skipped = [], False
+    for word in words:
+        if not skipped and word.partition("=")[0] not in names:
+            left.append(word)
+        skipped = not skipped and word in names
+    return left
+
+
+def table(plans: Sequence[Judged]) -> str:
+    """A line per plan."""
+    lines = [
+        f"{'':>2} {'samples/s':>10} {'busy':>5} {'memory':>9}  stages x pipelines, blocks per stage, schedule, sync"
+    ]
+    for number, plan in enumerate(plans, 1):
+        proposal, way = plan.proposal, plan.proposal.way
+        split = f" of {way.microbatches} micro-batches" if way.microbatches > 1 else ""
+        what = f"{proposal.num_stages} x {proposal.num_pipelines}, {','.join(map(str, proposal.counts))}"
+        lines.append(
+            f"{number:>2} {plan.samples_per_s:>10.4g} {plan.busy:>5.0%} {shown_bytes(max(plan.memory_bytes)):>9}  "
+            f"{what}, {way.schedule}{split}, {way.synchroniser}"
+        )
+    return "\n".join(lines)
+
+
+def reason(question: Question, plans: Sequence[Judged]) -> str:
+    """Why the first is better than the second: how much of all devices' speed each uses, and how busy it keeps them."""
+    used = f"1 uses {_used(question, plans[0]):.0%} of the speed there is"
+    first = f"{used}, and its devices compute {plans[0].busy:.0%} of the time"
+    if len(plans) == 1:
+        return f"{first}; nothing else fits into memory"
+    ahead = plans[0].samples_per_s / plans[1].samples_per_s - 1
+    return f"{first}; of 2 it is {_used(question, plans[1]):.0%} and {plans[1].busy:.0%}: 1 is {ahead:.1%} faster"
+
+
+def left_out(question: Question, plan: Judged) -> str:
+    """Which devices have nothing to do, or "" where there are none."""
+    used = {number for row in plan.proposal.seats for number in row}
+    names = [str(device) for number, (device, _) in enumerate(question.devices) if number not in used]
+    return f"left out, since it is faster without: {', '.join(names)}" if names else ""
+
+
+def _used(question: Question, plan: Judged) -> float:
+    speeds = [1 / question.kind_of(number).batch_s for number in range(len(question.devices))]
+    return sum(speeds[number] for row in plan.proposal.seats for number in row) / sum(speeds)
+
+
+def device_list(question: Question, plans: Sequence[Judged]) -> str:
+    """The layouts as a file of Python that --placement reads."""
+    lines = ['"""Layouts that heturun plan has made, the fastest first: a row is a stage, a column a pipeline."""', ""]
+    lines += ["from pipeline.placement import rcpu, rgpu", ""]
+    for number, plan in enumerate(plans, 1):
+        lines.append(f"plan_{number} = [  # {plan.samples_per_s:.4g} samples/s predicted")
+        for row in plan.proposal.seats:
+            devices = [question.devices[each][0] for each in row]
+            lines.append(f"    [{', '.join(f'r{each.kind}({each.host!r}, {each.index})' for each in devices)}],")
+        lines.append("]")
+    return "\n".join([*lines, "my_device = plan_1", ""])

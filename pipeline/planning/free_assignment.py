@@ -1,0 +1,99 @@
+"""Any devices for any stage: what a layout could be if nobody had drawn one."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+import numpy as np
+
+from pipeline.planning.cost_tables import Floats, Indices, WayTables, least_left, paces, speeds_of
+from pipeline.planning.dp_partition import Options, StageChain, best_chain
+from pipeline.planning.layouts import groups_of, multisets
+from pipeline.planning.problem import Seats
+
+MOST_CHOICES = 200  # of devices for a stage
+
+
+class AnyDevices:
+    """Every choice of devices for every stage of so many pipelines, with links that cost nothing.
+
+    shared: whether pipelines go at the pace of the slowest.
+    """
+
+    def __init__(self, tables: WayTables, stages: int, pipelines: int, *, shared: bool) -> None:
+        self._tables, self._stages, self._pipelines, self._shared = tables, stages, pipelines, shared
+        self._speed = speeds_of(pipelines, shared=shared)
+        question = self._question = tables.question
+        self._groups = groups_of(question, pipelines, most=MOST_CHOICES)
+        kinds = Counter(kind for _, kind in question.devices)
+        self._there = np.array([sum(kinds[kind] for kind in group) for group in self._groups])
+        self._choices = np.array(list(multisets(pipelines, self._there.tolist())), np.int64)
+        seconds = np.stack([tables.seconds[group].max(0) for group in self._groups])
+        self._times = seconds * tables.way.steps(stages)  # (group, i, j)
+
+    def best(self, *, above: float, most_pairs: int) -> StageChain | None:
+        """The fastest choice for every stage, if it is faster than `above`."""
+        every = self._options(above)
+        pace = np.array([paces(self._tables)[group].max() for group in self._groups])
+        least = least_left(self._tables) * self._tables.way.steps(self._stages)
+
+        def at_most(used: Indices, ends: Indices) -> Floats:
+            left: Floats = (self._there - used) @ pace / least[ends]
+            return left
+
+        return best_chain(
+            self._that_fit(every), self._question.num_blocks, self._there, speed=self._speed, at_most=at_most,
+            above=above, most_pairs=most_pairs,
+        )  # fmt: skip
+
+    def _options(self, above: float) -> Options:
+        """Of any stage, if memory did not matter."""
+        with np.errstate(divide="ignore"):
+            starts, ends = np.nonzero(self._pipelines / self._times.min(0) > above)
+        times = self._times[:, starts, ends]  # (group, stage)
+        if self._shared:
+            of_pipelines = np.where(self._choices[:, :, None] > 0, times, 0.0).max(1)[:, None]  # (choice, 1, stage)
+        else:
+            who = np.stack([np.repeat(np.arange(len(self._groups)), choice) for choice in self._choices])
+            of_pipelines = np.sort(times[who], axis=1)  # (choice, pipeline, stage)
+        of_pipelines = np.moveaxis(of_pipelines, 2, 0)  # (stage, choice, pipeline)
+        stage, choice = np.nonzero(self._speed(of_pipelines) > above)
+        return Options(starts[stage], ends[stage], choice, self._choices[choice], of_pipelines[stage, choice])
+
+    def _that_fit(self, every: Options) -> list[Options]:
+        """Those that each stage can be."""
+        room = np.array([self._tables.room[group].min() for group in self._groups])
+        if not np.isfinite(room).any():
+            return [every] * self._stages
+        needs = self._tables.needs(self._stages, replicas=self._pipelines)[:, every.starts, every.ends]
+        room_of_choice = np.where(self._choices > 0, room, np.inf).min(1)
+        fits = needs <= room_of_choice[every.choices]
+        return [Options(*(column[mine] for column in every)) for mine in fits]
+
+    def seats(self, chain: StageChain) -> Seats:
+        """Devices for a chain: the fastest pipeline has the fastest of each stage, on one host if possible."""
+        pools = [
+            [number for number, (_, kind) in enumerate(self._question.devices) if kind in group]
+            for group in self._groups
+        ]
+        rows: list[tuple[int, ...]] = []
+        for start, end, choice in zip((0, *chain.ends), chain.ends, chain.choices, strict=False):
+            groups = np.repeat(np.arange(len(self._groups)), self._choices[choice])
+            groups = groups[np.argsort(self._times[groups, start, end], kind="stable")]
+            rows.append(self._row(groups.tolist(), pools, rows[-1] if rows else None))
+        return tuple(rows)
+
+    def _row(self, groups: Sequence[int], pools: list[list[int]], before: Sequence[int] | None) -> tuple[int, ...]:
+        """A device of each of these groups, out of their pools: where the pipeline is, else where many are left."""
+        row = []
+        for pipeline, group in enumerate(groups):
+            left = Counter(self._host(number) for pool in pools for number in pool)
+            beside = None if before is None else self._host(before[pipeline])
+            number = max(pools[group], key=lambda each: (self._host(each) == beside, left[self._host(each)]))
+            pools[group].remove(number)
+            row.append(number)
+        return tuple(row)
+
+    def _host(self, number: int) -> str:
+        return self._question.devices[number][0].host

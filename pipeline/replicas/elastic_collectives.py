@@ -1,0 +1,364 @@
+"""The collectives of a job whose pipelines may come and go: a pipeline depends on nobody but its own stages.
+
+                 stage 0   stage 1   stage 2
+    pipeline 0      0         1         2      within a row: MPI, or torch.distributed over this row alone
+    pipeline 1      3         4         5      within a column: the mesh; across everything: the coordinator
+
+Whatever the others have to say (sums, reports) comes through the coordinator, which knows who is alive, so nobody
+waits for a pipeline that is gone.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from pipeline.cluster.channel import OUTAGE_S
+from pipeline.cluster.json_collectives import broadcast_value, packed, unpacked
+from pipeline.cluster.rendezvous import read_value
+from pipeline.cluster.world import World
+from pipeline.coordination.rpc.client import Client
+from pipeline.coordination.rpc.downsample import fit
+from pipeline.coordination.rpc.errors import Welcome
+from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
+from pipeline.coordination.state.gather import add_up
+from pipeline.core.peers import server
+from pipeline.core.server_ring import check_copies
+from pipeline.errors import CoordinatorLost, Fenced, Forged, PeerLost, TooFewReplicas
+from pipeline.replicas.elastic_group import Assembly
+from pipeline.replicas.nccl.carrier import NcclCarrier
+from pipeline.replicas.nccl.pair import TorchPair, nccl_backend
+from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.parameter_server import sharding
+from pipeline.replicas.parameter_server.discovery import find_servers, looked_up
+from pipeline.replicas.parameter_server.health_check import watch
+from pipeline.replicas.parameter_server.recovery import Returns
+from pipeline.replicas.sync_driver import HARMLESS
+from pipeline.report.event_log import Diary
+from pipeline.report.training_log import AtWill, Listeners
+from pipeline.sync import make_synchroniser
+from pipeline.sync.registry import GOSSIPING
+
+if TYPE_CHECKING:
+    from pipeline.settings import Settings
+
+MESSAGE_BYTES = FRAME_BYTES - (16 << 10)  # of a value, beside its key and its numbers
+RECEIVED_BYTES = 32 << 20  # of the values of all workers, which the coordinator passes on as one message
+NEWEST = ("spans",)  # lists whose end is wanted when they are too long; else entries from all over
+
+
+def share_bytes(workers: int) -> int:
+    """How long the value may be that each of so many workers gives to one of them."""
+    return min(MESSAGE_BYTES, RECEIVED_BYTES // workers)
+
+
+MOST_WRITERS = 3  # pipelines that are ready to write for all: the lowest does, the others should it be lost
+
+
+def rules_of(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers: int) -> JobRules:
+    """What the coordinator is told of a job on hosts[stage][pipeline], with so many servers that were started."""
+    sync = make_synchroniser(settings)
+    servers = max(1, servers) if sync.uses_servers else 0
+    if servers:
+        check_copies(settings.server_replicas, servers)
+    return JobRules(
+        stages=len(hosts),
+        pipelines=len(hosts[0]),
+        policy="partial" if sync.partners == "none" else sync.partners,  # then only ends of segments form groups
+        max_group=settings.max_group,
+        connect_within=settings.connect_within,
+        wait="hidden" if sync.timing == "background" and settings.wait == "adaptive" else settings.wait,
+        seed=settings.seed,
+        even=sync.even,
+        fixed=settings.synchroniser in GOSSIPING or settings.partition_data != "random",
+        team=settings.team,
+        min_replicas=settings.min_replicas,
+        heartbeat_timeout_s=settings.heartbeat_timeout,
+        hosts=hosts,
+        servers=servers,
+        server_replicas=settings.server_replicas if servers else 1,
+    )
+
+
+def _why_no_nccl(world: World) -> str:
+    """What keeps this worker from using NCCL with its replicas; "" for nothing."""
+    if world.uses_nccl:
+        return ""
+    if world.device.type != "cuda":
+        return f"pipeline {world.pipeline} computes on CPUs"
+    if world.identity.threads:
+        return "the workers are threads of one process"
+    if world.shares_gpu:
+        return f"not every worker of pipeline {world.pipeline} has a GPU of its own"
+    return f"the PyTorch of pipeline {world.pipeline} was built without NCCL"
+
+
+class CoordinatedCollectives:
+    """`Collectives` through the coordinator, and the other ways to the replicas.
+
+    Attributes (after `connect`):
+        assembly: the live workers of the job. welcome: what the coordinator said at the start.
+    """
+
+    assembly: Assembly
+    outlives_this = True
+
+    def __init__(self, world: World, settings: Settings) -> None:
+        self.world, self.settings = world, settings
+        self.job = ""
+        self.late = False
+        self.welcome = Welcome(generation=0, late=False, segment=0, k=0)
+        self._leader = 0  # the lowest rank of those that began; known after connect()
+        self._joined = False
+        self._closing = threading.Event()
+        self._nccl: NcclCarrier | None = None
+
+    # --- joining
+
+    def connect(self) -> None:
+        if self._joined:
+            return
+        self._joined = True
+        world = self.world
+        world.connect(everybody=False)
+        address, key = self._find_coordinator()
+        self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
+        diary = Diary.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
+        mesh = Mesh(world.pipeline, key, address=world.address, timeout_s=world.timeout_s)
+        self.assembly = Assembly(mesh, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary)
+        self.assembly.client = client = self._client = Client(
+            address,
+            key,
+            self._rules(),
+            stage=world.stage,
+            pipeline=world.pipeline,
+            incarnation=world.incarnation,
+            mesh_address=mesh.address,
+            timeout_s=world.timeout_s,
+            on_lost=self.assembly.on_lost,
+            on_joined=self.assembly.on_joined,
+            on_server=self.assembly.on_server,
+            patience_s=OUTAGE_S,
+        )
+        mesh.on_broken = client.suspect
+        diary.note("hello")
+        self.welcome = client.hello()
+        diary.note("welcome", late=self.welcome.late)
+        self.late = self.welcome.late
+        if make_synchroniser(self.settings).uses_servers:
+            self._find_servers(key)
+        self._leader = world.rank_of(min(client.live, default=0), 0)  # pipeline 0 may have been lost before
+        self.assembly.tell_mesh()
+        if self.assembly.copies > 1:
+            self._watch_servers()
+        if world.control is not None:
+            world.control.elastic(self.settings.min_replicas)
+
+    @property
+    def decides(self) -> bool:
+        return self.world.rank == self._leader
+
+    def _rules(self) -> JobRules:
+        world, hosts = self.world, [place.host for place in self.world.places]
+        by_stage = tuple(tuple(hosts[stage :: world.num_stages]) for stage in range(world.num_stages))
+        return rules_of(self.settings, by_stage, servers=len(world.identity.servers))
+
+    def _find_servers(self, key: bytes) -> None:
+        """Those that keep this stage's weights."""
+        world, kind = self.world, self.settings.server_balance
+        found, self._server = find_servers(world, key)
+        stage = [place.host for place in world.places if place.stage == world.stage]
+        workers = [place.host for place in world.places]
+        given = sharding.shares(kind, servers=[host for host, _ in found], stage=stage, workers=workers)
+        if given is None and world.pipeline == 0 and (kind == "local" or world.stage == 0):
+            what = f"stage {world.stage}" if kind == "local" else "every stage"
+            print(
+                f"--server-balance {kind} needs {sharding.NEEDS[kind]}: all servers keep as much of {what}", flush=True
+            )
+        self.assembly.shares, self.assembly.copies = given or sharding.even(len(found)), self.settings.server_replicas
+        self.assembly.servers = {server(number): address for number, (_, address) in enumerate(found)}
+
+    def _watch_servers(self) -> None:
+        """For those whose weights others have as well: their loss, and their return, is to be found out."""
+        world, limit_s = self.world, self.settings.heartbeat_timeout
+        returns = Returns(self.assembly, lambda number: looked_up(world, world.identity.servers[number][0]))
+        self.assembly.fill_servers = returns.fill
+        for number in range(len(self.assembly.servers)):
+            values = (self.assembly.mesh, returns, number)
+            more = {"limit_s": limit_s, "pause": self._closing.wait}
+            threading.Thread(target=watch, args=values, kwargs=more, name=f"watch-{number}", daemon=True).start()
+
+    def _find_coordinator(self) -> tuple[str, bytes]:
+        """Its address and the job's key: from the launcher, which starts one; without it rank 0 does.
+
+        The key does not go through the store unless nobody has given one
+        (`pipeline.cluster.authenticated_store.job_key`).
+        """
+        world = self.world
+        if world.control is not None:
+            try:
+                address = world.control.lookup("coordinator", timeout_s=world.timeout_s)
+            except (TimeoutError, ConnectionError) as error:
+                raise PeerLost(f"no coordinator: {error}") from error
+            return address, bytes.fromhex(os.environ["HETURUN_KEY"])
+        if world.rank == 0:
+            from pipeline.coordination.server import spawn_coordinator
+
+            key = world.job_key or secrets.token_bytes(32)
+            self._coordinator, address = spawn_coordinator(key, world.address)
+            world.store.set("coordinator", json.dumps([address, None if world.job_key else key.hex()]))
+        world.store.wait(["coordinator"], timedelta(seconds=world.timeout_s))
+        told = read_value(world.store, "coordinator")
+        try:
+            address, text = told
+            return str(address), world.job_key or bytes.fromhex(text)
+        except (TypeError, ValueError):
+            raise Forged(f"the store names {told!r:.60} as the coordinator, which no rank 0 would") from None
+
+    def nccl_carrier(self) -> NcclCarrier:
+        """The carrier of `--replica-transport nccl`; a worker that cannot use NCCL needs it to tell its peers so."""
+        world = self.world
+        if self._nccl is None:
+            self._nccl = NcclCarrier(
+                self.assembly.mesh,
+                world.device,
+                lambda rank: TorchPair(nccl_backend, rank, world.device, world.timeout_s),
+                report=self.report_tcp_fallback,
+                unusable=_why_no_nccl(world),
+            )
+        return self._nccl
+
+    def report_tcp_fallback(self, reason: str) -> None:
+        """Print one line for the whole job: that of the first worker that falls back."""
+        mine = [self.world.rank, self.world.incarnation]
+        with suppress(*HARMLESS):
+            if self.assembly.client.first("tcp fallback", mine).result() == mine:
+                print(f"--replica-transport nccl: falling back to TCP, because {reason}", flush=True)
+
+    # --- who writes for all
+
+    def leads(self) -> bool:
+        return not self.late and self.speaks()
+
+    def may_write(self) -> bool:
+        return self.world.pipeline in sorted(self.assembly.client.live)[:MOST_WRITERS]
+
+    def lives(self) -> tuple[int, Mapping[int, int]]:
+        return self.assembly.client.generation, self.assembly.client.generations
+
+    # --- values from and to others
+
+    def agreed_name(self, own: str) -> str:
+        """The run's name that was proposed first, so that whoever speaks later writes to the same folder."""
+        with suppress(Fenced):  # whoever was declared lost so early meets it again in the training loop
+            return self.assembly.agree("run name", own)
+        return own
+
+    def speaks(self) -> bool:
+        """That of the lowest pipeline that is live."""
+        return self.world.pipeline == min(self.assembly.client.live, default=-1)
+
+    def listeners(self) -> Listeners:
+        return AtWill(self, self.speaks)
+
+    def tell(self, value: Any) -> None:
+        """Sends a value to the one that speaks; nobody waits for it."""
+        self.assembly.client.tell(value)
+
+    def told(self) -> list[Any]:
+        """What was told to this one since the last call."""
+        return self.assembly.client.told()
+
+    def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
+        """Alone, a pipeline that was declared lost, or that has lost the coordinator, has only its own.
+
+        It does not fail here, since the other stages of its pipeline, which add up nothing, would not: the next ticket
+        ends the work of all of them alike.
+        """
+        return self._sum(sums, "last")
+
+    def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
+        """As `sum_over_pipelines`."""
+        return self._sum(sums, "all")
+
+    def _sum(self, sums: dict[str, float], scope: str) -> dict[str, float]:
+        try:
+            added: dict[str, float] = self.assembly.gather("sums", sums, scope=scope, fold="sum")
+        except (Fenced, CoordinatorLost, TooFewReplicas):
+            return dict(sums)
+        return added
+
+    def sum_to_speaker(self, sums: dict[str, float]) -> dict[str, float]:
+        """The same for the one that speaks, {} for the others: for sums whose names are many."""
+        try:
+            rows = self.assembly.gather("sums to speaker", sums, scope="last", fold="rows to speaker")
+        except (Fenced, CoordinatorLost, TooFewReplicas):
+            return dict(sums)
+        return {} if rows is None else add_up(rows.values())
+
+    def from_last_stage(self, value: Any) -> Any:
+        if self.world.num_stages == 1:
+            return value
+        group = self.world.pipeline_group()
+        if group is not None:  # needs no coordinator, which may be gone
+            return broadcast_value(value, group, source=self.world.num_stages - 1)
+        mine = fit(value, MESSAGE_BYTES) if self.world.is_last_stage else None
+        return self.assembly.gather("from last", mine, scope="pipeline", fold="given")
+
+    def broadcast_from_zero(self, value: Any) -> Any:
+        """Rank 0's value, or the `UserError` that it found instead; one who joins later gets what was agreed then."""
+        zero: Any = None
+        if not self.late:
+            zero = self.assembly.gather("from zero", packed(value) if self.decides else None, scope="all", fold="given")
+            if zero is None:
+                raise PeerLost(
+                    f"rank {self._leader} was lost before it could say what all must know; start the job again"
+                )
+        return unpacked(self.assembly.agree("from zero", zero), f"rank {self._leader}")
+
+    def gather_to_zero(self, value: Any) -> list[Any] | None:
+        """Every live rank's value, on the lowest of them; long lists in it are thinned, for it must fit a message."""
+        mine = fit(value, share_bytes(self.world.size), newest=NEWEST)
+        rows: dict[int, Any] | None = self.assembly.gather("to zero", mine, scope="all", fold="rows to first")
+        return None if rows is None else [rows[rank] for rank in sorted(rows)]
+
+    def reference_value(self, mine: Any) -> Any:
+        """The value that reached the coordinator first, so that no particular rank has to be alive."""
+        with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
+            return self.assembly.agree("reference", mine)
+        return mine
+
+    def first_problem(self, mine: str | None) -> str | None:
+        if not self.late:
+            with suppress(Fenced):
+                problem: str | None = self.assembly.gather("problem", mine, scope="all", fold="given")
+                return problem or mine
+        return mine
+
+    def any_of(self, mine: bool) -> bool:
+        """Whether any rank says so, when all who are live have come."""
+        return bool(self.assembly.gather("any of", mine, scope="all", fold="any"))
+
+    def barrier(self) -> None:
+        if not self.late or self.assembly.begun:
+            with suppress(Fenced):  # whoever was declared lost meets it again in the training loop
+                self.assembly.gather("barrier", None, scope="all", fold="nothing")
+
+    def close(self) -> None:
+        if not self._joined:
+            return
+        self._closing.set()
+        self._client.bye()
+        self._client.close()
+        if self._nccl is not None:
+            self._nccl.close()
+        self.assembly.mesh.close()
+        self.world.close()
+        self._joined = False

@@ -1,0 +1,145 @@
+"""The live workers of an elastic job, as one of them meets them: through the coordinator, and over the mesh.
+
+    gather("sums", mine, scope="last", fold="sum")      one answer for all who are live when the first one asks
+    agree("live", mine)                                 whoever came first is right
+
+Keys are numbered within a segment, so that one who joins later counts alike.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from pipeline.coordination.rpc.client_api import Questions
+from pipeline.core.peers import Peer, returning, server
+from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.sync_driver import Contacts, MixStats
+from pipeline.report.event_log import Diary
+from pipeline.sync.parameter_server.client import Slice
+
+T = TypeVar("T")
+
+
+class Assembly:
+    """One worker's place among the others; `client` is to be set before anything is asked.
+
+    Attributes:
+        lost: pipelines, in the order of their losses.
+        servers: the addresses of those that keep weights. shares: the part of this stage that each of them keeps.
+        copies: of everything that they keep.
+        sought: where lost ones may be again, by number.
+        fill_servers: gives those that are there, at a stop, these slices as others keep them (`servers.returning`).
+    """
+
+    client: Questions
+
+    def __init__(self, mesh: Mesh, *, stage: int, pipeline: int, stages: int, diary: Diary) -> None:
+        self.mesh, self.stage, self.pipeline, self.diary = mesh, stage, pipeline, diary
+        self.servers: Mapping[Peer, str] = {}
+        self.shares: tuple[float, ...] = ()
+        self.copies = 1
+        self.sought: dict[int, str] = {}
+        self.fill_servers: Callable[[Sequence[Slice]], object] = lambda slices: None
+        self._telling = threading.RLock()  # so that the mesh hears the newest last
+        self._stages = stages
+        self.stats = MixStats()
+        self.lost: list[int] = []
+        self._segment = -1  # the start
+        self._calls: Counter[str] = Counter()
+
+    @property
+    def contacts(self) -> Contacts:
+        return Contacts(
+            self.client,
+            self.mesh,
+            self.stats,
+            self.stage,
+            self.pipeline,
+            stages=self._stages,
+            shares=self.shares,
+            copies=self.copies,
+        )
+
+    # --- who is there
+
+    def on_lost(self, pipeline: int, generation: int) -> None:
+        """The coordinator's word."""
+        self.lost.append(pipeline)
+        self.tell_mesh()
+        self.mesh.lost(pipeline, generation)
+
+    def on_joined(self, pipeline: int, generation: int) -> None:
+        self.tell_mesh()
+
+    def on_server(self, number: int) -> None:
+        """It was lost, or counts again."""
+        lost = number in self.client.lost_servers
+        self.diary.note("server lost" if lost else "server returned", server=number)
+        self.tell_mesh()
+        if lost:
+            self.mesh.lost(server(number))
+
+    def seek_server(self, number: int, address: str | None) -> None:
+        """Makes known where one that was lost may be again; None: it is not there, and nobody waits for it."""
+        with self._telling:
+            if address is None:
+                self.sought.pop(number, None)
+                self.mesh.lost(returning(number))
+            elif self.sought.get(number) != address:
+                self.sought[number] = address
+                self.tell_mesh()
+
+    @property
+    def keepers(self) -> Mapping[Peer, str]:
+        """Where those servers are that count."""
+        returned = {server(number): address for number, address in self.client.returned_servers.items()}
+        lost = {server(number) for number in self.client.lost_servers}
+        return {peer: address for peer, address in {**self.servers, **returned}.items() if peer not in lost}
+
+    def tell_mesh(self) -> None:
+        with self._telling:
+            client, servers = self.client, self.keepers
+            sought = {
+                returning(number): there for number, there in self.sought.items() if number in client.lost_servers
+            }
+            peers = {**client.peers, **servers, **sought} if servers else client.peers
+            self.mesh.set_peers(peers, client.generations, client.generation)
+
+    # --- values from and to others
+
+    @property
+    def begun(self) -> bool:
+        """Whether this worker has begun a segment."""
+        return self._segment >= 0
+
+    def begin_segment(self, segment: int) -> None:
+        """Keys are counted anew: all replicas call alike from here on."""
+        self._segment = segment
+        self._calls.clear()
+
+    def _key(self, what: str) -> str:
+        self._calls[what] += 1
+        return f"{what}/{'start' if self._segment < 0 else self._segment}/{self._calls[what]}"
+
+    def gather(self, what: str, value: Any, *, scope: str, fold: str) -> Any:
+        """What the values of all live members of the scope ("stage", "pipeline", "last", "all") come to.
+
+        Args:
+            fold: as in `Questions.gather`.
+        """
+        return self.client.gather(self._key(f"{what}/{scope}"), value, scope, fold).result()
+
+    def agree(self, what: str, value: T) -> T:
+        """Whichever live worker's value came first."""
+        answer: Future[Any] = self.client.first(self._key(what), value, self._segment)
+        agreed: T = answer.result()
+        return agreed
+
+    def live_pipelines(self) -> Sequence[int]:
+        """Who is alive, as all agree."""
+        agreed: list[int] = self.agree("live", list(self.client.live))
+        return agreed

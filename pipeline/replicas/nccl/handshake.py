@@ -1,0 +1,202 @@
+"""The protocol by which the members of a round use NCCL together, or fall back together.
+
+    hello      to every peer: can I use NCCL with you, do I still hold our communicator, what will I send?
+    connect    pairs that lack a communicator build one
+    transfer   launched pair by pair in ascending order, which is one order for all; the host polls
+    verdict    to every peer: were all my transfers completed?
+
+Hello, connect and verdict are small messages over the mesh. An aborted transfer leaves partial data and raises nothing,
+so data counts, and a communicator is kept, only if both ends report success.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import count
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from pipeline.replicas.nccl.pair import PairCommunicator, PairTransfer
+from pipeline.replicas.p2p.allreduce import Round
+from pipeline.replicas.p2p.communicator import Talking
+from pipeline.replicas.p2p.frames import view_of
+
+# Control messages share the stream of the TCP round that they stand in for, so that giving up ends both.
+FIRST_PART, PARTS = 1 << 20, 4
+HELLO, CONNECT, VERDICT = 0, 1, 3  # CONNECT alternates between two parts
+CONNECT_SHARE, TRANSFER_SHARE = 1 / 4, 1 / 2  # of the timeout: peers must still be waiting when this one falls back
+LEAST_POLL_S, MOST_POLL_S = 5e-5, 5e-3
+
+MakePair = Callable[[int], PairCommunicator]  # from this replica's rank in the pair
+
+
+class PairKey(NamedTuple):
+    """A peer, in the generations in which the two replicas meet."""
+
+    peer: int
+    generation: int
+    own_generation: int
+
+
+class PairTable:
+    """The communicators of one replica, and the pairs that have to do without.
+
+    Args:
+        unusable: why this replica cannot use NCCL at all; "" if it can.
+    """
+
+    def __init__(self, make_pair: MakePair, unusable: str = "") -> None:
+        self.make_pair, self._unusable = make_pair, unusable
+        self.held: dict[PairKey, PairCommunicator] = {}
+        self.failed: dict[PairKey, str] = {}
+
+    def problem(self, keys: Iterable[PairKey]) -> str:
+        """Why NCCL cannot serve all of these pairs; "" if it may."""
+        return self._unusable or next((self.failed[key] for key in keys if key in self.failed), "")
+
+    def abort(self, peers: Iterable[int]) -> None:
+        """Abort the communicators with these peers together, and forget them."""
+        gone = set(peers)
+        pairs = [self.held.pop(key) for key in list(self.held) if key.peer in gone]
+        for pair in pairs:
+            pair.begin_abort()
+        for pair in pairs:
+            pair.finish_abort()
+
+
+class NcclRound:
+    """One member's side of the protocol; every method may raise `GroupBroken` or `PeerLost`, as the mesh does.
+
+    Attributes:
+        completed: whether everything has succeeded here so far.
+        launched: whether a communicator has been touched, so that a broken round must abort them.
+    """
+
+    def __init__(self, mesh: Talking, talk: Round, table: PairTable, keys: Mapping[int, PairKey], part: int) -> None:
+        self._mesh, self._talk, self._table, self._keys = mesh, talk, table, keys
+        self._first_part = FIRST_PART + PARTS * part
+        self._hellos: Mapping[int, Any] = {}
+        self._errors: dict[int, str] = {}
+        self.completed, self.launched = True, False
+
+    def hello(self, contents: Mapping[int, Any], *, all_or_none: bool) -> tuple[dict[int, Any], dict[int, str]]:
+        """Tell each peer what it will be sent. Returns what the peers will send, and the problem of each pair.
+
+        With `all_or_none`, a problem of any pair is told to all peers.
+        """
+        table, keys = self._table, self._keys
+        own = {peer: table.problem(keys.values() if all_or_none else [key]) for peer, key in keys.items()}
+        messages = {
+            peer: {"problem": own[peer], "held": key in table.held, "content": contents[peer]}
+            for peer, key in keys.items()
+        }
+        self._hellos = self._swap_messages(messages, HELLO)
+        problems = {peer: own[peer] or hello["problem"] for peer, hello in self._hellos.items()}
+        return {peer: hello["content"] for peer, hello in self._hellos.items()}, problems
+
+    def connect(self, peers: Sequence[int]) -> None:
+        """Build the communicators that either end lacks, one at a time."""
+        self.launched = True
+        missing = [peer for peer in peers if self._keys[peer] not in self._table.held or not self._hellos[peer]["held"]]
+        self._table.abort(missing)
+        deadline = self._mesh.now() + CONNECT_SHARE * self._mesh.timeout_s
+        for peer in sorted(missing):
+            if error := self._connect(peer, deadline):
+                self._fail(peer, error)
+                self._table.abort([peer])  # its first transfer may occupy the device
+
+    def _connect(self, peer: int, deadline: float) -> str:
+        """Copy rendezvous entries in lockstep, so that both ends stop at the same step. Returns the error, if any."""
+        key, held = self._keys[peer], self._table.held
+        for step in count():
+            mine: dict[str, Any] = {"connected": False, "entries": {}, "error": ""}
+            try:
+                if key not in held:
+                    held[key] = self._table.make_pair(int(self._mesh.pipeline > peer))
+                mine.update(connected=held[key].is_connected(), entries=held[key].new_entries())
+            except RuntimeError as error:
+                mine["error"] = self._describe(peer, _first_line(error))
+            if not mine["error"] and not mine["connected"] and self._mesh.now() > deadline:
+                mine["error"] = self._describe(peer, f"no connection after {CONNECT_SHARE * self._mesh.timeout_s:g} s")
+            theirs = self._swap_messages({peer: mine}, CONNECT + step % 2)[peer]
+            if mine["error"] or theirs["error"] or (mine["connected"] and theirs["connected"]):
+                return str(mine["error"] or theirs["error"])
+            held[key].add_entries(theirs["entries"])
+            self._mesh.pause(MOST_POLL_S)
+        raise AssertionError("count() has no end")
+
+    def transfer(self, buffers: Mapping[int, tuple[Tensor, Tensor]]) -> bool:
+        """Swap (outgoing, incoming) bytes with each peer, unless something has failed before. Returns `completed`.
+
+        The host waits here, so it launches no kernel, which might wait for the whole device, beside a pending transfer.
+        """
+        pending: dict[int, PairTransfer] = {}
+        for peer, (outgoing, incoming) in sorted(buffers.items()):
+            if self.completed and (outgoing.numel() or incoming.numel()):
+                try:
+                    pending[peer] = self._table.held[self._keys[peer]].swap(outgoing, incoming)
+                    self._mesh.count_sent(outgoing.numel())
+                except RuntimeError as error:
+                    self._fail(peer, self._describe(peer, _first_line(error)))
+        began, limit_s = self._mesh.now(), TRANSFER_SHARE * self._mesh.timeout_s
+        while self.completed:
+            pending = {peer: work for peer, work in pending.items() if not self._has_ended(peer, work)}
+            if not pending:
+                break
+            self._talk.check(pending)
+            waited_s = self._mesh.now() - began
+            if any(self._has_stopped(peer) for peer in pending):
+                self.completed = False
+            elif waited_s > limit_s:
+                self._fail(min(pending), self._describe(min(pending), f"a transfer took over {limit_s:g} s"))
+            else:
+                self._mesh.pause(min(MOST_POLL_S, max(LEAST_POLL_S, waited_s / 16)))
+        return self.completed
+
+    def _has_ended(self, peer: int, work: PairTransfer) -> bool:
+        try:
+            if not work.is_completed():
+                return False
+            work.wait()  # raises its error, or orders the current stream behind it
+        except RuntimeError as error:
+            self._fail(peer, self._describe(peer, _first_line(error)))
+        return True
+
+    def _has_stopped(self, peer: int) -> bool:
+        verdict = self._talk.peek(peer, self._first_part + VERDICT)
+        return verdict is not None and not _decode(verdict)["completed"]
+
+    def verdict(self, peers: Sequence[int]) -> tuple[set[int], str]:
+        """The peers whose data counts, and an error that has put an end to NCCL between this replica and a peer."""
+        if not self.completed:
+            self._table.abort(peers)
+        messages = {peer: {"completed": self.completed, "error": self._errors.get(peer, "")} for peer in peers}
+        verdicts = self._swap_messages(messages, VERDICT)
+        good = {peer for peer in peers if self.completed and verdicts[peer]["completed"]}
+        self._table.abort(set(peers) - good)
+        for peer in peers:  # all are alive, so these errors were not caused by a loss
+            if error := self._errors.get(peer) or verdicts[peer]["error"]:
+                self._table.failed[self._keys[peer]] = error
+        return good, self._table.problem(self._keys[peer] for peer in peers)
+
+    def _fail(self, peer: int, error: str) -> None:
+        self.completed, self._errors[peer] = False, error
+
+    def _describe(self, peer: int, error: str) -> str:
+        return f"NCCL failed between pipelines {self._mesh.pipeline} and {peer} ({error})"
+
+    def _swap_messages(self, messages: Mapping[int, Any], kind: int) -> dict[int, Any]:
+        peers, part = list(messages), self._first_part + kind
+        for peer, message in messages.items():
+            self._talk.send_pieces(peer, part, [json.dumps(message).encode()])
+        return dict(zip(peers, map(_decode, self._talk.collect_bytes(peers, part)), strict=True))
+
+
+def _decode(memory: Tensor) -> Any:
+    return json.loads(bytes(view_of(memory)))
+
+
+def _first_line(error: Exception) -> str:
+    return (str(error).strip() or type(error).__name__).splitlines()[0]

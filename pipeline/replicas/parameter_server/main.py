@@ -1,0 +1,83 @@
+"""A process that keeps weights for a job: `python -m pipeline.replicas.parameter_server.main`, the job's key in
+HETURUN_KEY.
+
+heturun starts one for every server of the cluster file when a job's synchroniser uses them, and ends them after the
+workers; without heturun rank 0 starts one on its host. Replicas reach it over the mesh, as they do each other.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import signal
+import sys
+import threading
+from types import FrameType
+
+import torch
+
+from pipeline.cluster.launcher_client import Control
+from pipeline.cluster.malloc_tuning import keep_freed_memory
+from pipeline.cluster.pending_connections import raise_file_limit
+from pipeline.core.peers import server
+from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.report.event_log import Diary
+
+TIMEOUT_S = 300.0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="where to listen")
+    parser.add_argument("--until-eof", action="store_true", help="end when stdin is closed and nobody is connected")
+    options = parser.parse_args()
+    raise_file_limit()
+    keep_freed_memory()
+    torch.set_num_threads(1)  # a thread for everybody who asks is enough
+    name = os.environ.get("HETURUN_HELPER", "server")
+    number = re.search(r"\d*$", name)
+    assert number is not None
+    timeout_s = float(os.environ.get("HETURUN_TIMEOUT") or TIMEOUT_S)
+    mesh = Mesh(
+        server(int(number[0] or 0)),
+        bytes.fromhex(os.environ["HETURUN_KEY"]),
+        address=options.address,
+        timeout_s=timeout_s,
+    )
+    store, diary = Store(), Diary.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
+    serve(mesh, store)
+    ended = threading.Event()
+    _end_on_signals(mesh, ended)
+    control = Control.from_environment()
+    if control is not None:
+        control.publish(name, mesh.address)
+    else:
+        print(f"{name} {mesh.address}", flush=True)
+    if options.until_eof:
+        sys.stdin.buffer.read()
+        mesh.outlast()
+    else:
+        ended.wait()
+    mesh.close()
+    if diary.open:
+        diary.note("ledger", rows=store.ledger())
+    if control is not None:
+        control.close()
+
+
+def _end_on_signals(mesh: Mesh, ended: threading.Event) -> None:
+    """Ended from outside while workers still need it, it has failed them."""
+
+    def end(number: int, frame: FrameType | None) -> None:
+        if mesh.is_used:
+            os._exit(128 + number)  # threads may be in the middle of anything
+        ended.set()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, end)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,122 @@
+"""The optimiser on a server, for one slice of the weights; and what is known against gradients that are old.
+
+    plain              w <- update(w, g, rate)
+    dc-asgd            g + lambda g g (w - w_bak)        w_bak: what this pipeline was given last
+    dc-asgd-adaptive   lambda / sqrt(mean square of g)
+    staleness-lr       rate / max(1, tau)                tau: updates since then
+
+Zheng et al., "Asynchronous Stochastic Gradient Descent with Delay Compensation", ICML 2017, equations 10 and 12; Zhang,
+Gupta, Lian, Liu, "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from math import prod
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from pipeline.core.peers import Peer
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.parameter_server.dist_async import SQUARES
+
+COMPENSATION, ADAPTIVE_COMPENSATION, REMEMBERS, TINY = 0.04, 2.0, 0.95, 1e-7
+STEP = "step"
+
+
+class ServerRule:
+    """`rules`: "optimizer" (arguments of `make_optimizer`), "keys" of its state, "async": which rule of the above,
+    "parts": [start, *shape] of every parameter, "spares_norms" from weight decay, "whole": it measures parameters.
+    """
+
+    def __init__(self, rules: Mapping[str, Any], x: Tensor, state: Payload, *, start: int) -> None:
+        self._kind = rules.get("async", "plain")
+        self._keys: Sequence[str] = rules["keys"]
+        self._w = nn.Parameter(x.clone())
+        self._optimizer, self._apply_gradients = bare_optimizer(
+            make_optimizer(**rules["optimizer"]), _groups(self._w.data, rules, start)
+        )
+        # by where it lies in this slice, where each parameter starts in the whole vector: perhaps in an earlier slice
+        self._starts = {max(0, begin - start): begin for begin, *shape in rules["parts"] if prod(shape)}
+        self._updates = 0
+        self._given: dict[Peer, tuple[Tensor, int]] = {}
+        self._squares: Tensor | None = None
+        if state:
+            self._restore(dict(zip(self._keys, state, strict=True)))
+
+    @property
+    def _parameters(self) -> list[nn.Parameter]:
+        return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
+
+    def given(self, peer: Peer, x: Tensor) -> None:
+        """This pipeline has these weights now."""
+        self._given[peer] = (x, self._updates)
+
+    @torch.no_grad()
+    def update(self, peer: Peer, x: Tensor, gradient: Tensor, *, rate: float, unused: Collection[int] = ()) -> Tensor:
+        """The weights after an update, in new memory; x are those before. Parameters that start at `unused` stay."""
+        last, made = self._given.get(peer, (x, self._updates))
+        if self._kind.startswith("dc-asgd"):
+            gradient = gradient + self._compensation(gradient) * gradient * gradient * (x - last)
+        elif self._kind == "staleness-lr":
+            rate /= max(1, self._updates - made)
+        for group in self._optimizer.param_groups:
+            group["lr"] = rate
+            for parameter in group["params"]:
+                at = parameter.storage_offset()
+                skipped = self._starts[at] in unused
+                parameter.grad = None if skipped else gradient[at : at + parameter.numel()].view_as(parameter)
+        self._apply_gradients()
+        self._updates += 1
+        return self._w.detach().clone()
+
+    def _compensation(self, gradient: Tensor) -> Tensor | float:
+        if self._kind == "dc-asgd":
+            return COMPENSATION
+        squares = gradient.square()
+        self._squares = squares if self._squares is None else self._squares.lerp_(squares, 1 - REMEMBERS)
+        return ADAPTIVE_COMPENSATION / (self._squares + TINY).sqrt()
+
+    # --- what the optimiser remembers, a number for every weight
+
+    def remembered(self) -> list[Tensor]:
+        """In the order of the keys; nothing before the first update."""
+        if not self._updates and not self._optimizer.state:
+            return []
+        return [self._vector(key) for key in self._keys]
+
+    def _vector(self, key: str) -> Tensor:
+        if key == SQUARES and self._squares is not None:
+            return self._squares.clone()
+        flat = torch.zeros_like(self._w.detach())
+        for parameter in self._parameters:
+            value, at = self._optimizer.state[parameter].get(key), parameter.storage_offset()
+            if value is not None:
+                flat[at : at + parameter.numel()] = value.flatten()
+        return flat
+
+    def _restore(self, vectors: dict[str, Tensor]) -> None:
+        squares = vectors.pop(SQUARES, None)
+        self._squares = None if squares is None else squares.clone()
+        for parameter in self._parameters:
+            at = parameter.storage_offset()
+            own = {key: flat[at : at + parameter.numel()].view_as(parameter).clone() for key, flat in vectors.items()}
+            if STEP in own:
+                own[STEP] = own[STEP].flatten()[0].to(torch.float32)
+            self._optimizer.state[parameter] = own
+
+
+def _groups(w: Tensor, rules: Mapping[str, Any], start: int) -> list[dict[str, Any]]:
+    """The parameters in a slice that begins at `start`, views of w, in groups; the second has no weight decay."""
+    groups: list[dict[str, Any]] = [{"params": []}, {"params": [], "weight_decay": 0.0}]
+    for begin, *shape in rules["parts"]:
+        at, count = begin - start, prod(shape)
+        piece = w[max(0, at) : max(0, at + count)]
+        if piece.numel():
+            spares = rules["spares_norms"] and len(shape) <= 1
+            groups[spares]["params"].append(nn.Parameter(piece.view(shape) if rules["whole"] else piece))
+    return [group for group in groups if group["params"]]

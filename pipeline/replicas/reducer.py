@@ -1,0 +1,371 @@
+"""The mean of the gradients over the replicas of a stage: by all-reduce while the backward runs, or through the mesh.
+
+An all-reduce takes flat buckets. They are filled from the last parameter to the first, the order in which a backward
+finishes them. Every replica starts them in the same order, whichever of its gradients happens to be ready first.
+
+As in DDP, a parameter that some replicas used gets the mean over all of them, and one that none used keeps a gradient
+of None, so that the optimiser skips it. The last bucket ends with one flag per parameter that tells them apart.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from time import perf_counter
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from pipeline.core.peers import COUNTS, Group
+from pipeline.errors import GroupBroken, Overdue, PeerLost
+from pipeline.replicas.background import Background
+from pipeline.replicas.comm_overlap import Arriving, MakeEarly
+from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.sync_driver import HARMLESS, Contacts, converse
+from pipeline.replicas.unused import UnusedParameters
+from pipeline.stage.executor import WeightMixer
+from pipeline.stage.weights import Slot, Weights
+from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.hierarchical import BetweenTeams
+from pipeline.sync.parameter_server.dist_sync import DistSync
+from pipeline.sync.protocol import Part, Synchroniser
+
+DEFAULT_BUCKET_BYTES = 4 << 20
+
+
+@dataclass
+class _Bucket:
+    """A flat piece of the gradients: which slots it holds, how many are still missing, and its all-reduce."""
+
+    flat: Tensor
+    indices: list[int]
+    offsets: list[int]
+    missing: set[int] = field(default_factory=set)
+    work: Any = None
+
+
+class GradientReducer:
+    """Averages `weights.gradients` over `group`; `late` slots only become final between open and finish.
+
+    Args:
+        weights: of this stage.
+        group: the replicas of this stage, all with the same parameters.
+        late: names of parameters that receive more gradient after the backward (tied ones).
+        timeout_s: how long to wait for the slowest replica.
+        description: who the replicas are, for the message when one does not come.
+    """
+
+    def __init__(
+        self,
+        weights: Weights,
+        group: dist.ProcessGroup,
+        *,
+        late: frozenset[str] = frozenset(),
+        bucket_bytes: int = DEFAULT_BUCKET_BYTES,
+        timeout_s: float = 300.0,
+        description: str = "the replicas of this stage",
+    ) -> None:
+        # torch.distributed alone keeps the group: its threads must end with it, before Python does
+        self._weights, self._group = weights, weakref.ref(group)
+        self._replicas = dist.get_world_size(group)
+        self._timeout_s, self._description = timeout_s, description
+        self._patience = _patience(group, weights.device, timeout_s)
+        self._buckets = _make_buckets(weights.slots, late, bucket_bytes, weights.device)
+        self._place = {index: (bucket, n) for bucket in self._buckets for n, index in enumerate(bucket.indices)}
+        self._used = _append_flags(self._buckets[-1], len(weights.slots)) if self._buckets else torch.zeros(0)
+        self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
+        self._late = {index for index, slot in enumerate(weights.slots) if slot.name in late}
+        self._open = False
+        self._started = 0
+        self.bytes_sent = 0
+        weights.on_new_leaf(self._watch)
+
+    def _watch(self, index: int, leaf: nn.Parameter) -> None:
+        if index not in self._late:
+            leaf.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]
+                lambda parameter: self._arrived(index, parameter.grad)
+            )
+
+    def open(self) -> None:
+        """The next backward is the last one before the update: its gradients are final."""
+        self._open = True
+        self._started = 0
+        self._unused = []
+        self._used.fill_(1)
+        for bucket in self._buckets:
+            bucket.missing = set(bucket.indices)
+
+    def _arrived(self, index: int, gradient: Tensor | None) -> None:
+        if not self._open:
+            return
+        bucket, n = self._place[index]
+        self._fill(bucket, n, gradient)
+        bucket.missing.discard(index)
+        self._start_complete_buckets()
+
+    def _fill(self, bucket: _Bucket, n: int, gradient: Tensor | None) -> None:
+        view = self._view(bucket, n)
+        with torch.no_grad():
+            view.zero_() if gradient is None else view.copy_(gradient)
+        if gradient is None:  # the last bucket leaves after all others, so its flags are still here
+            self._unused.append(bucket.indices[n])
+            self._used[bucket.indices[n]] = 0
+
+    def _view(self, bucket: _Bucket, n: int) -> Tensor:
+        slot = self._weights.slots[bucket.indices[n]]
+        return bucket.flat.as_strided(slot.shape, slot.stride, bucket.offsets[n])
+
+    def _start_complete_buckets(self) -> None:
+        while self._started < len(self._buckets) and not self._buckets[self._started].missing:
+            bucket = self._buckets[self._started]
+            bucket.work = dist.all_reduce(bucket.flat, group=self._group(), async_op=True)
+            self.bytes_sent += 2 * bucket.flat.nbytes * (self._replicas - 1) // self._replicas
+            self._started += 1
+
+    def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """The mean of normalisers, scalars, over the replicas, so that P batches of b weigh like one of P * b."""
+        flat = torch.stack(counts)
+        dist.all_reduce(flat, group=self._group())
+        return tuple(flat.div_(self._replicas))
+
+    def finish(self) -> None:
+        """Waits for the sums and leaves the means in `weights.gradients`; None for parameters that no replica used.
+
+        Raises:
+            PeerLost: a replica did not take part in time.
+        """
+        self._open = False
+        for bucket in self._buckets:
+            for n, index in enumerate(bucket.indices):
+                if index in bucket.missing:
+                    self._fill(bucket, n, self._weights.gradients[index])
+            bucket.missing.clear()
+        self._start_complete_buckets()
+        for bucket in self._buckets:
+            self._wait(bucket)
+            bucket.flat.div_(self._replicas)
+            for n, index in enumerate(bucket.indices):
+                self._weights.gradients[index] = self._view(bucket, n)
+        if self._unused:  # else all were used, and the host need not wait for the device
+            used = self._used.tolist()
+            for index in self._unused:
+                if not used[index]:
+                    self._weights.gradients[index] = None
+
+    def _wait(self, bucket: _Bucket) -> None:
+        try:
+            bucket.work.wait(*self._patience)
+        except RuntimeError as error:
+            gradients = f"the gradients of {self._description}"
+            if "timed out" in str(error).lower():
+                raise Overdue(f"waited {self._timeout_s:g} s for {gradients}: {error}") from error
+            raise PeerLost(f"{gradients} will not come: {error}") from error
+        bucket.work = None
+
+
+def _patience(group: dist.ProcessGroup, device: torch.device, timeout_s: float) -> tuple[timedelta, ...]:
+    """What to give to `wait`: told a time, NCCL would hold up the host; its own watchdog keeps the group's deadline."""
+    nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
+    return () if nccl else (timedelta(seconds=timeout_s),)
+
+
+def _make_buckets(
+    slots: Sequence[Slot], late: frozenset[str], bucket_bytes: int, device: torch.device
+) -> list[_Bucket]:
+    """Slots from last to first in pieces of one dtype and about `bucket_bytes`; late ones alone, at the end."""
+    backwards = [i for i in reversed(range(len(slots))) if slots[i].name not in late]
+    pieces: list[list[int]] = []
+    room = 0
+    for index in backwards:
+        if room <= 0 or slots[pieces[-1][-1]].dtype != slots[index].dtype:
+            pieces.append([])
+            room = bucket_bytes
+        pieces[-1].append(index)
+        room -= slots[index].size * slots[index].dtype.itemsize
+    pieces += [[index] for index, slot in enumerate(slots) if slot.name in late]
+    return [_make_bucket(piece, slots, device) for piece in pieces]
+
+
+def _make_bucket(indices: list[int], slots: Sequence[Slot], device: torch.device) -> _Bucket:
+    offsets, size = [], 0
+    for index in indices:
+        offsets.append(size)
+        size += slots[index].size
+    return _Bucket(torch.zeros(size, dtype=slots[indices[0]].dtype, device=device), indices, offsets)
+
+
+def _append_flags(bucket: _Bucket, count: int) -> Tensor:
+    """Makes room for `count` numbers at the end of a bucket; a view of them."""
+    size = bucket.flat.numel()
+    bucket.flat = bucket.flat.new_zeros(size + count)
+    return bucket.flat[size:]
+
+
+def averages_gradients(sync: Synchroniser) -> bool:
+    """Whether every update uses a mean of the replicas' gradients, compressed or not; a vote is none."""
+    return sync.acts_on == {"gradients"} and not getattr(sync, "one_vote_each", False)
+
+
+class DialogueReducer:
+    """Makes the gradients of an update by a synchroniser's dialogue (`Synchroniser.combine`), through the mesh.
+
+    last stage   L0: join a group, mean of the normalisers ── F0 B0 ── combine in the same group ── U0
+    the others       F0 B0 ── join a group, combine ── U0
+
+    Gradients lie in `vector` as the weights do. A synchroniser that `joins` its group itself, after it has given its
+    gradients to servers, averages the normalisers in a group of their own.
+
+    Args:
+        mixer: counts the updates.
+        early: makes what hands them over while the backward runs.
+        beside: where a mean goes on coming while the next forward has begun, of a synchroniser that `gives_early`.
+        now: the time, of which is counted what is waited.
+        find_unused_parameters: leave None as the gradient of parameters that no replica used, instead of zeros.
+        uneven: whether batches of equally many samples may have different normalisers (`Criterion.uneven`).
+        ends_epoch: whether an update, from 1, is the last of an epoch, whose batches may differ in size.
+    """
+
+    def __init__(
+        self,
+        weights: Weights,
+        vector: StageVector,
+        sync: Synchroniser,
+        contacts: Contacts,
+        mixer: WeightMixer,
+        early: MakeEarly | None = None,
+        beside: Background | None = None,
+        now: Callable[[], float] = perf_counter,
+        *,
+        find_unused_parameters: bool = False,
+        uneven: bool = True,
+        ends_epoch: Callable[[int], bool] = lambda step: False,
+    ) -> None:
+        self._parts = vector.parts if find_unused_parameters else ()
+        self._uneven, self._ends_epoch = uneven, ends_epoch
+        self._weights, self._vector, self._sync, self._contacts = weights, vector, sync, contacts
+        self._mixer = mixer
+        self._early = None if early is None else early(self._send_early)
+        self._beside, self._now = beside, now
+        self._group: Group | None = None  # of the update under way
+        self.bytes_sent = 0  # the mesh counts them
+
+    @property
+    def _step(self) -> int:
+        """The update that is to come."""
+        return self._mixer.step + 1
+
+    def open(self) -> None:
+        if self._early is not None:
+            self._early.open()
+
+    def _send_early(self, gradient: Tensor, start: int) -> None:
+        converse(self._sync.send_early(gradient, start, self._step), self._contacts)
+
+    def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """The mean of the normalisers, scalars, over those with whom the next update's gradients are combined.
+
+        So the plain mean of their gradients weights each by its samples. Equal batches need no exchange; they can
+        differ at the end of an epoch, and in any update once a pipeline has been lost.
+        """
+        if not averages_gradients(self._sync):
+            return self._share_in_team(counts)
+        if not (self._uneven or self._ends_epoch(self._step) or any(self._contacts.groups.generations.values())):
+            return counts
+        if self._uneven and not self._sync.joins:
+            group = self._group = self._join()
+        else:
+            group = self._join_for_counts()
+        if group is None or len(group.members) == 1 or self._contacts.groups.fenced:
+            return counts
+        members, generations, flat = group.members, group.generations, torch.stack(counts)
+        try:
+            return tuple(self._contacts.wires.average(flat, members, group.round, part=1, generations=generations))
+        except GroupBroken:  # the gradients will not be combined either
+            return counts
+
+    def _share_in_team(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """Where replicas mix weights or vote, only the members of a team average gradients."""
+        if not self._uneven or not isinstance(self._sync, BetweenTeams):
+            return counts
+        mean = converse(self._sync.mean_of_counts(torch.stack(counts)), self._contacts)
+        return counts if mean is None else tuple(mean)
+
+    def _join_for_counts(self) -> Group | None:
+        if self._sync.partners != "all":
+            return None
+        started = self._now()
+        try:
+            return self._contacts.groups.ready(self._step, COUNTS).result()
+        except HARMLESS:
+            return None
+        finally:
+            self._contacts.stats.spent(waiting_s=self._now() - started)
+
+    def finish(self, decay_only: Collection[str] = ()) -> None:
+        """Leaves the combined gradients; the parameters in `decay_only` have one, but were not used here."""
+        group, self._group = self._group, None
+        if self._sync.joins:
+            group = None  # it asks for one when it has said what the others need
+        elif group is None:
+            group = self._join()
+        met = self._now()
+        slots, gradients = self._weights.slots, self._weights.gradients
+        there = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
+        flat = self._vector.joined(there) if self._early is None else self._early.finish()
+        unused = [part for part in self._parts if part.name not in there or part.name in decay_only]
+        if self._beside is not None and not unused:  # else the update has to know first which parameters to skip
+            self._take(self._begun(self._sync.combine(flat, self._step, group), flat, self._beside), ())
+        else:
+            combined, unused = self._combine(flat, group, unused)
+            if combined is not None and (combined is not flat or decay_only):
+                self._take(combined, {part.name for part in unused})
+        self._contacts.stats.spent(mixing_s=self._now() - met)
+
+    def _take(self, combined: Tensor, unused: Collection[str]) -> None:
+        parts, weights = self._vector.parameters(combined), self._weights
+        weights.gradients[:] = [
+            None if slot.name in unused else parts[slot.name].to(slot.dtype) for slot in weights.slots
+        ]
+
+    def _combine(self, flat: Tensor, group: Group | None, unused: list[Part]) -> tuple[Tensor | None, list[Part]]:
+        """The combined gradient, and which of the parameters that are `unused` here no other replica used either."""
+        sync = self._sync
+        if isinstance(sync, DistSync) and unused:
+            return converse(sync.combine_without(flat, self._step, unused), self._contacts) or (None, unused)
+        talk = sync.combine(flat, self._step, group)
+        if not self._parts:
+            return converse(talk, self._contacts), unused
+        found = UnusedParameters(self._parts, {part.name for part in unused})
+        gossips = "parameters" in sync.acts_on
+        if not gossips:
+            found.save_state(sync)
+        combined = converse(found.attach(talk), self._contacts)
+        if not gossips:
+            found.restore_state(sync)
+        elif combined is not None:  # gradient tracking learns of the others' gradients by gossip, not in `combine`
+            found.keep_zeros_of(combined)
+        return combined, found.parts
+
+    def _begun(self, talk: Dialogue[Tensor], flat: Tensor, beside: Background) -> Tensor:
+        """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""
+        arriving = Arriving(flat)
+        arriving.bring(lambda: converse(talk, self._contacts, arriving), beside)
+        arriving.wait(1)
+        self._weights.coming = self._contacts.stats.counted(arriving.wait, self._now)
+        return flat
+
+    def _join(self) -> Group | None:
+        started, step = self._now(), self._step
+        scope = self._sync.scope(step)
+        if scope is None or self._sync.partners == "none":
+            return None
+        try:
+            group = self._contacts.met(self._contacts.groups.ready(step, scope))
+        except HARMLESS as error:  # the other stages of this pipeline count on its going on
+            group = Group(-1, (self._contacts.pipeline,), str(error))
+        self._contacts.stats.spent(waiting_s=self._now() - started)
+        return group

@@ -1,0 +1,123 @@
+"""Replicas that all live, or the job ends: they share gradients, make the same updates, and so have the same weights.
+
+Only the running statistics of BatchNorm differ, since each has seen other samples: their mean counts at a stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+
+import torch
+import torch.distributed as dist
+
+from pipeline.data.batch_assignment import OwnBatches, Work
+from pipeline.data.epochs import Segments
+from pipeline.data.sampler import Plan
+from pipeline.replicas.collectives import FixedCollectives
+from pipeline.replicas.loop import Company, Held
+from pipeline.replicas.reducer import GradientReducer
+from pipeline.stage.executor import NoMixer, NoReducer, Reducer
+from pipeline.stage.stage import Stage
+
+
+class FixedReplicas:
+    """`Replicas` over torch.distributed.
+
+    Args:
+        plan: of this pipeline's samples. late: parameters that receive gradient after the backward (tied ones).
+    """
+
+    segment, saver = 0, 0
+    lost: tuple[int, ...] = ()
+
+    def __init__(
+        self, collectives: FixedCollectives, stage: Stage, plan: Plan, segments: Segments, *, late: frozenset[str]
+    ) -> None:
+        self._collectives, self._stage = collectives, stage
+        self._pipelines = collectives.world.num_pipelines
+        start, end = segments.calendar.start, segments.calendar.total_batches
+        self._work = Work(
+            segments=segments,
+            plan=plan,
+            tickets=OwnBatches(start),
+            first=start,
+            samples=plan,
+            begin=start * plan.microbatches,
+            end=end * plan.microbatches,
+        )
+        self.reducer, self.mixer = self._make_reducer(late), NoMixer()
+
+    def _make_reducer(self, late: frozenset[str]) -> Reducer:
+        if self._pipelines == 1:
+            return NoReducer()
+        world = self._collectives.world
+        if world.uses_nccl:  # which sets up its communicator now, not amid the transfers of a step
+            dist.all_reduce(torch.zeros(1, device=world.device), group=self._collectives.column())
+        return GradientReducer(
+            self._stage.weights,
+            self._collectives.column(),
+            late=late,
+            timeout_s=world.timeout_s,
+            description=f"stage {world.stage} of the other pipelines",
+        )
+
+    def meet(self, held: Held) -> None:
+        """The same seed has given all the same weights."""
+
+    def coming_back(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def work(self) -> Work:
+        first, stop = self._work.segments.tickets(self.segment)
+        return replace(self._work, first=first, tickets=OwnBatches(stop))
+
+    def updated(self, work: Work, microbatch: int) -> None:
+        return None
+
+    @torch.no_grad()
+    def agree(self) -> None:
+        if self._pipelines == 1:
+            return
+        buffers = self._stage.floating_buffers()
+        if not buffers:
+            return
+        flat = torch.cat([buffer.flatten() for buffer in buffers])
+        dist.all_reduce(flat, group=self._collectives.column())
+        means = torch.split(flat.div_(self._pipelines), [buffer.numel() for buffer in buffers])
+        for buffer, mean in zip(buffers, means, strict=True):
+            buffer.copy_(mean.view_as(buffer))
+
+    def go_on(self) -> None:
+        self.segment += 1
+
+    def end(self) -> None:
+        return None
+
+    @property
+    def own(self) -> tuple[str, ...]:
+        return ()
+
+    def apart(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def shares(self) -> tuple[int, int]:
+        return self._pipelines, self._collectives.world.pipeline
+
+    def by_saver(self, write: Callable[[], None], *, last: bool) -> None:
+        if self._collectives.world.pipeline == self.saver:
+            write()
+
+    def may_write(self) -> None:
+        return None
+
+    def left_alone(self) -> int | None:
+        return None
+
+    def mixing(self) -> dict[str, float]:
+        return {}
+
+    def company(self) -> Company:
+        everybody = tuple(range(self._pipelines))
+        return Company(everybody, everybody)

@@ -1,0 +1,260 @@
+"""The coordinator and its clients on a virtual clock: the real `Director`, the real `Session`s, and lines that break.
+
+Session ── payloads ──► .... delay, in order .... ──► Director.handle ──► answers and news ──► back
+                          └─ cut: all that is under way is lost; connected again a little later
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from math import inf
+from typing import Any
+
+from pipeline.coordination.groups.scheduler import GroupScheduler
+from pipeline.coordination.rpc.client_api import Questions
+from pipeline.coordination.rpc.codec import Message
+from pipeline.coordination.rpc.errors import Welcome
+from pipeline.coordination.rpc.messages import (
+    Bye,
+    Heading,
+    Hello,
+    Ping,
+    PipelineLost,
+    QuestionKind,
+    ServerLost,
+    ServerReturned,
+)
+from pipeline.coordination.rpc.serializer import AS_TEXT, Answered, Payload, Speech
+from pipeline.coordination.rpc.session import Misheard, Session, Settled
+from pipeline.coordination.state.machine import Director
+from pipeline.coordination.state.reply_cache import Outgoing
+from pipeline.simulation.events.engine import Engine, Machine
+
+
+class AsTheyAre:
+    """A `Speech` that costs nothing: what is said is heard."""
+
+    def question(self, question: Message) -> Message:
+        return question
+
+    def asked(self, heading: Heading, question: Message) -> tuple[Heading, Message]:
+        return heading, question
+
+    def ping(self, ping: Ping) -> Ping:
+        return ping
+
+    def read_told(self, payload: Message, open_question: Callable[[int], QuestionKind | None]) -> Message:
+        return payload
+
+    def read_asked(self, payload: Any) -> Ping | tuple[Heading, Message]:
+        return payload  # type: ignore[no-any-return]
+
+    def answers(self, answer: Message, *numbers: int) -> list[Answered]:
+        return [Answered(number, answer) for number in numbers]
+
+    def news(self, news: Message) -> Message:
+        return news
+
+
+class VirtualCoordinator:
+    """The director, with its timer.
+
+    Args:
+        delay_s: how long the next message is on its way. speech: how messages travel.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        delay_s: Callable[[], float],
+        make_scheduler: Callable[..., GroupScheduler],
+        speech: Speech = AS_TEXT,
+    ) -> None:
+        self.engine, self.delay_s, self.speech = engine, delay_s, speech
+        self.director = Director(engine.now, make_scheduler, speech)
+        self._lines: dict[bytes, VirtualLine] = {}
+        self._wake_at: float | None = None
+
+    def join(self, client: VirtualClient) -> VirtualLine:
+        line = self._make_line(client)
+        self._lines[line.name] = line
+        return line
+
+    def _make_line(self, client: VirtualClient) -> VirtualLine:
+        return VirtualLine(self, client)
+
+    def hear(self, name: bytes, payload: Payload) -> None:
+        self._send(self.director.handle(name, payload, self.engine.now))
+
+    def lost(self, pipeline: int, reason: str, incarnation: int) -> None:
+        """The launcher's notice."""
+        self._send(self.director.lost(pipeline, reason, self.engine.now, incarnation=incarnation))
+
+    def _send(self, outgoing: Outgoing) -> None:
+        self._bring(outgoing)
+        wake = self.director.next_wake
+        if wake is not None and (self._wake_at is None or wake < self._wake_at):
+            self._wake_at = wake
+            self.engine.at(wake, partial(self._tick, wake))
+
+    def _bring(self, outgoing: Outgoing) -> None:
+        for name, payload in outgoing:
+            self._lines[name].bring(payload)
+
+    def _tick(self, due: float) -> None:
+        if self._wake_at == due:
+            self._wake_at = None
+            self._send(self.director.tick(self.engine.now))
+
+
+class VirtualLine:
+    """One worker's connection: messages arrive in order, or, when it is cut, never.
+
+    What the worker sends while it is cut off waits on its host and comes over the next connection, before all else.
+    """
+
+    def __init__(self, coordinator: VirtualCoordinator, client: VirtualClient) -> None:
+        self._coordinator, self.client = coordinator, client
+        self.name = client.identity
+        self._connection = 0
+        self._free_at = {True: 0.0, False: 0.0}  # towards the coordinator, and back
+        self._kept: list[Payload] = []  # what could not leave
+        self.up = True
+
+    def send(self, payload: Payload) -> None:
+        if not self.up:
+            self._kept.append(payload)
+            return
+        self._carry(True, payload)
+
+    def bring(self, payload: Payload) -> None:
+        if self.up:
+            self._carry(False, payload)
+
+    def _carry(self, out: bool, payload: Payload) -> None:
+        engine = self._coordinator.engine
+        due = self._free_at[out] = max(engine.now + self._coordinator.delay_s(), self._free_at[out])
+        machine = None if out else self.client.machine
+        engine.at(due, partial(self._arrive, out, payload, self._connection), machine)
+
+    def _arrive(self, out: bool, payload: Payload, connection: int) -> None:
+        if connection != self._connection:
+            return
+        if out:
+            self._coordinator.hear(self.name, payload)
+        else:
+            self.client.take(payload)
+
+    def cut(self, seconds: float) -> None:
+        """All that is under way is lost; there is a new connection so much later."""
+        if self.up:
+            self._connection, self.up = self._connection + 1, False
+            self._coordinator.engine.at(self._coordinator.engine.now + seconds, self._again)
+
+    def _again(self) -> None:
+        self.up, kept, self._kept = True, self._kept, []
+        for payload in kept:
+            self.send(payload)
+        self._coordinator.engine.at(self._coordinator.engine.now, self.client.connected, self.client.machine)
+
+
+class VirtualClient(Questions):
+    """`coordination.client.Client` on a virtual clock.
+
+    Attributes:
+        waited: kind of question -> the longest time until an answer, in seconds.
+    """
+
+    def __init__(
+        self,
+        coordinator: VirtualCoordinator,
+        machine: Machine,
+        hello: Hello,
+        *,
+        on_lost: Callable[[int, int], None],
+        on_joined: Callable[[int, int], None],
+        on_server: Callable[[int], None],
+    ) -> None:
+        self.machine = machine
+        self._engine = coordinator.engine
+        self._session = Session(hello, speech=coordinator.speech)
+        self._on_lost, self._on_joined, self._on_server = on_lost, on_joined, on_server
+        self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}  # with when they were asked what
+        self.waited: defaultdict[type, float] = defaultdict(float)
+        self.line = coordinator.join(self)
+        self._wake_at = -1.0
+
+    def hello(self) -> Welcome:
+        future = self.ask(self._session.hello)
+        self.connected()
+        welcome: Welcome = future.result()
+        return welcome
+
+    def ask(self, question: Message) -> Future[Any]:
+        future = self._engine.future()
+        self._futures[self._session.ask(question)] = (future, type(question), self._engine.now)
+        self._go_on()
+        return future
+
+    def awaits(self, kind: type[Message]) -> bool:
+        """Whether a question of this kind is still unanswered."""
+        return any(asked is kind for _, asked, _ in self._futures.values())
+
+    def done(self, k: int) -> None:
+        self._session.done(k)
+
+    def told(self) -> list[Any]:
+        return self._session.told()
+
+    def bye(self) -> None:
+        self.ask(Bye()).exception()
+
+    @property
+    def identity(self) -> bytes:
+        return self._session.identity
+
+    def connected(self) -> None:
+        self._session.connected(self._engine.now)
+        self._go_on()
+
+    def take(self, payload: Payload) -> None:
+        """Something came."""
+        self._session.take(payload, self._engine.now)
+        self._go_on()
+
+    def _tick(self, due: float) -> None:
+        if self._wake_at == due and not self._session.ended:
+            if self._session.tick(self._engine.now) and self.line.up:
+                self.line.cut(0.0)
+            self._go_on()
+
+    def _go_on(self) -> None:
+        """Sends what is to be sent, tells what has happened, and comes back when something is due."""
+        for payload in self._session.payloads():
+            self.line.send(payload)
+        for event in self._session.events():
+            self._carry_out(event)
+        wake = self._session.next_wake
+        if wake < inf and wake != self._wake_at:
+            self._wake_at = wake
+            self._engine.at(max(wake, self._engine.now), partial(self._tick, wake), self.machine)
+
+    def _carry_out(self, event: Any) -> None:
+        if isinstance(event, Settled):
+            future, kind, asked = self._futures.pop(event.number)
+            self.waited[kind] = max(self.waited[kind], self._engine.now - asked)
+            if event.error is None:
+                future.set_result(event.value)
+            else:
+                future.set_exception(event.error)
+        elif isinstance(event, Misheard):
+            raise AssertionError(event.text)
+        elif isinstance(event, PipelineLost):
+            self._on_lost(event.pipeline, event.generation)
+        elif isinstance(event, ServerLost | ServerReturned):
+            self._on_server(event.server)
+        else:
+            self._on_joined(event.pipeline, event.generation)

@@ -1,0 +1,77 @@
+"""Weights that are a few numbers, for jobs that are simulated."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.core.stateless_rng import draw
+from pipeline.sync.protocol import Part
+from pipeline.transport.protocol import Tensors
+
+
+class FewNumbers:
+    """The weights of a worker: a vector that every update moves by its own little step, or by what replicas make of it.
+
+    That step stands for the gradient: to a `DialogueReducer` these are the weights, and the vector, of a stage.
+
+    Attributes:
+        vectors: as long as the weights that lie in x one after another. moved: the sum of all steps, of all lives.
+    """
+
+    size, vectors = 2, 1
+    waited_s = 0.0
+    parts: tuple[Part, ...] = ()
+
+    def __init__(self, seed: int, stage: int, pipeline: int) -> None:
+        self.x = torch.tensor([1.0, float(stage)], dtype=torch.float64)
+        self._seed, self._place = seed, (stage, pipeline)
+        self._slot = SimpleNamespace(name="x", dtype=self.x.dtype)
+        self.weights = SimpleNamespace(slots=(self._slot,), gradients=[None])
+        self.in_flight: list[int] = []
+        self.updates = 0
+        self.moved = torch.zeros_like(self.x)
+
+    def read(self) -> Tensor:
+        return self.x.clone()
+
+    def read_into(self, x: Tensor) -> None:
+        x.copy_(self.x)
+
+    def write(self, x: Tensor) -> None:
+        self.x = x.clone()
+
+    def add(self, delta: Tensor) -> None:
+        self.x = self.x + delta
+
+    @property
+    def count(self) -> int:
+        """Of weights alone."""
+        return self.x.numel() // self.vectors
+
+    def forward(self, microbatch: int, inputs: Tensors, *more: Any, **rest: Any) -> Tensors:
+        self.in_flight.append(microbatch)
+        return ()
+
+    def backward(self, microbatch: int, gradients: Tensors, **rest: Any) -> Tensors:
+        self.in_flight.remove(microbatch)
+        return ()
+
+    def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
+        """The gradient, (2,): the step that comes next."""
+        chance = draw(self._seed, *self._place, self.updates)
+        return torch.tensor([chance % 1000 / 1000 - 0.5, chance // 1000 % 1000 / 1000 - 0.5], dtype=torch.float64)
+
+    def parameters(self, flat: Tensor) -> dict[str, Tensor]:
+        return {self._slot.name: flat}
+
+    def update(self, rate: float) -> None:
+        (combined,) = self.weights.gradients
+        step = self.joined({}) if combined is None else combined
+        self.weights.gradients = [None]
+        self.updates += 1
+        self.x, self.moved = self.x + step, self.moved + step

@@ -1,0 +1,274 @@
+"""Whole jobs on a virtual clock, made of the very objects that real jobs run.
+
+    Director, GroupScheduler, work queue      real, behind lines that delay, break and come back
+    replicas, mixers, dialogues, ticket book  real, in tasks instead of threads
+    programs, executor, stragglers            real; forwards and backwards take virtual time
+    weights                                   a few numbers, which every update moves elsewhere on every replica
+
+What happens to the job (losses, freezes, cut lines) is told beforehand, so that a run is the same whenever it is made.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Literal, NamedTuple
+
+from torch import Tensor
+
+from pipeline.coordination.groups.scheduler import GroupScheduler
+from pipeline.coordination.rpc.messages import JobRules, SuspectServer
+from pipeline.coordination.rpc.serializer import AS_TEXT, Speech
+from pipeline.core.actions import Handlers
+from pipeline.core.peers import SERVERS, is_server
+from pipeline.core.stateless_rng import draw
+from pipeline.data.epochs import Calendar, Segments
+from pipeline.data.sampler import Plan
+from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.placement import Place
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
+from pipeline.simulation.events.engine import Engine, Machine
+from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.nccl import VirtualNccl
+from pipeline.simulation.events.p2p import VirtualMesh, Wires
+from pipeline.simulation.events.parameter_server import VirtualServers
+from pipeline.simulation.events.transport import Pipe
+from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.simulation.fuzz.invariants import CheckedScheduler
+from pipeline.sync.protocol import Synchroniser
+
+Watched = Callable[[Place, Handlers], Handlers]
+
+
+class Fate(NamedTuple):
+    """What happens to a pipeline, or to one of its stages' line to the coordinator, and for how long.
+
+    killed: its processes end; started again after `seconds`, if that is finite. frozen: they stand still. cut: the line
+    of one stage breaks, with all that is under way on it, and there is a new one. `pipeline` may be a server, too
+    (`pipeline.core.peers`); it is spared while another is lost, for that one has the only copy of something.
+    """
+
+    at: float
+    kind: Literal["killed", "frozen", "cut"]
+    pipeline: int
+    stage: int
+    seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class VirtualJob:
+    """What is trained by whom, how fast, and what happens meanwhile; times are in seconds.
+
+    stages: rows of the layout, each a worker, which holds `stages_per_worker` stages of the model. team: pipelines that
+    do every ticket together. ordered: transfers between stages follow NCCL's rules. replica_transport: "tcp" or "nccl".
+    """
+
+    sync: Callable[[], Synchroniser]
+    stages: int = 1
+    stages_per_worker: int = 1
+    pipelines: int = 2
+    team: int = 1
+    servers: int = 1
+    server_replicas: int = 1
+    numbers: Callable[[int, int, int], FewNumbers] = lambda *place: FewNumbers(*place)  # (seed, stage, pipeline)
+    schedule: str = "pipedream"
+    microbatches: int = 1
+    samples: int = 48
+    batch_size: int = 2
+    epochs: int = 2
+    accumulate: int = 1
+    checkpoint_every: int | None = None
+    forward_s: float = 0.001
+    backward_s: float = 0.002
+    hetero: Slowdowns = field(default_factory=Slowdowns)
+    rules: Mapping[str, Any] = field(default_factory=dict)  # of the coordinator, beside what the synchroniser says
+    delay_s: float = 0.0  # messages are on their way for up to so long
+    fates: tuple[Fate, ...] = ()
+    norm: bool = False
+    ordered: bool = False
+    replica_transport: str = "tcp"
+    seed: int = 0
+    timeout_s: float = 60.0
+
+    def shape(self, **more: Any) -> Shape:
+        """What its programs are made for, but for what the synchroniser says."""
+        return Shape(
+            stages=self.stages * self.stages_per_worker,
+            stages_per_worker=self.stages_per_worker,
+            microbatches=self.microbatches,
+            accumulate=self.accumulate,
+            norm=self.norm,
+            ordered=self.ordered,
+            **more,
+        )
+
+
+class JobRun:
+    """A job from its first hello to the end of everybody, and what was seen of it.
+
+    Attributes:
+        done: how often each ticket was trained. means: segment, stage -> weights after its average, of everybody.
+        scheduler: who decides on groups, since the first worker has come; `schedulers` makes it.
+        watched: makes of a worker's handlers those that it uses.
+    """
+
+    speech: Speech = AS_TEXT  # how workers and the coordinator talk
+    coordinator_class: type[VirtualCoordinator] = VirtualCoordinator
+    client_class: type[VirtualClient] = VirtualClient
+
+    def __init__(
+        self,
+        job: VirtualJob,
+        schedulers: Callable[..., GroupScheduler] = CheckedScheduler,
+        watched: Watched = lambda place, handlers: handlers,
+    ) -> None:
+        self.job, self.engine, self._schedulers, self.watched = job, Engine(), schedulers, watched
+        sync = job.sync()
+        servers = job.servers if sync.uses_servers else 0
+        self.rules = JobRules(
+            **{
+                "stages": job.stages,
+                "pipelines": job.pipelines,
+                "policy": "partial" if sync.partners == "none" else sync.partners,
+                "even": sync.even,
+                "team": job.team,
+                "seed": job.seed,
+                "wait": "adaptive" if sync.timing == "blocking" else "hidden",
+                "heartbeat_timeout_s": 0.5,
+                "hosts": tuple(("host",) * job.pipelines for _ in range(job.stages)),
+                "servers": servers,
+                "server_replicas": job.server_replicas,
+                **job.rules,
+            }
+        )
+        self.plan = Plan(size=job.samples, batch_size=job.batch_size, microbatches=job.microbatches, seed=job.seed)
+        apart = job.pipelines // job.team
+        whole = Plan(size=job.samples, batch_size=job.batch_size, microbatches=job.microbatches, pipelines=apart)
+        calendar = Calendar(
+            batches_per_epoch=whole.batches_per_epoch,
+            epochs=job.epochs,
+            accumulate=job.accumulate,
+            checkpoint_every=job.checkpoint_every,
+        )
+        self.segments = Segments(calendar=calendar, pipelines=apart, tickets_per_epoch=self.plan.batches_per_epoch)
+        self.wires = self._make_wires()
+        self.nccl = VirtualNccl(self.engine, self._delay_s, [])
+        self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.speech)
+        self.servers = VirtualServers(self.wires, servers, timeout_s=job.timeout_s)
+        self.workers: dict[tuple[int, int], VirtualWorker] = {}
+        self._coming = 0  # pipelines that are to be started again
+        self.done: Counter[int] = Counter()
+        self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)
+        for pipeline in range(job.pipelines):
+            self._start(pipeline, 0)
+        for fate in job.fates:
+            self.engine.at(fate.at, partial(self._befall, fate))
+
+    def _make_scheduler(self, *values: Any, **more: Any) -> GroupScheduler:
+        self.scheduler = self._schedulers(*values, **more)
+        return self.scheduler
+
+    def _make_wires(self) -> Wires:
+        return Wires(self.engine, lambda source, to, nbytes: self._delay_s())
+
+    def _make_pipe(self, pipeline: int) -> Pipe:
+        return Pipe(self.engine, self._delay_s)
+
+    def _make_worker(self, pipeline: int, stage: int, pipe: Pipe, incarnation: int) -> VirtualWorker:
+        return VirtualWorker(self, Place(pipeline, stage, "host"), pipe, incarnation)
+
+    def make_mesh(self, machine: Machine, place: Place) -> VirtualMesh:
+        """That of a worker, which is new."""
+        return VirtualMesh(self.wires, machine, place.pipeline, machine.name, timeout_s=self.job.timeout_s)
+
+    def _delay_s(self) -> float:
+        return self.job.delay_s * (draw(self.job.seed, self.engine.count) % 1000) / 1000
+
+    def run(self, until: float = 1000.0) -> JobRun:
+        """To the end, or until that time, at which nothing can come of it any more."""
+        self.engine.run(until)
+        return self
+
+    def ended(self) -> None:
+        """Somebody has; when all have, and nobody is to come back, nothing more is of interest."""
+        if not self.unfinished() and not self._coming:
+            self.engine.stop()
+
+    # --- what happens to it
+
+    def _start(self, pipeline: int, incarnation: int) -> None:
+        pipe = self._make_pipe(pipeline)
+        for stage in range(self.job.stages):
+            self.workers[pipeline, stage] = self._make_worker(pipeline, stage, pipe, incarnation)
+
+    def _of(self, pipeline: int) -> list[VirtualWorker]:
+        return [self.workers[pipeline, stage] for stage in range(self.job.stages)]
+
+    def _befall(self, fate: Fate) -> None:
+        if is_server(fate.pipeline):
+            if self._all_copies_count():
+                self.servers.befall(fate.pipeline - SERVERS, fate.kind, fate.seconds)
+            return
+        workers = self._of(fate.pipeline)
+        if any(worker.ended for worker in workers) or not workers[0].machine.alive:
+            return
+        if fate.kind == "cut":
+            workers[fate.stage].client.line.cut(fate.seconds)
+        elif fate.kind == "frozen":
+            for worker in workers:
+                self.engine.freeze(worker.machine)
+                self.engine.at(self.engine.now + fate.seconds, partial(self.engine.thaw, worker.machine))
+        else:
+            self._kill(fate.pipeline, fate.seconds)
+
+    def _all_copies_count(self) -> bool:
+        """Whether one server can fail without taking the last usable copy of any weights with it.
+
+        A server that was restarted is empty until it has been filled, even if nobody has noticed its loss yet. One that
+        a worker has reported is about to be declared lost.
+        """
+        if not self.servers.all_well or self.coordinator.director.lost_servers:
+            return False
+        running = [worker for worker in self.workers.values() if worker.machine.alive and not worker.ended]
+        return all(
+            worker.assembly.keepers == self.servers.addresses and not worker.client.awaits(SuspectServer)
+            for worker in running
+        )
+
+    def _kill(self, pipeline: int, seconds: float) -> None:
+        """As the launcher does: the whole pipeline, and the coordinator is told."""
+        workers, now = self._of(pipeline), self.engine.now
+        incarnation = workers[0].incarnation
+        for worker in workers:
+            self.engine.kill(worker.machine)
+            self.wires.broke(worker.machine.name)
+        self.engine.at(now + self._delay_s(), lambda: self.coordinator.lost(pipeline, "it was killed", incarnation))
+        if seconds < float("inf"):
+            self._coming += 1
+            self.engine.at(now + seconds, partial(self._start_again, pipeline, incarnation + 1))
+        self.ended()
+
+    def _start_again(self, pipeline: int, incarnation: int) -> None:
+        self._coming -= 1
+        self._start(pipeline, incarnation)
+
+    # --- what was seen
+
+    def stopped(self, worker: VirtualWorker, segment: int) -> None:
+        self.means[segment, worker.place.stage].append(worker.numbers.read())
+
+    def footprint(self) -> object:
+        """What is the same whenever this job is run: all that happened, when it ended, and the weights of everybody."""
+        weights = [worker.numbers.x.tolist() for worker in self.workers.values()]
+        return self.engine.count, self.engine.now, weights, sorted(self.done.items())
+
+    def unfinished(self) -> list[str]:
+        """Who lives and has not ended, and where it stands."""
+        return [
+            f"{worker.machine.name} is {worker.position}"
+            for worker in self.workers.values()
+            if worker.machine.alive and not worker.ended
+        ]

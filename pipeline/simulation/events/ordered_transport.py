@@ -1,0 +1,113 @@
+"""NCCL's rules for the transfers of a pipeline, on the virtual clock.
+
+A send only queues. An exchange blocks until the peer is at its own, and its messages are then in flight for a while.
+Where replicas mix over NCCL too, no transfer may be in flight when a worker asks for its group, and none may be
+launched until that round has ended.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from concurrent.futures import Future
+from dataclasses import replace
+from typing import Any
+
+from pipeline.core.peers import Group
+from pipeline.replicas.mixers import FlatWeights, Mixer
+from pipeline.replicas.sync_driver import Contacts, Groups
+from pipeline.simulation.events.transport import Pipe, PipeEnd
+from pipeline.sync.protocol import Synchroniser
+from pipeline.transport.protocol import HOST_CHANNELS, Tensors
+
+
+class OrderedPipeEnd(PipeEnd):
+    """The `Transport` of one worker; it raises RuntimeError when a rule is broken."""
+
+    def __init__(self, pipe: Pipe, worker: int) -> None:
+        super().__init__(pipe, worker)
+        self._queued = defaultdict[int, list[tuple[str, int, Tensors]]](list)
+        self._launched = Counter[tuple[int, str]]()  # receives that have not been used yet
+        self._complete_at = 0.0
+        self._offer = (False, False)  # (sends, receives) of the exchange at which it stands
+        self._in_round = False
+
+    def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
+        if channel in HOST_CHANNELS:
+            super().send(to, channel, microbatch, tensors)
+        else:
+            self._queued[to].append((channel, microbatch, tensors))
+
+    def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
+        if self._in_round:
+            raise RuntimeError(f"worker {self._worker} launches a pipeline transfer during a round of its replicas")
+        self._offer, waiting = (sends, receives), self._pipe.at_exchange
+        if (peer, self._worker) not in waiting:
+            met = self._pipe.engine.future()
+            waiting[self._worker, peer] = self, met
+            met.result()
+            return
+        other, met = waiting.pop((peer, self._worker))
+        if other._offer != (receives, sends):
+            raise RuntimeError(f"workers {self._worker} and {peer} are at exchanges that do not match")
+        self._launch(other)
+        other._launch(self)
+        met.set_result(None)
+
+    def _launch(self, to: OrderedPipeEnd) -> None:
+        sends, _ = self._offer
+        for channel, microbatch, tensors in self._queued.pop(to._worker, []) if sends else []:
+            edge = self._worker, to._worker, channel
+            self._pipe.put(edge, (microbatch, tensors))
+            to._launched[self._worker, channel] += 1
+            for end in (self, to):
+                end._complete_at = max(end._complete_at, self._pipe.free_at[edge])
+
+    def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
+        if channel not in HOST_CHANNELS:
+            if not self._launched[source, channel]:
+                raise RuntimeError(f"worker {self._worker} needs {channel} {microbatch}, which no exchange launched")
+            self._launched[source, channel] -= 1
+        return super().recv(source, channel, microbatch)
+
+    def settle(self) -> None:
+        while self._complete_at > self._pipe.engine.now:
+            self._pipe.engine.busy_until(self._complete_at)
+
+    def flush(self) -> None:
+        self.settle()
+
+    def begin_round(self) -> None:
+        if self._complete_at > self._pipe.engine.now:
+            raise RuntimeError(f"worker {self._worker} asks for its group while a pipeline transfer is in flight")
+        self._in_round = True
+
+    def end_round(self) -> None:
+        self._in_round = False
+
+
+class _ObservedGroups:
+    """`Groups` that tell the transport when a group is asked for."""
+
+    def __init__(self, groups: Groups, transport: OrderedPipeEnd) -> None:
+        self._groups, self._transport = groups, transport
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._groups, name)
+
+    def ready(self, step: int, scope: str = "") -> Future[Group]:
+        self._transport.begin_round()
+        return self._groups.ready(step, scope)
+
+
+class CheckedMixer(Mixer):
+    """A mixer that tells `transport` where its rounds begin and end."""
+
+    def __init__(
+        self, weights: FlatWeights, sync: Synchroniser, contacts: Contacts, *, transport: OrderedPipeEnd, **more: Any
+    ) -> None:
+        super().__init__(weights, sync, replace(contacts, groups=_ObservedGroups(contacts.groups, transport)), **more)
+        self._transport = transport
+
+    def mix(self) -> None:
+        super().mix()
+        self._transport.end_round()

@@ -1,0 +1,234 @@
+"""Replicas that talk on a virtual clock: the real averages, exchanges and mailboxes over wires that are not there.
+
+replica 0 ── frame ──► .......... latency, bytes / bandwidth .......... ──► mailbox of replica 1
+                                              a dead machine answers no more: its connections break
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.core.peers import Peer, named
+from pipeline.errors import GroupBroken, PeerLost
+from pipeline.replicas.p2p import frames
+from pipeline.replicas.p2p.communicator import PeerLine, Pieces, Talking
+from pipeline.replicas.p2p.frames import FrameKind, Header, Sent
+from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
+from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
+
+Frame = tuple[Header, bytes]
+
+
+class Wires:
+    """Everybody's addresses, and how long frames are on their way.
+
+    Args:
+        delay_s: (from, to, bytes) -> seconds.
+    """
+
+    def __init__(
+        self, engine: Engine, delay_s: Callable[[str, str, int], float] = lambda source, to, nbytes: 0.0
+    ) -> None:
+        self.engine, self._delay_s = engine, delay_s
+        self.listeners: dict[str, VirtualMesh] = {}
+        self._free_at: dict[tuple[str, str], float] = {}
+
+    def carry(self, source: str, to: str, nbytes: int, arrive: Callable[[], object]) -> None:
+        """Calls `arrive` when so many bytes have come; what leaves one for another arrives in order."""
+        due = max(self.engine.now + self._delay_s(source, to, nbytes), self._free_at.get((source, to), 0.0))
+        self._free_at[source, to] = due
+        self.engine.at(due, arrive)
+
+    def broke(self, address: str) -> None:
+        """Whoever was there is dead: its connections end, which the others notice when word of it arrives."""
+        gone = self.listeners.pop(address)
+        for other in self.listeners.values():
+            if other.knows(gone):
+                self.carry(address, other.address, 0, lambda other=other: other.broken(gone))  # type: ignore[misc]
+
+
+class VirtualMesh(Talking):
+    """One replica's end, of the stage that it is of.
+
+    Args:
+        address: where the others reach it; used once.
+        on_broken: as for `replicas.mesh.mesh.Mesh`.
+    """
+
+    def __init__(
+        self,
+        wires: Wires,
+        machine: Machine,
+        pipeline: int,
+        address: str,
+        *,
+        timeout_s: float,
+        on_broken: Callable[[int], object] = lambda pipeline: None,
+    ) -> None:
+        engine = wires.engine
+        mailbox = Mailbox(pipeline, changed=VirtualCondition(engine), now=engine.time)
+        super().__init__(pipeline, mailbox, timeout_s=timeout_s, now=engine.time)
+        self._wires, self._machine, self.address, self.on_broken = wires, machine, address, on_broken
+        self._peers: Mapping[int, str] = {}
+        self._first: dict[str, tuple[int, int]] = {}  # address -> both generations when it was first heard of
+        self._met: dict[str, tuple[int, int]] = {}  # and those of the last frame from there
+        self._asked: dict[Future[Frame], str] = {}  # questions that wait, and whom they went to
+        wires.listeners[address] = self
+
+    def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
+        """Replaces who lives, where they listen, and the generations below which nothing counts any more."""
+        self._mailbox.update(peers.keys(), generations, own_generation)
+        before, self._peers = self._peers, peers
+        for peer, address in before.items():
+            if peers.get(peer) != address:
+                self._fail([future for future, to in self._asked.items() if to == address], peer)
+        for pipeline, address in peers.items():
+            self._first.setdefault(address, (generations.get(pipeline, 0), own_generation))
+
+    def lost(self, pipeline: int, generation: int | None = None) -> None:
+        """Ends every wait for this pipeline, until `set_peers` names it again."""
+        self._mailbox.lose(pipeline, before=generation)
+        self._fail([future for future, to in self._asked.items() if to == self._peers.get(pipeline)], pipeline)
+
+    def connect(self) -> None:
+        """There is nothing to make."""
+
+    def _fail(self, asked: Sequence[Future[Frame]], pipeline: int, cause: OSError | None = None) -> None:
+        for future in asked:
+            if self._asked.pop(future, None) is not None:
+                broken = GroupBroken(pipeline)
+                broken.__cause__ = cause
+                future.set_exception(broken)
+
+    # --- out
+
+    def send(self, peer: Peer, header: Header, *payload: frames.View | bytes) -> None:
+        address = self._peers.get(peer)
+        if address is None or self._mailbox.is_gone(peer):
+            return
+        data = b"".join(payload)
+        self.sent = self.sent.and_then(Sent(len(data), frames.tensor_bytes(payload)))
+        self._wires.carry(self.address, address, len(data), lambda: self._arrive(address, header, data))
+
+    def _arrive(self, address: str, header: Header, data: bytes) -> None:
+        there = self._wires.listeners.get(address)
+        if there is not None:
+            there.hear(self.address, header, data)
+
+    def is_cut(self, peer: Peer) -> bool:
+        return self._peers.get(peer) not in (None, *self._wires.listeners)
+
+    @contextmanager
+    def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[PeerLine]:
+        if self._mailbox.is_gone(peer) or peer not in self._peers:
+            raise GroupBroken(peer)
+        yield VirtualPeerLine(self, peer, self._peers[peer], within_s)
+
+    @contextmanager
+    def _line_at(self, peer: Peer, address: str) -> Iterator[PeerLine]:
+        yield VirtualPeerLine(self, peer, address)
+
+    def question(
+        self, peer: Peer, address: str, header: Header, payload: Pieces, within_s: float | None = None
+    ) -> Future[Frame]:
+        """Sends a question; the answer that will come, if it does within so long."""
+        future: Future[Frame] = self._wires.engine.future()
+        data = b"".join(payload)
+        self.sent = self.sent.and_then(Sent(len(data), frames.tensor_bytes(payload)))
+        self._asked[future] = address
+
+        def ask() -> None:
+            there = self._wires.listeners.get(address)
+            if there is None:
+                self._fail([future], peer, ConnectionRefusedError(address))
+            else:
+                there.serve_one(self, future, header, data)
+
+        self._wires.carry(self.address, address, len(data), ask)
+        if within_s is not None:
+            self._wires.engine.at(self.now() + within_s, lambda: self._expire(future, peer), self._machine)
+        return future
+
+    def _expire(self, future: Future[Frame], peer: Peer) -> None:
+        if self._asked.pop(future, None) is not None:
+            future.set_exception(PeerLost(f"{named(peer)} did not answer in time"))
+
+    def answered(self, future: Future[Frame], frame: Frame) -> None:
+        """An answer has come, unless nobody waits for it any more."""
+        if self._asked.pop(future, None) is not None:
+            future.set_result(frame)
+
+    # --- in, on this machine
+
+    def hear(self, source: str, header: Header, data: bytes) -> None:
+        """A frame of a round."""
+
+        def take() -> None:
+            self._met[source] = (header.generation, self._mailbox.generation)
+            if header.kind == FrameKind.PART:
+                key = PartKey(header.sender, header.round, header.part, header.stream)
+                self._mailbox.put(key, _memory(data), header.generation)
+            else:
+                self._mailbox.put_gave_up(header.sender, header.round, header.part, header.stream)
+
+        self._wires.engine.at(self._wires.engine.now, take, self._machine)
+
+    def serve_one(self, asker: VirtualMesh, future: Future[Frame], header: Header, data: bytes) -> None:
+        """A question, answered by a task of its own, as by a thread of the real mesh."""
+
+        def reply() -> None:
+            head, payload = self._reply_to(header, None if header.kind == FrameKind.STATE else _memory(data))
+            came = b"".join(payload)
+            self.sent = self.sent.and_then(Sent(len(came), frames.tensor_bytes(payload)))
+            self._wires.carry(self.address, asker.address, len(came), lambda: asker.answered(future, (head, came)))
+
+        self._wires.engine.spawn(self._machine, reply)
+
+    def knows(self, other: VirtualMesh) -> bool:
+        """Whether there is a connection to it."""
+        return (
+            other.address in self._met or other.address in self._peers.values() or other.address in self._asked.values()
+        )
+
+    def broken(self, other: VirtualMesh) -> None:
+        """Its connections have ended without a goodbye."""
+
+        def notice() -> None:
+            self._fail([future for future, to in self._asked.items() if to == other.address], other.pipeline)
+            theirs, own = self._met.get(other.address) or self._first.get(other.address, (0, 0))
+            if self._mailbox.cut(other.pipeline, theirs, own):
+                self.on_broken(other.pipeline)
+
+        self._wires.engine.at(self._wires.engine.now, notice, self._machine)
+
+
+class VirtualPeerLine:
+    """`talking.PeerLine` on which nothing waits for its sending."""
+
+    def __init__(self, mesh: VirtualMesh, peer: Peer, address: str, within_s: float | None = None) -> None:
+        self._mesh, self._peer, self._address, self._within_s = mesh, peer, address, within_s
+        self._asked: deque[Future[Frame]] = deque()
+
+    def ask(self, header: Header, questions: Iterable[Pieces], *, beside: bool) -> None:
+        for question in questions:
+            self._asked.append(self._mesh.question(self._peer, self._address, header, question, self._within_s))
+
+    def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:
+        """They come anyway."""
+
+    def answer(self, take: Callable[[int], Any]) -> tuple[int, Any]:
+        head, came = self._asked.popleft().result()
+        memory = take(len(came))
+        (frames.view_of(memory) if isinstance(memory, Tensor) else memoryview(memory))[:] = came
+        return head.kind, memory
+
+
+def _memory(data: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)

@@ -1,0 +1,62 @@
+"""Servers on a virtual clock: the real shelves, each on a machine that may die or stand still."""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+from typing import Literal
+
+from pipeline.core.peers import Peer, server
+from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.simulation.events.engine import Machine
+from pipeline.simulation.events.p2p import VirtualMesh, Wires
+
+
+def machine_of(number: int, incarnation: int = 0) -> str:
+    """What the machine of a server is called, also on the wires."""
+    return f"server{number}.i{incarnation}"
+
+
+class VirtualServers:
+    """So many, which workers reach over the wires.
+
+    Attributes:
+        stores: what each keeps. addresses: where each listens, or did last.
+    """
+
+    def __init__(self, wires: Wires, count: int, *, timeout_s: float) -> None:
+        self._wires, self._timeout_s = wires, timeout_s
+        self.alive: dict[str, Store] = {}  # by address
+        self.stores = [Store() for _ in range(count)]
+        self._machines = [Machine("") for _ in range(count)]
+        self.addresses: dict[Peer, str] = {}
+        for number in range(count):
+            self._start(number, 0)
+
+    def _start(self, number: int, incarnation: int) -> None:
+        store, machine = Store(), Machine(machine_of(number, incarnation))
+        mesh = VirtualMesh(self._wires, machine, server(number), machine.name, timeout_s=self._timeout_s)
+        serve(mesh, store)
+        self.stores[number], self._machines[number], self.addresses[server(number)] = store, machine, mesh.address
+        self.alive[mesh.address] = store
+
+    @property
+    def all_well(self) -> bool:
+        """Whether none is dead or stands still."""
+        return all(machine.alive and not machine.frozen for machine in self._machines)
+
+    def befall(self, number: int, kind: Literal["killed", "frozen", "cut"], seconds: float) -> None:
+        """Kills one, and starts it again after so long, or lets it stand still; there is no line to cut."""
+        machine, engine = self._machines[number], self._wires.engine
+        if not machine.alive:
+            return
+        if kind == "killed":
+            engine.kill(machine)
+            self._wires.broke(machine.name)
+            del self.alive[machine.name]
+            if seconds < inf:
+                incarnation = int(machine.name.rpartition("i")[2]) + 1
+                engine.at(engine.now + seconds, partial(self._start, number, incarnation))
+        elif kind == "frozen":
+            engine.freeze(machine)
+            engine.at(engine.now + seconds, partial(engine.thaw, machine))

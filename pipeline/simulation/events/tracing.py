@@ -1,0 +1,73 @@
+"""Jobs on a virtual clock that leave behind what real ones leave under --trace."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.trace import Recorder
+from pipeline.placement import Place
+from pipeline.report.summary import RankReport
+from pipeline.simulation.events.job import JobRun, VirtualJob
+from pipeline.timelines.recording import Recording, write_recording
+
+AnyRun = TypeVar("AnyRun", bound=JobRun)
+ACTIONS = 100_000  # that are kept of a worker
+
+
+def record_job(job: VirtualJob, folder: str | Path, *, until: float = 1000.0) -> JobRun:
+    """Runs a job, to that time at most."""
+    return recording(folder, partial(JobRun, job), until=until)
+
+
+def recording(
+    folder: str | Path, make: Callable[..., AnyRun], *, until: float, settings: Mapping[str, Any] | None = None
+) -> AnyRun:
+    """Makes a job and runs it; files are in virtual seconds, and of a worker's last life if it had several."""
+    recorders: dict[Place, Recorder] = {}
+
+    def watched(place: Place, handlers: Handlers) -> Handlers:
+        recorders[place] = Recorder(pipeline=place.pipeline, stage=place.stage, steps=1, actions=ACTIONS)
+        return recorded(handlers, recorders[place], now=lambda: run.engine.now)
+
+    run = make(watched=watched)
+    run.run(until)
+    for place, recorder in recorders.items():
+        write_recording(folder, Recording(_report(run.job, place, recorder), settings=settings))
+    return run
+
+
+def recorded(handlers: Handlers, recorder: Recorder, *, now: Callable[[], float]) -> Handlers:
+    """The same handlers, whose actions become spans; a step ends with its update."""
+
+    def timed(handler: Callable[[Action], object]) -> Callable[[Action], object]:
+        def act(action: Action) -> None:
+            start = now()
+            handler(action)
+            recorder.record(action, start, now())
+            if action.op is Op.UPDATE:
+                recorder.end_step()
+
+        return act
+
+    return {op: timed(handler) for op, handler in handlers.items()}
+
+
+def _report(job: VirtualJob, place: Place, recorder: Recorder) -> RankReport:
+    spans = tuple(recorder.spans())
+    return RankReport(
+        rank=place.pipeline * job.stages + place.stage,
+        host=place.host,
+        device="virtual",
+        pipeline=place.pipeline,
+        stage=place.stage,
+        samples=0,
+        seconds=spans[-1].end - spans[0].start if spans else 0.0,
+        versions=0,
+        peak_bytes=0,
+        bytes_sent=0,
+        spans=spans,
+    )

@@ -1,0 +1,73 @@
+"""The messages between the workers of one pipeline on a virtual clock."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable
+from typing import Any
+
+from pipeline.errors import PeerLost
+from pipeline.simulation.events.engine import Engine, VirtualTask, current_task
+from pipeline.transport.protocol import Tensors, Unbuffered
+
+Edge = tuple[int, int, str]  # source, destination, channel
+
+
+class Pipe:
+    """The messages between the workers of one pipeline, in one life of it."""
+
+    def __init__(self, engine: Engine, delay_s: Callable[[], float]) -> None:
+        self.engine, self.delay_s = engine, delay_s
+        self.queues: defaultdict[Edge, deque[tuple[int, Tensors]]] = defaultdict(deque)
+        self.waiting: dict[Edge, VirtualTask] = {}
+        self.free_at: defaultdict[Edge, float] = defaultdict(float)
+        self.at_exchange: dict[tuple[int, int], Any] = {}  # (worker, peer) -> who waits there (`ordered_pipe.py`)
+
+    def due(self, edge: Edge) -> float:
+        """When a message that leaves now arrives."""
+        return self.engine.now + self.delay_s()
+
+    def put(self, edge: Edge, message: tuple[int, Tensors]) -> None:
+        """It leaves now."""
+
+        def arrive() -> None:
+            self.queues[edge].append(message)
+            if edge in self.waiting:
+                self.engine.wake(self.waiting.pop(edge))
+
+        self.free_at[edge] = max(self.due(edge), self.free_at[edge])
+        self.engine.at(self.free_at[edge], arrive)
+
+    def take(self, edge: Edge) -> tuple[int, Tensors]:
+        """The next one, when it has come."""
+        while not self.queues[edge]:
+            self.waiting[edge] = current_task()
+            self.engine.pause()
+        return self.queues[edge].popleft()
+
+
+class PipeEnd(Unbuffered):
+    """`Transport` of one worker."""
+
+    bytes_sent = 0
+
+    def __init__(self, pipe: Pipe, worker: int) -> None:
+        self._pipe, self._worker = pipe, worker
+
+    def post(self, source: int, channel: str, microbatch: int) -> None:
+        return None
+
+    def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
+        self._pipe.put((self._worker, to, channel), (microbatch, tensors))
+
+    def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
+        number, tensors = self._pipe.take((source, self._worker, channel))
+        if number != microbatch:
+            raise PeerLost(f"worker {self._worker} expected {channel} {microbatch} from {source}, got {number}")
+        return tensors
+
+    def flush(self) -> None:
+        return None
+
+    def close(self) -> None:
+        return None

@@ -1,0 +1,353 @@
+"""A process of a job on a virtual clock: it holds the weights, does the work, and lives through the job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from pipeline.coordination.rpc.errors import JobOver
+from pipeline.coordination.rpc.messages import Hello
+from pipeline.core.actions import Handlers, Op
+from pipeline.core.peers import server
+from pipeline.data.batch_assignment import Work
+from pipeline.data.batch_dispatch import TicketBook
+from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
+from pipeline.hetero.emulator.device import EmulatedDevice
+from pipeline.hetero.straggler import Straggler, slowed
+from pipeline.placement import Place
+from pipeline.replicas.background import AtOnce, Background
+from pipeline.replicas.carrier import mixes_on_device
+from pipeline.replicas.consensus_distance import ConsensusProbe
+from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.elastic_group import Assembly
+from pipeline.replicas.loop import Replicas, go_through
+from pipeline.replicas.mixers import Mixer, NothingToMix
+from pipeline.replicas.nccl.carrier import NcclCarrier
+from pipeline.replicas.parameter_server import sharding
+from pipeline.replicas.parameter_server.health_check import watch
+from pipeline.replicas.parameter_server.recovery import Returns
+from pipeline.replicas.reducer import DialogueReducer
+from pipeline.report.event_log import Diary
+from pipeline.schedules.orders import Program, schedule_of
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import program
+from pipeline.simulation.events.engine import Engine, Machine
+from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.nccl import VirtualPair
+from pipeline.simulation.events.ordered_transport import CheckedMixer, OrderedPipeEnd
+from pipeline.simulation.events.transport import Pipe, PipeEnd
+from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_of
+from pipeline.sync.protocol import Synchroniser, begin_anew, pushes_early
+
+if TYPE_CHECKING:
+    from pipeline.simulation.events.job import JobRun
+
+
+class VirtualClock:
+    """The engine's time, for devices and stragglers."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def now(self) -> float:
+        return self._engine.now
+
+    def wait(self, seconds: float) -> None:
+        if seconds > 0:
+            self._engine.sleep(seconds)
+
+    def wait_until(self, moment: float) -> None:
+        self.wait(moment - self._engine.now)
+
+
+class InBackground:
+    """`replicas.background.Background` as a task of its own machine."""
+
+    def __init__(self, engine: Engine, machine: Machine) -> None:
+        self._engine, self._machine = engine, machine
+
+    def start(self, work: Callable[[], None]) -> Any:
+        done = self._engine.future()
+
+        def carry_out() -> None:
+            try:
+                work()
+            except Exception as error:
+                done.set_exception(error)
+            else:
+                done.set_result(None)
+
+        self._engine.spawn(self._machine, carry_out)
+        return done
+
+    def close(self) -> None:
+        return None
+
+
+class SentEarly:
+    """`replicas.early_gradients.EarlyGradients` whose gradients are all there when the last backward begins."""
+
+    def __init__(self, numbers: FewNumbers, background: Background, send: Callable[[Tensor, int], None]) -> None:
+        self._numbers, self._background, self._send = numbers, background, send
+        self._flat = numbers.joined({})
+        self._under_way: Any = None
+
+    def open(self) -> None:
+        self._flat = self._numbers.joined({})
+        self._under_way = self._background.start(lambda: self._send(self._flat, 0))
+
+    def finish(self) -> Tensor:
+        self.wait()
+        return self._flat
+
+    def wait(self) -> None:
+        self._under_way.result()
+
+
+class VirtualWorker:
+    """One process of an elastic job."""
+
+    executor_class = Executor
+    replicas: Replicas
+    mixer: Mixer | NothingToMix
+
+    def __init__(self, run: JobRun, place: Place, pipe: Pipe, incarnation: int) -> None:
+        self.run, self.job, self.place, self.incarnation = run, run.job, place, incarnation
+        self.machine = Machine(f"p{place.pipeline}.s{place.stage}.i{incarnation}")
+        self.numbers = self._make_numbers()
+        self.pipe, self.transport = pipe, (OrderedPipeEnd if run.job.ordered else PipeEnd)(pipe, place.stage)
+        self.ended = ""  # how its life has ended
+        self.position = "saying hello"
+        self.ends: dict[int, int | None] = {}  # segment -> the first batch that was not of it
+        self._find_others()
+        run.engine.spawn(self.machine, self.live)
+
+    def _make_numbers(self) -> FewNumbers:
+        return self.job.numbers(self.job.seed, self.place.stage, self.place.pipeline)
+
+    def _find_others(self) -> None:
+        """The ways to the coordinator and to other replicas."""
+        run, job, place = self.run, self.job, self.place
+        mesh = run.make_mesh(self.machine, place)
+        self.assembly = Assembly(
+            mesh,  # type: ignore[arg-type]
+            stage=place.stage,
+            pipeline=place.pipeline,
+            stages=job.stages,
+            diary=Diary(None),
+        )
+        hello = Hello(place.stage, place.pipeline, self.incarnation, mesh.address, job.timeout_s, run.rules)
+        self.client = run.client_class(
+            run.coordinator,
+            self.machine,
+            hello,
+            on_lost=self.assembly.on_lost,
+            on_joined=self.assembly.on_joined,
+            on_server=self.assembly.on_server,
+        )
+        self.assembly.client = self.client
+        self.assembly.servers, self.assembly.copies = dict(run.servers.addresses), job.server_replicas
+        self.assembly.shares = sharding.even(len(run.servers.stores) or 1)
+        mesh.on_broken = self.client.suspect
+
+    # --- its life
+
+    def live(self) -> None:
+        try:
+            welcome = self.client.hello()
+            self.assembly.tell_mesh()
+            if self.job.server_replicas > 1:
+                self._watch_servers()
+            self._build(late=welcome.late)
+            go_through(self.replicas, self, self, segments=len(self.run.segments.stops))
+            self.ended = "finished"
+        except JobOver:
+            self.ended = "the job was over"
+        except (CoordinatorLost, TooFewReplicas) as error:
+            self.ended = f"{type(error).__name__}: {error}"
+        self.position = self.ended
+        self.client.bye()
+        self.run.ended()
+
+    def _watch_servers(self) -> None:
+        engine, limit_s = self.run.engine, self.run.rules.heartbeat_timeout_s
+        returns = Returns(self.assembly, lambda number: self.run.servers.addresses[server(number)])
+        self.assembly.fill_servers = returns.fill
+
+        def pause(seconds: float) -> bool:
+            engine.sleep(seconds)
+            return bool(self.ended)
+
+        for number in range(len(self.run.servers.stores)):
+            watching = partial(watch, self.assembly.mesh, returns, number, limit_s=limit_s, pause=pause)
+            engine.spawn(self.machine, watching)
+
+    def _build(self, *, late: bool) -> None:
+        job, run, engine = self.job, self.run, self.run.engine
+        self.sync = sync = self._make_sync()
+        contacts = self.assembly.contacts
+        self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NothingToMix()
+        self.book = TicketBook(
+            self.client,
+            self.transport,
+            stage=self.place.stage,
+            stages=job.stages,
+            accumulate=job.accumulate,
+        )
+        self.replicas = ElasticReplicas(
+            self.assembly,
+            late=late,
+            segments=run.segments,
+            plan=run.plan,
+            book=self.book,
+            sync=sync,
+            reducer=self._make_reducer() if "gradients" in sync.acts_on else NoReducer(),
+            mixer=self.mixer,
+            probe=ConsensusProbe(
+                self.client.gather, self.numbers.read, every=0, stages=job.stages, tell=lambda *_: None
+            ),
+            begin=lambda: begin_anew(
+                sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, contacts.standing
+            ),
+            returned=lambda: None,
+            timeout_s=job.timeout_s,
+            follows=self.place.pipeline % job.team > 0,
+            now=engine.time,
+            pause=engine.sleep,
+        )
+        shape = job.shape(
+            replicas=job.pipelines if "gradients" in sync.acts_on else 1,
+            mixing=sync.every if "parameters" in sync.acts_on else 0,
+            first_come=sync.partners == "partial" or mixes_on_device(job.replica_transport, sync),
+            paced=sync.paced,
+        )
+        self._make_executor(shape)
+
+    def _make_sync(self) -> Synchroniser:
+        return self.job.sync()
+
+    def _make_mixer(self) -> Mixer:
+        if mixes_on_device(self.job.replica_transport, self.sync):
+            return self._make_nccl_mixer()
+        blocking, engine = self.sync.timing == "blocking", self.run.engine
+        return Mixer(
+            self.numbers,
+            self.sync,
+            self.assembly.contacts,
+            guard=nullcontext(),
+            background=AtOnce() if blocking else InBackground(engine, self.machine),
+            early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
+            now=engine.time,
+        )
+
+    def _make_nccl_mixer(self) -> Mixer:
+        """The real carrier over virtual communicators, none of which fails unless its peer is lost."""
+
+        def report(reason: str) -> None:
+            raise RuntimeError(f"{self.machine.name} fell back to TCP: {reason}")
+
+        make_pair = partial(VirtualPair, self.run.nccl, self.machine)
+        carrier = NcclCarrier(self.assembly.mesh, self.numbers.x.device, make_pair, report=report)
+        make: Callable[..., Mixer] = Mixer
+        if isinstance(self.transport, OrderedPipeEnd):
+            make = partial(CheckedMixer, transport=self.transport)
+        return make(
+            self.numbers,
+            self.sync,
+            replace(self.assembly.contacts, carrier=carrier),
+            guard=nullcontext(),
+            background=AtOnce(),
+            now=self.run.engine.time,
+            settle=self.transport.settle,
+        )
+
+    def _make_early(self) -> Any:
+        if not self.sync.sends_early:
+            return None
+        return partial(SentEarly, self.numbers, InBackground(self.run.engine, self.machine))
+
+    def _make_reducer(self) -> DialogueReducer:
+        numbers: Any = self.numbers
+        return DialogueReducer(
+            numbers.weights,
+            numbers,
+            self.sync,
+            self.assembly.contacts,
+            self.mixer,
+            self._make_early(),
+            now=self.run.engine.time,
+        )
+
+    def _make_executor(self, shape: Shape) -> None:
+        self.shape = shape
+        self.executor = self.executor_class(
+            self.numbers,  # type: ignore[arg-type]
+            self.transport,
+            position=self.place.stage,
+            shape=shape,
+            hooks=Hooks(inputs=lambda microbatch: (), targets=lambda microbatch: ((), None), updated=self._updated),
+            reducer=self.replicas.reducer,
+            mixer=self.mixer,
+            wrap=self._timed,
+            look_ahead=look_ahead_of(self.job.stages),
+        )
+
+    def _timed(self, handlers: Handlers) -> Handlers:
+        clock = VirtualClock(self.run.engine)
+        pace = {Op.FORWARD: self.job.forward_s, Op.BACKWARD: self.job.backward_s}
+        device = EmulatedDevice(pace, clock)
+        straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device)
+        return self.run.watched(self.place, slowed(device.wrap(handlers), straggler))
+
+    # --- its work
+
+    def execute(self, work: Work) -> None:
+        self.position = f"in segment {self.replicas.segment}"
+        self.work, self.counted = work, work.first
+        self.executor.run(self._program(self.shape.going_on(work.first, mixed=self.mixer.step), work))
+        self.position = f"at the end of segment {self.replicas.segment}"
+
+    def _program(self, shape: Shape, feed: Iterable[int]) -> Program:
+        return program(schedule_of(self.job.schedule), shape, self.place.stage, feed)
+
+    def _updated(self, microbatch: int) -> None:
+        self.replicas.updated(self.work, microbatch)
+        k = microbatch // self.job.microbatches
+        if self.place.stage == 0:
+            self.run.done.update(self.work.ticket(batch) for batch in range(self.counted, k + 1))
+        self.counted = k + 1
+
+    def stop(self, segment: int) -> None:
+        self.ends[segment] = self.book.end
+        self.run.stopped(self, segment)
+        if self.place.stage == self.job.stages - 1:
+            with suppress(Fenced, CoordinatorLost, TooFewReplicas):  # the next ticket ends the work of all stages alike
+                self.assembly.gather("sums", {"loss": 1.0}, scope="last", fold="sum")
+        self.replicas.shares()
+
+    # --- what others may ask for
+
+    def read(self) -> Tensor:
+        return self.numbers.read()
+
+    def write(self, x: Tensor) -> None:
+        self.numbers.write(x)
+
+    def give(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        return {"x": self.numbers.read(), **self.sync.state()}, {}
+
+    def take(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
+        self.numbers.write(tensors["x"])
+        self.sync.load_state({name: tensor for name, tensor in tensors.items() if name != "x"})
+        return {"x": self.numbers.x}
+
+    def recall(self) -> bool:
+        return False
+
+    def replaced(self, microbatch: int) -> None:
+        return None

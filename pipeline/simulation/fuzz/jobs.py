@@ -1,0 +1,360 @@
+"""A search for jobs that go wrong: random ones on the virtual clock, held against the laws, and made small when found.
+
+    python -m pipeline.simulation.fuzz.jobs --jobs 10000      the seeds that break a law, each with the smallest such
+    job
+    python -m pipeline.simulation.fuzz.jobs --job '{...}'     that one again, as the search has printed it
+
+The laws (`broken`): everybody who lives comes to the end; every ticket is trained, and none twice unless a pipeline was
+lost meanwhile; the stages of a pipeline end a segment at the same batch; replicas are equal after an average, and their
+mean is what all updates together make of it; those that share gradients do not part meanwhile; every server has made
+each change once that a pipeline knows of, also one that was lost and came back; the same job goes the same way again.
+A third of the jobs have sends that block, and most of those mix over NCCL, whose rules are laws too (`ordered_pipe`).
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
+from math import inf
+from typing import Any, Literal, cast
+
+import torch
+
+from pipeline.core.peers import server
+from pipeline.core.stateless_rng import draw
+from pipeline.core.topologies.topology import read_topology
+from pipeline.hetero.parse import parse_profile
+from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.parameter_server.shard_store import Made
+from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
+from pipeline.simulation.events.tracing import record_job
+from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.sync.compression.cast import Uncompressed
+from pipeline.sync.compression.low_rank import LowRank
+from pipeline.sync.compression.sign import ScaledSign
+from pipeline.sync.compression.sparsification import TopK
+from pipeline.sync.decentralized.choco import Choco
+from pipeline.sync.decentralized.d2 import D2
+from pipeline.sync.decentralized.d_psgd import DPsgd
+from pipeline.sync.decentralized.dcd_psgd import DcdPsgd
+from pipeline.sync.decentralized.deep_squeeze import DeepSqueeze
+from pipeline.sync.decentralized.motef import Motef
+from pipeline.sync.decentralized.sgp import Sgp
+from pipeline.sync.gradient.dgc import Dgc
+from pipeline.sync.gradient.ef_sgd import EfSgd
+from pipeline.sync.gradient.powersgd import PowerSgd
+from pipeline.sync.gradient.signum import Signum
+from pipeline.sync.hierarchical import in_teams
+from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
+from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.dist_sync import DistSync
+from pipeline.sync.parameter_server.hetpipe import HetPipe
+from pipeline.sync.protocol import Synchroniser
+
+AGAIN = 10  # every tenth job is run a second time
+SERVERS = 3  # where they have copies for each other
+LONGEST_S = 300.0  # virtual; any of these jobs is over long before
+SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
+    "preduce": PartialReduce,
+    "preduce, overlapped": lambda: PartialReduce(timing="background"),
+    "adpsgd": AdPsgd,
+    "adpsgd, matched": MatchedAdPsgd,
+    "local-sgd": lambda: LocalSgd(LocalSteps(local_steps=3)),
+    "local-sgd by hosts": lambda: LocalSgd(LocalSteps(local_steps=4, host_steps=2, initial_steps=3)),
+    "diloco": lambda: LocalSgd(LocalSteps(local_steps=2), Outer(DiLoCo())),
+    "hetpipe": lambda: HetPipe(ServedWeights(), checks=True),
+    "hetpipe, D = 0": lambda: HetPipe(ServedWeights(), staleness=0),
+    "hetpipe, D = 4, overlapped": lambda: HetPipe(ServedWeights(), staleness=4, length=3, timing="background"),
+}
+GOSSIPS: Mapping[str, Callable[[], Synchroniser]] = {
+    "d-psgd": lambda: DPsgd(read_topology("base-k")),
+    "choco": lambda: Choco(read_topology("ring"), ScaledSign()),
+    "dcd-psgd": lambda: DcdPsgd(read_topology("ring"), Uncompressed()),
+    "deep-squeeze": lambda: DeepSqueeze(read_topology("ring"), ScaledSign()),
+    "d2": lambda: D2(read_topology("ring")),
+    "sgp": lambda: Sgp(read_topology("one-peer-exponential")),
+    "beer": lambda: Motef(read_topology("ring"), Uncompressed(), follow=1.0),
+    "osgp": lambda: Sgp(read_topology("exponential"), overlap=2),
+}
+OF_GRADIENTS: Mapping[str, Callable[[], Synchroniser]] = {
+    "ef-sgd": lambda: EfSgd(ScaledSign()),
+    "signum": Signum,
+    "powersgd": lambda: PowerSgd(LowRank(1)),
+    "dgc": lambda: Dgc(TopK(0.5), momentum=0.9, warm_up=5),
+    "dist-sync": lambda: DistSync(ServedWeights()),
+}
+EVERY_SYNC = {**SYNCS, **GOSSIPS, **OF_GRADIENTS}
+IN_TEAMS = ("local-sgd", *GOSSIPS, *(name for name in OF_GRADIENTS if name != "dist-sync"))
+
+
+USUAL: Mapping[str, Any] = {"sync": "preduce", "hetero": "0", "samples": 40, "epochs": 1, "batch_size": 4}
+CODE = ("numbers",)  # what of a job cannot be written down
+
+
+@dataclass(frozen=True)
+class NamedSync:
+    """Makes a synchroniser; two of the same name are equal."""
+
+    name: str
+    team: int
+
+    def __call__(self) -> Synchroniser:
+        return in_teams(EVERY_SYNC[self.name](), self.team, name=self.name)
+
+
+@dataclass(frozen=True)
+class Case:
+    """A job that can be written down: what is code in it has a name."""
+
+    job: VirtualJob
+    sync: str
+    hetero: str
+
+    @classmethod
+    def of(cls, **values: Any) -> Case:
+        """With these values of a `VirtualJob`, synchroniser and slow-downs by name; the others are as `USUAL`."""
+        given = {**USUAL, **values}
+        sync = NamedSync(given["sync"], given.get("team", 1))
+        named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(given["hetero"])}
+        return cls(VirtualJob(**{**given, **named}), given["sync"], given["hetero"])
+
+    def but(self, **values: Any) -> Case:
+        """The same with other values."""
+        return Case.of(**{**self._all(), **values})
+
+    def _all(self) -> dict[str, Any]:
+        values = {field.name: getattr(self.job, field.name) for field in fields(VirtualJob) if field.name not in CODE}
+        return values | {"sync": self.sync, "hetero": self.hetero}
+
+    def unusual(self) -> dict[str, Any]:
+        """Its values that are not as usual."""
+        usual = Case.of()._all()
+        return {name: value for name, value in self._all().items() if value != usual[name]}
+
+    def text(self) -> str:
+        """As JSON."""
+        return json.dumps({"seed": self.job.seed, **self.unusual()})
+
+    @classmethod
+    def read(cls, text: str) -> Case:
+        values = json.loads(text)
+        return cls.of(**{**values, "fates": tuple(Fate(*fate) for fate in values.get("fates", ()))})
+
+
+def random_case(seed: int) -> Case:
+    """Anything that may happen to a job, more of it than would happen in a year."""
+    chance = iter(range(10_000))
+
+    def pick(*choices: Any) -> Any:
+        return choices[draw(seed, next(chance)) % len(choices)]
+
+    pipelines, stages = pick(1, 2, 2, 3, 3, 4, 5), pick(1, 1, 2, 2, 3)
+    sync = pick("preduce", "preduce", *SYNCS)
+    if draw(seed) % 4 == 0:  # a draw of its own: the other jobs stay what they are when there is more to gossip with
+        sync = list(GOSSIPS)[draw(seed, 1) % len(GOSSIPS)]
+    elif draw(seed) % 4 == 1:
+        sync = list(OF_GRADIENTS)[draw(seed, 1) % len(OF_GRADIENTS)]
+    team = 2 if sync in IN_TEAMS and draw(seed, 2) % 3 == 0 else 1  # as many of them as there would be pipelines
+    schedule = "pipedream" if sync.startswith("hetpipe") else pick("pipedream", "pipedream", "1f1b", "gpipe")
+    fates = tuple(
+        Fate(
+            pick(*range(0, 400)) / 2000,
+            pick("killed", "killed", "frozen", "cut", "cut"),
+            pick(*range(pipelines)) * team + draw(seed, 3) % team,
+            pick(*range(stages)),
+            pick(0.0, 0.001, 0.01, 0.1, 0.6, 1.2, inf),
+        )
+        for _ in range(pick(0, 0, 1, 2, 3, 5))
+    )
+    copies = 1 + (sync.startswith("hetpipe") or sync == "dist-sync") * draw(seed, 2) % 2
+    return Case.of(
+        seed=seed,
+        sync=sync,
+        stages=stages,
+        pipelines=pipelines * team,
+        team=team,
+        schedule=schedule,
+        microbatches=1 if schedule == "pipedream" else pick(1, 2, 4),
+        samples=pick(20, 40, 90, 130),
+        epochs=pick(1, 2, 3),
+        accumulate=1 if sync.startswith("hetpipe") else pick(1, 1, 2),
+        checkpoint_every=pick(None, None, 0, 1, 3),
+        hetero=pick(
+            "0", "0", "slow:pipeline=0,factor=5", "random:probability=0.1,seconds=0.02", "slow:factor=2,stage=0"
+        ),
+        delay_s=pick(0.0, 0.0, 0.0005, 0.005, 0.03),
+        rules=pick({}, {}, {"max_group": 2}, {"connect_within": 1}, {"connect_within": 3, "max_group": 2}),
+        servers=SERVERS if copies > 1 else 1,
+        server_replicas=copies,
+        ordered=draw(seed, 5) % 3 == 0,
+        replica_transport="nccl" if draw(seed, 5) % 3 == 0 and draw(seed, 6) % 3 > 0 else "tcp",
+        fates=tuple(
+            fate._replace(seconds=1.0) if fate.kind != "killed" and fate.seconds == inf else fate
+            for fate in (*fates, *(_of_a_server(seed, number) for number in range(copies > 1 and draw(seed, 3) % 6)))
+        ),
+    )
+
+
+def _of_a_server(seed: int, number: int) -> Fate:
+    at, kind, victim, lasts = (draw(seed, 4, number, what) for what in range(4))
+    kinds: tuple[Literal["killed", "frozen"], ...] = ("killed", "frozen")
+    return Fate(at % 1000 / 1000, kinds[kind % 2], server(victim % SERVERS), 0, (0.01, 0.6, 2.0)[lasts % 3])
+
+
+# --- the laws
+
+
+def broken(case: Case) -> str:
+    """Which law the job breaks, in words; "" for none."""
+    run = JobRun(case.job)
+    try:
+        run.run(LONGEST_S)
+    except Exception as error:
+        return f"an error: {type(error).__name__}: {error}"
+    complaint = next(_complaints(case, run), "")
+    if not complaint and case.job.seed % AGAIN == 0 and JobRun(case.job).run(LONGEST_S).footprint() != run.footprint():
+        return "it goes another way the second time"
+    return complaint
+
+
+def _complaints(case: Case, run: JobRun) -> Iterator[str]:
+    if run.unfinished():
+        yield f"stuck: {'; '.join(run.unfinished())}"
+        return
+    workers = run.workers.values()
+    losses = any(worker.assembly.lost for worker in workers) or any(fate.kind != "cut" for fate in case.job.fates)
+    if run.coordinator.director.stopped:
+        return  # all were lost at the same time, and nobody can be copied
+    for worker in workers:
+        if worker.machine.alive and worker.ended not in ("finished", "the job was over"):
+            yield f"{worker.machine.name} ended with {worker.ended}"
+    tickets = run.segments.tickets(len(run.segments.stops) - 1)[1]
+    missing = [ticket for ticket in range(tickets) if not run.done[ticket]]
+    if missing and not losses:
+        yield f"nobody trained tickets {missing}"
+    twice = [ticket for ticket, times in run.done.items() if times > case.job.team]
+    if twice and not losses:
+        yield f"tickets {twice} were trained twice, and nobody was lost"
+    yield from _unequal(case, run, losses=losses)
+    for worker in workers:
+        if worker.ended == "finished":
+            yield from _unlike_its_servers(run, worker)
+
+
+def _unequal(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
+    for (segment, stage), found in run.means.items():
+        if any(not torch.equal(x, found[0]) for x in found):
+            yield f"replicas of stage {stage} differ after the average of segment {segment}"
+    for pipeline in range(case.job.pipelines):
+        of_stages = [run.workers[pipeline, stage].ends for stage in range(case.job.stages)]
+        for segment in set.intersection(*(set(ends) for ends in of_stages)):
+            ends = {end[segment] for end in of_stages}
+            if len(ends) > 1:
+                yield f"the stages of pipeline {pipeline} ended segment {segment} at batches {sorted(map(str, ends))}"
+    if losses or case.sync == "diloco" or "by hosts" in case.sync:
+        return  # an outer step goes further than the mean; whoever adopts the first one's weights forgets its own
+    for stage in range(case.job.stages):
+        replicas = [run.workers[pipeline, stage].numbers for pipeline in range(case.job.pipelines)]
+        moved = torch.stack([numbers.moved for numbers in replicas]).mean(0)
+        expected = torch.tensor([1.0, float(stage)], dtype=torch.float64) + moved
+        if not torch.allclose(replicas[0].x, expected, atol=1e-9):
+            yield f"the mean of stage {stage} is {replicas[0].x.tolist()}, all updates make {expected.tolist()}"
+        workers = [run.workers[pipeline, stage] for pipeline in range(case.job.pipelines)]
+        apart = max(cast(ElasticReplicas, worker.replicas).distance for worker in workers)
+        if case.sync in OF_GRADIENTS and all(each.ends == workers[0].ends for each in workers) and apart > 1e-9:
+            yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last stop"
+
+
+def _unlike_its_servers(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
+    """Changes that this worker knows of and a server does not, or the other way round."""
+    changes, ring, whose = worker.sync.notes().get("changes"), worker.assembly.contacts.ring, worker.place.pipeline
+    for each in worker.sync.slices:
+        for number in ring.keepers(each.server):
+            store = run.servers.alive.get(worker.assembly.keepers[server(number)])
+            if store is not None:  # else it was killed when nobody asked any more
+                ledger, life = store.shelves[worker.place.stage, each.start].made, worker.client.generation
+                made = {ledger.get((whose, life), Made()).changes}
+                if (whose, life) not in ledger:  # it may have been lost when it had done everything
+                    made.add(ledger.get((whose, life - 1), Made()).changes)
+                if changes not in made:
+                    yield f"server {number} made {max(made)} changes for {worker.machine.name}, not {changes}"
+
+
+# --- making it small
+
+
+def smaller(case: Case) -> Iterator[Case]:
+    """Jobs in which one thing less happens."""
+    job, unusual = case.job, case.unusual()
+    for at in range(len(job.fates)):
+        yield case.but(fates=job.fates[:at] + job.fates[at + 1 :])
+    usual = Case.of()
+    options = ("rules", "hetero", "delay_s", "accumulate", "checkpoint_every", "microbatches", "schedule", "sync")
+    for name in (*options, "replica_transport", "ordered"):
+        if name in unusual:
+            yield case.but(**{name: USUAL.get(name, getattr(usual.job, name))})
+    for name, least in (("epochs", 1), ("stages", 1), ("pipelines", 1), ("samples", 20)):
+        value = getattr(job, name)
+        if value > least:
+            less = value // 2 if name == "samples" else value - job.team if name == "pipelines" else value - 1
+            fits = less > 0
+            fits = fits and (all(fate.pipeline < less for fate in job.fates) if name == "pipelines" else True)
+            fits = fits and (all(fate.stage < job.stages - 1 for fate in job.fates) if name == "stages" else True)
+            if fits:
+                yield case.but(**{name: less})
+
+
+def shrunk(case: Case, fails: Callable[[Case], object] = broken) -> Case:
+    """The smallest job on the way down that still breaks a law."""
+    found = True
+    while found:
+        found = False
+        for less in smaller(case):
+            try:
+                found = bool(fails(less))
+            except ValueError:  # no such job
+                found = False
+            if found:
+                case = less
+                break
+    return case
+
+
+MOST = 10  # failures; the others are probably the same
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--jobs", type=int, default=300, metavar="N", help="how many (default: %(default)s)")
+    parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed (default: %(default)s)")
+    parser.add_argument("--job", metavar="JSON", help="one job, as the search has printed it")
+    parser.add_argument("--trace", metavar="DIR", help="of that job: leave there what heturun trace reads")
+    options = parser.parse_args(arguments)
+    if options.job and options.trace:
+        record_job(Case.read(options.job).job, options.trace, until=LONGEST_S)
+    if options.job:
+        complaint = broken(Case.read(options.job))
+        print(complaint or "all laws hold")
+        sys.exit(1 if complaint else 0)
+    found = 0
+    for seed in range(options.first, options.first + options.jobs):
+        complaint = broken(random_case(seed))
+        if complaint:
+            found += 1
+            case = shrunk(random_case(seed))
+            print(f"seed {seed}: {complaint}\n  smallest: {broken(case)}")
+            print(f"  python -m pipeline.simulation.fuzz.jobs --job '{case.text()}'", flush=True)
+        if found == MOST:
+            break
+    print(f"{seed + 1 - options.first} jobs, {found} broke a law")
+    sys.exit(1 if found else 0)
+
+
+if __name__ == "__main__":
+    main()

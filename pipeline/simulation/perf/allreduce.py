@@ -1,0 +1,142 @@
+"""Replicas that share gradients by an all-reduce, on a virtual clock: the real `FixedReplicas`; sums take their time.
+
+F B ─ R ── U       R: the slowest has begun its backward, and the bytes have gone round
+F ─── B ─ R U
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future
+from types import SimpleNamespace
+from typing import Any
+
+from torch import Tensor
+
+from pipeline.data.epochs import Segments
+from pipeline.data.sampler import Plan
+from pipeline.replicas.loop import go_through
+from pipeline.replicas.mixers import NothingToMix
+from pipeline.replicas.static import FixedReplicas
+from pipeline.simulation.events.engine import Engine
+from pipeline.simulation.perf.job import TimedJob
+from pipeline.simulation.perf.network import HostLinks, ring_bytes
+from pipeline.simulation.perf.worker import TimedWorker
+from pipeline.stage.executor import NoReducer, Reducer
+
+
+class GradientSums:
+    """The all-reduces of one stage: begun when all have begun their last backward, over when the last bytes have gone.
+
+    Where gradients come about during the backward, the last bucket leaves at its end.
+    """
+
+    BUCKET_BYTES = 4 << 20
+
+    def __init__(self, job: TimedJob, stage: int, engine: Engine, network: HostLinks) -> None:
+        self._engine, self._network, self._hosts = engine, network, job.hosts[stage]
+        nbytes = job.weight_bytes[stage]
+        self._last_bytes = 0 if job.early else min(nbytes, self.BUCKET_BYTES)
+        self._first_bytes = nbytes - self._last_bytes
+        self._come = defaultdict[tuple[str, int], int](int)
+        self._due: dict[int, float] = {}
+        self._over = defaultdict[int, "Future[None]"](engine.future)
+
+    def begun(self, update: int) -> None:
+        """A replica has begun the backward that leads to this update."""
+        if self._all("have begun", update):
+            self._due[update] = self._network.ring_due(self._hosts, self._first_bytes)
+            if not self._last_bytes:
+                self._end(update)
+
+    def wait(self, update: int) -> None:
+        """A replica needs the sums of this update."""
+        if self._last_bytes and self._all("have ended", update):
+            due = self._network.ring_due(self._hosts, self._last_bytes)
+            self._due[update] = max(self._due[update], due)
+            self._end(update)
+        self._over[update].result()
+        if self._all("have them", update):
+            del self._over[update]
+
+    def _all(self, what: str, update: int) -> bool:
+        """Counts one more; whether that was the last."""
+        self._come[what, update] += 1
+        if self._come[what, update] < len(self._hosts):
+            return False
+        del self._come[what, update]
+        return True
+
+    def _end(self, update: int) -> None:
+        self._engine.at(self._due.pop(update), lambda: self._over[update].set_result(None))
+
+
+class SumsOfOne:
+    """`stage.executor.Reducer` of one replica."""
+
+    bytes_sent = 0
+
+    def __init__(self, sums: GradientSums, now: Callable[[], float]) -> None:
+        self._sums, self._now, self._update = sums, now, 0
+        self.waited_s = 0.0
+
+    def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        return counts
+
+    def open(self) -> None:
+        self._sums.begun(self._update)
+
+    def finish(self) -> None:
+        started = self._now()
+        self._sums.wait(self._update)
+        self._update += 1
+        self.waited_s += self._now() - started
+
+
+class SharingReplicas(FixedReplicas):
+    """`FixedReplicas` with another reducer, and without torch.distributed."""
+
+    def __init__(self, reducer: Reducer, plan: Plan, segments: Segments) -> None:
+        self._given = reducer
+        collectives: Any = SimpleNamespace(world=SimpleNamespace(num_pipelines=plan.pipelines, pipeline=plan.pipeline))
+        stage: Any = None  # it is asked for statistics of BatchNorm alone
+        super().__init__(collectives, stage, plan, segments, late=frozenset())
+
+    def _make_reducer(self, late: frozenset[str]) -> Reducer:
+        return self._given
+
+    def agree(self) -> None:
+        return None
+
+
+class SharingWorker(TimedWorker):
+    """A process of a job whose replicas all live."""
+
+    def _find_others(self) -> None:
+        return None
+
+    def live(self) -> None:
+        job, run, alone = self.job, self.run, self.job.pipelines == 1
+        plan = Plan(
+            size=job.samples,
+            batch_size=job.batch_size,
+            pipelines=job.pipelines,
+            pipeline=self.place.pipeline,
+            microbatches=job.microbatches,
+        )
+        segments = Segments(calendar=run.segments.calendar, pipelines=1, tickets_per_epoch=plan.batches_per_epoch)
+        self.reducer = SumsOfOne(run.sums[self.place.stage], run.engine.time)
+        self.mixer = NothingToMix()
+        self.replicas = SharingReplicas(NoReducer() if alone else self.reducer, plan, segments)
+        self._make_executor(job.shape(replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch))
+        go_through(self.replicas, self, self, segments=len(segments.stops))
+        self.position = self.ended = "finished"
+        run.ended()
+
+    def _reduced_bytes(self) -> float:
+        return ring_bytes(self.job.weight_bytes[self.place.stage], self.job.pipelines)
+
+    @property
+    def waited_s(self) -> float:
+        return self.reducer.waited_s

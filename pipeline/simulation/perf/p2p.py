@@ -1,0 +1,203 @@
+"""The mesh of a timed job: an average, or an exchange of payloads, is one event for each replica, not its messages.
+
+All replicas have the same numbers, so a mean of them is any of them. Where some may leave, exchanges are messages.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from pipeline.core.peers import Peer
+from pipeline.errors import GroupBroken
+from pipeline.placement import Place
+from pipeline.simulation.events.engine import Engine, Machine
+from pipeline.simulation.events.p2p import VirtualMesh
+from pipeline.simulation.perf.job import FOR_EVER_S
+from pipeline.sync.comm_ops import Payload
+
+if TYPE_CHECKING:
+    from pipeline.simulation.perf.run import TimedRun
+
+Hosts = Sequence[Sequence[str]]  # [stage][pipeline]
+
+
+class Meetings:
+    """Where replicas wait for each other, and for what they send then.
+
+    hosts: [stage][pipeline].
+    """
+
+    def __init__(self, engine: Engine, hosts: Hosts) -> None:
+        self._engine, self._hosts = engine, hosts
+        self._open: dict[Hashable, tuple[Future[None], dict[Peer, Any], Collection[int]]] = {}
+        self._broken: dict[Hashable, int] = {}  # by whose loss
+
+    def meet(
+        self,
+        me: Place,
+        name: Hashable,
+        members: Collection[int],
+        due: Callable[[Sequence[str]], float],
+        said: Any = None,
+    ) -> Mapping[Peer, Any]:
+        """What all members have said, each under the same name; `due`: when it is known to all, from their hosts.
+
+        Raises:
+            GroupBroken: a member has left.
+        """
+        key = (me.stage, name)
+        meeting = self._open.get(key)
+        if meeting is None:
+            if key in self._broken:
+                raise GroupBroken(self._broken[key])
+            meeting = self._open[key] = (self._engine.future(), {}, members)
+        known, words, _ = meeting
+        words[me.pipeline] = said
+        if len(words) == len(members):
+            del self._open[key]
+            hosts = self._hosts[me.stage]
+            self._engine.at(due([hosts[member] for member in members]), lambda: known.set_result(None))
+        known.result()
+        return words
+
+    def leave(self, pipeline: int) -> None:
+        """Nobody waits for this one any more."""
+        for key, (known, _, members) in list(self._open.items()):
+            if pipeline in members:
+                del self._open[key]
+                self._broken[key] = pipeline
+                known.set_exception(GroupBroken(pipeline))
+
+
+@dataclass
+class _Telling:
+    """One number of a stream: who has said what, when that arrives on which host, and who waits for how many."""
+
+    said: dict[Peer, Mapping[Peer, Payload]] = field(default_factory=dict)
+    due: dict[Peer, Mapping[str, float]] = field(default_factory=dict)
+    missing: dict[Peer, int] = field(default_factory=dict)
+    waiting: dict[Peer, Future[None]] = field(default_factory=dict)
+    over: int = 0  # for so many
+
+
+class Exchanges:
+    """What replicas tell each other under a number; `due`: when bytes that leave now, (from, to, bytes), arrive."""
+
+    def __init__(self, engine: Engine, hosts: Hosts, due: Callable[[str, str, float], float]) -> None:
+        self._engine, self._hosts, self._due = engine, hosts, due
+        self._open: dict[tuple[int, str, int], _Telling] = {}
+
+    def meet(
+        self, me: Place, stream: str, number: int, payloads: Mapping[Peer, Payload], nbytes: Mapping[Peer, float]
+    ) -> dict[Peer, Payload]:
+        """What each of these peers has for this one, who have named it as well, when all of that has arrived."""
+        key = (me.stage, stream, number)
+        if key not in self._open:
+            self._open[key] = _Telling()
+        exchange = self._open[key]
+        hosts, mine = self._hosts[me.stage], me.pipeline
+        to = Counter[str]()
+        for peer, size in nbytes.items():
+            to[hosts[peer]] += size  # type: ignore[assignment]  # a share of some bytes
+        exchange.said[mine] = payloads
+        exchange.due[mine] = {host: self._due(me.host, host, size) for host, size in to.items()}
+        exchange.missing[mine] = sum(peer not in exchange.said for peer in payloads)
+        self._tell(exchange, payloads)
+        if exchange.missing[mine]:
+            exchange.waiting[mine] = self._engine.future()
+            exchange.waiting[mine].result()
+        due = max(exchange.due[peer][me.host] for peer in payloads)
+        if due > self._engine.now:
+            self._engine.sleep(due - self._engine.now)
+        exchange.over += 1
+        if exchange.over == len(exchange.said):  # whoever comes later has nothing to do with these
+            del self._open[key]
+        return {peer: exchange.said[peer][mine] for peer in payloads}
+
+    def _tell(self, exchange: _Telling, peers: Mapping[Peer, Payload]) -> None:
+        """One more of those whom these wait for has come."""
+        for peer in peers:
+            if exchange.missing.get(peer):
+                exchange.missing[peer] -= 1
+                if not exchange.missing[peer]:
+                    exchange.waiting.pop(peer).set_result(None)
+
+
+class Others(Mapping[Peer, Payload]):
+    """What all but one have said, of whom nobody has to make a list of his own."""
+
+    def __init__(self, but: Peer, said: Mapping[Peer, Payload]) -> None:
+        self._but, self._said = but, said
+
+    def __getitem__(self, peer: Peer) -> Payload:
+        return self._said[peer]
+
+    def __iter__(self) -> Iterator[Peer]:
+        return (peer for peer in self._said if peer != self._but)
+
+    def __len__(self) -> int:
+        return len(self._said) - 1
+
+
+class AveragingMesh(VirtualMesh):
+    """One replica's end, where others may leave. What it sends is counted by the links between hosts."""
+
+    def __init__(self, run: TimedRun, machine: Machine, place: Place) -> None:
+        super().__init__(run.wires, machine, place.pipeline, machine.name, timeout_s=FOR_EVER_S)
+        self._run, self._place, self._stands_for = run, place, run.stands_for(place.stage)
+
+    def average(
+        self,
+        x: Tensor,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> Tensor:
+        if len(members) > 1:
+            nbytes = x.nbytes * self._stands_for
+            due = partial(self._run.network.mean_due, nbytes=nbytes)
+            self._run.meetings.meet(self._place, (round, part), members, due)
+        return x  # as in a group of one
+
+
+class TimedMesh(AveragingMesh):
+    """The same where nobody does."""
+
+    def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
+        """Replaces who lives, for the first time: nobody is lost."""
+        self._mailbox.update(peers.keys(), generations, own_generation)
+        self._peers = peers
+
+    def exchange(
+        self,
+        payloads: Mapping[Peer, Payload],
+        stream: str,
+        number: int | None = None,
+        *,
+        generations: Mapping[int, int] | None = None,
+    ) -> Mapping[Peer, Payload | None]:
+        if number is None or not payloads:
+            return super().exchange(payloads, stream, number, generations=generations)
+        if not self._run.gossips and len(payloads) == len(self._run.job.hosts[self._place.stage]) - 1:
+            return self._gather(payloads, stream, number)
+        nbytes = {peer: self._nbytes(payload) for peer, payload in payloads.items()}
+        return self._run.exchanges.meet(self._place, stream, number, payloads, nbytes)
+
+    def _gather(self, payloads: Mapping[Peer, Payload], stream: str, number: int) -> Mapping[Peer, Payload | None]:
+        """Everybody tells everybody else the same."""
+        payload, everybody = next(iter(payloads.values())), range(len(payloads) + 1)
+        nbytes = self._nbytes(payload)
+        due = partial(self._run.network.gather_due, nbytes=nbytes)
+        return Others(self.pipeline, self._run.meetings.meet(self._place, (stream, number), everybody, due, payload))
+
+    def _nbytes(self, payload: Payload) -> float:
+        return sum(tensor.nbytes for tensor in payload) * self._stands_for

@@ -1,0 +1,92 @@
+"""The messages between the workers of one pipeline of a timed job: each takes the time of its bytes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from pipeline.core.actions import Action
+from pipeline.placement import Place
+from pipeline.simulation.events.engine import Engine, VirtualTask, current_task
+from pipeline.simulation.events.transport import Edge, Pipe
+from pipeline.simulation.perf.job import TimedJob
+from pipeline.simulation.perf.network import HostLinks
+from pipeline.transport.protocol import Tensors
+
+SMALL_MESSAGES = {"N": 64, "C": 24}  # norms, tickets: channel -> bytes
+Parcel = tuple[int, Tensors]
+NOTHING: Parcel = (0, ())
+
+
+class TimedEdge:
+    """One channel from a worker to another. `due`: when a message that leaves now arrives."""
+
+    __slots__ = ("_due", "_engine", "_sent", "_waiting")
+
+    def __init__(self, engine: Engine, due: Callable[[], float]) -> None:
+        self._engine, self._due = engine, due
+        self._sent: list[tuple[float, Parcel]] = []  # a few at most
+        self._waiting: VirtualTask | None = None
+
+    def put(self, action: Action | None = None, message: Parcel = NOTHING) -> None:
+        """It leaves now; as the handler of an action it sends a message that says nothing."""
+        due = self._due()
+        self._sent.append((due, message))
+        if self._waiting is not None:
+            self._engine.wake(self._waiting, due)
+            self._waiting = None
+
+    def take(self, action: Action | None = None) -> Parcel:
+        """The next one, when it has come."""
+        engine = self._engine
+        if not self._sent:
+            self._waiting = current_task()
+            engine.pause()
+        due, message = self._sent.pop(0)
+        if due > engine.now:
+            engine.busy_until(due)
+        return message
+
+
+class TimedPipe(Pipe):
+    """The messages of one pipeline, whose workers are these."""
+
+    def __init__(self, job: TimedJob, network: HostLinks, row: Sequence[Place], engine: Engine) -> None:
+        super().__init__(engine, lambda: 0.0)
+        self._job, self._network, self._row = job, network, row
+        self._limits = job.hetero.edges(row) if job.hetero.links else {}
+        self._limited_until = defaultdict[tuple[int, int], float](float)
+        self._edges: dict[Edge, TimedEdge] = {}
+
+    def put(self, edge: Edge, message: Parcel) -> None:
+        self.edge(edge).put(message=message)
+
+    def take(self, edge: Edge) -> Parcel:
+        return self.edge(edge).take()
+
+    def edge(self, edge: Edge) -> TimedEdge:
+        """The same for both of its ends."""
+        found = self._edges.get(edge)
+        if found is None:
+            source, to, _ = edge
+            nbytes, limit = self._bytes_on(*edge), self._limits.get((source, to))
+            due = self._network.way(self._row[source].host, self._row[to].host, nbytes)
+            if limit is not None:
+                due = partial(self._limited, due, (source, to), nbytes / limit)
+            found = self._edges[edge] = TimedEdge(self.engine, due)
+        return found
+
+    def _limited(self, due: Callable[[], float], ends: tuple[int, int], seconds: float) -> float:
+        """Under --hetero all channels between two workers share what their link carries."""
+        self._limited_until[ends] = max(self.engine.now, self._limited_until[ends]) + seconds
+        return max(due(), self._limited_until[ends])
+
+    def _bytes_on(self, source: int, to: int, channel: str) -> int:
+        kind, lap = channel[0], int(channel[1:] or 0)
+        if kind in SMALL_MESSAGES:
+            return SMALL_MESSAGES[kind]
+        if kind in "TW":
+            return self._job.link_bytes[(source, to) if kind == "W" else (to, source)]
+        behind = lap * self._job.stages + (to if kind == "A" else source)  # the boundary is called like this stage
+        return self._job.activation_bytes[behind - 1]

@@ -1,0 +1,291 @@
+"""A process of a timed job: work lasts as long as its profile says, and what it did when is noted.
+
+The pace of a core that is not one's own: now faster, now slower, and on average as measured.
+
+core 0   1.1  0.9  1.0  1.2  0.8        whoever waits for both goes at
+core 1   0.9  1.0  1.2  0.9  1.0        1.1  1.0  1.2  1.2  1.0
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
+from itertools import count, cycle, islice, repeat
+from math import exp
+from statistics import NormalDist, fmean
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.peers import Peer
+from pipeline.core.stateless_rng import shuffled
+from pipeline.data.batch_assignment import Work
+from pipeline.hetero.slowdowns import SLOWED
+from pipeline.hetero.straggler import Straggler, slowed
+from pipeline.placement import Place
+from pipeline.replicas.sync_driver import MixStats
+from pipeline.schedules.orders import Program, schedule_of
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import worth_recomputing
+from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.transport import Pipe
+from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.simulation.perf.job import TimedJob
+from pipeline.simulation.perf.memoized_sync import Alike
+from pipeline.simulation.perf.program_cache import SharedProgram
+from pipeline.simulation.perf.transport import TimedPipe
+from pipeline.stage.buffers import mail_of
+from pipeline.stage.executor import Executor, look_ahead_of
+from pipeline.sync.protocol import Part, Synchroniser
+
+if TYPE_CHECKING:
+    from pipeline.simulation.perf.run import TimedRun
+
+TURN = 20  # batches whose mean pace is 1: a short prediction is not one of good or bad luck
+
+
+def paces(spread: float, *seed: int) -> Iterator[float]:
+    """How many times as long as usual one batch after another takes: log-normal, with this standard deviation.
+
+    >>> from itertools import islice
+    >>> round(fmean(islice(paces(0.1, 7), TURN)), 9)
+    1.0
+    """
+    for turn in count():
+        yield from shuffled(_quantiles(spread), *seed, turn)
+
+
+@cache
+def _quantiles(spread: float) -> tuple[float, ...]:
+    found = [exp(spread * NormalDist().inv_cdf((number + 0.5) / TURN)) for number in range(TURN)]
+    return tuple(each / fmean(found) for each in found)
+
+
+Act = Callable[[Action], object]
+OWN = frozenset(  # operations that know of others by messages and answers alone, which have their times
+    {
+        Op.LOAD,
+        Op.NORM,
+        Op.JOIN,
+        Op.WAIT,
+        *(op for op in Op if op.traits.computes or op.traits.sends or op.traits.receives),
+    }
+)
+
+
+class StillNumbers(FewNumbers):
+    """Weights that stay what they are: what counts is how long it takes to send them."""
+
+    COUNT = 1024
+    parts = (Part("weight", torch.Size([COUNT]), 0),)
+    updates = 0
+
+    def __init__(self, vectors: int) -> None:
+        self.size, self.vectors = self.COUNT * vectors, vectors
+        self.x = torch.linspace(-1.0, 1.0, self.size)
+        self.weights = SimpleNamespace(slots=(), gradients=[])
+        self.in_flight = []
+
+    def read_into(self, x: Tensor) -> None:
+        """What was read once has not changed."""
+
+    def write(self, x: Tensor) -> None:
+        return None
+
+    def add(self, delta: Tensor) -> None:
+        return None
+
+    def update(self, rate: float) -> None:
+        return None
+
+    def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
+        """The gradients: any numbers will do."""
+        return self.read()[: self.count]
+
+    def parameters(self, flat: Tensor) -> dict[str, Tensor]:
+        return {}
+
+    def gradient_squares(self) -> Tensor:
+        return self.x[:1]
+
+    def apply_norm(self, squares: float) -> bool:
+        return True
+
+
+def _in_turn(seconds: float | Sequence[float]) -> Iterator[float]:
+    return cycle(seconds) if isinstance(seconds, Sequence) else repeat(seconds)
+
+
+def _together(seconds: Iterable[float | Sequence[float]]) -> Iterator[float]:
+    return (sum(parts) for parts in zip(*map(_in_turn, seconds), strict=True))
+
+
+def _by_stage(handlers: Mapping[int | None, Act]) -> Act:
+    """One handler for all stages of a worker, of those by what its actions call them."""
+    return handlers.get(None) or (lambda action: handlers[action.stage](action))
+
+
+class TimeSpent(MixStats):
+    """Counts seconds alone, for tasks, which need no lock."""
+
+    def met(self, size: int, company: Iterable[Peer] = ()) -> None:
+        return None
+
+    def spent(self, *, waiting_s: float = 0.0, mixing_s: float = 0.0) -> None:
+        self._waited_s += waiting_s
+        self._mixed_s += mixing_s
+
+
+class TimedExecutor(Executor):
+    """Without what only a real process needs: the time of day, a logbook, and receives that are posted ahead."""
+
+    def _run(self, program: Program, handlers: Handlers) -> None:
+        update, updated = Op.UPDATE, self.hooks.updated
+        assert updated is not None
+        for action in program:
+            op = action.op
+            handlers[op](action)
+            if op is update:
+                updated(action.microbatch)
+
+
+class TimedWorker(VirtualWorker):
+    """A process, and when it did what; the `clocks.Clock` of its device. No tensors pass between its stages.
+
+    Attributes:
+        began, stopped: the stretch of training. first, last: when it began to compute, and when it ended.
+        busy_s: of forwards, backwards and updates, with all that slows them down. batches: that it did.
+    """
+
+    executor_class = TimedExecutor
+    run: TimedRun
+    job: TimedJob
+    pipe: TimedPipe
+
+    def __init__(self, run: TimedRun, place: Place, pipe: Pipe, incarnation: int) -> None:
+        self.began = self.stopped = self.first = self.last = self.busy_s = self.waited_before_s = 0.0
+        self.batches, self._engine = 0, run.engine
+        super().__init__(run, place, pipe, incarnation)
+
+    def go_on_from(self, earlier: TimedWorker) -> None:
+        """What its machine did until it was taken away."""
+        self.began, self.stopped, self.first, self.last = earlier.began, earlier.stopped, earlier.first, earlier.last
+        self.busy_s, self.batches, self.waited_before_s = earlier.busy_s, earlier.batches, earlier.waited_s
+
+    def _make_numbers(self) -> FewNumbers:
+        return StillNumbers(self.job.vectors)
+
+    def _find_others(self) -> None:
+        super()._find_others()
+        self.assembly.stats = TimeSpent()
+
+    def _make_sync(self) -> Synchroniser:
+        sync = super()._make_sync()
+        return Alike(sync, self.place.stage, self.run.said) if self.job.alike else sync
+
+    def now(self) -> float:
+        return self._engine.now
+
+    def wait(self, seconds: float) -> None:
+        """Its device is busy for so long."""
+        engine = self._engine
+        began = engine.now
+        if not self.busy_s:
+            self.first = began
+        engine.busy_until(began + seconds)
+        self.last = engine.now
+        self.busy_s += self.last - began
+
+    def _timed(self, handlers: Handlers) -> Handlers:
+        timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in OWN}
+        timed |= {Op.LOAD: lambda action: None} | self._computing(handlers) | self._messages()
+        if self.job.hetero.slows(self.place):
+            timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self))
+        return self.run.watched(self.place, timed)
+
+    def _in_time(self, handler: Act) -> Act:
+        """For what has to do with other pipelines."""
+
+        def act(action: Action) -> None:
+            self._engine.catch_up()
+            handler(action)
+
+        return act
+
+    def _computing(self, handlers: Handlers) -> Handlers:
+        """Of the operations that take time."""
+        seconds, held = self._seconds(), self.shape.stages_of(self.place.stage)
+        found = {
+            op: _by_stage({name: self._lasting(seconds[op][stage]) for name, stage in held.items()}) for op in SLOWED
+        }
+        if Op.UPDATE in seconds:
+            update, lasting = handlers[Op.UPDATE], self._lasting(seconds[Op.UPDATE][0])
+            found[Op.UPDATE] = lambda action: (update(action), lasting(action))
+        return found
+
+    def _lasting(self, seconds: Iterator[float]) -> Act:
+        return lambda action: self.wait(next(seconds))
+
+    def _messages(self) -> Handlers:
+        """Of activations and their gradients."""
+        me, found = self.place.stage, defaultdict[Op, dict[int | None, Act]](dict)
+        for name, mail in mail_of(me, self.shape).items():
+            for op, (other, channel, _) in mail.ways.items():
+                edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
+                found[op][name] = edge.put if op.traits.sends else edge.take
+        return {op: _by_stage(handlers) for op, handlers in found.items()}
+
+    def _seconds(self) -> dict[Op, list[Iterator[float]]]:
+        """Of the operations that take time, by stage of the model: those of one after another."""
+        job, worker = self.job, self.place.stage
+        stages = job.of_places.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
+        found = {op: [_in_turn(stage[op]) for stage in stages] for op in SLOWED}
+        for again in worth_recomputing(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
+            found[Op.BACKWARD][again] = _together([stages[again][Op.FORWARD], stages[again][Op.BACKWARD]])
+        updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
+        cores = job.cores.get(self.place.host)
+        if cores is not None:
+            found = {op: [self._unsteady(each, cores.spread) for each in seconds] for op, seconds in found.items()}
+            updates.append(self._reduced_bytes() / cores.reduce_bytes_per_s)
+        return found | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
+
+    def _unsteady(self, seconds: Iterator[float], spread: float) -> Iterator[float]:
+        """The same on average; forwards and backwards of one batch go at one pace."""
+        for pace in paces(spread, self.job.seed, self.place.pipeline, self.place.stage):
+            for each in islice(seconds, self.job.microbatches):
+                yield each * pace
+
+    def _reduced_bytes(self) -> float:
+        """That it sends in the all-reduce of an update."""
+        return 0.0
+
+    def _program(self, shape: Shape, feed: Iterable[int]) -> Program:
+        programs, first = self.run.programs, self.work.first * self.job.microbatches
+        key = (self.place.stage, first, shape)
+        if key not in programs:
+            programs[key] = SharedProgram(partial(super()._program, shape), first)
+        return programs[key].play(feed, ahead=look_ahead_of(self.job.stages))
+
+    def execute(self, work: Work) -> None:
+        self.began = self.began or self._engine.now
+        self.run.begin()
+        super().execute(work)
+        self._engine.catch_up()
+
+    def _updated(self, microbatch: int) -> None:
+        self.replicas.updated(self.work, microbatch)
+        made = microbatch // self.job.microbatches + 1
+        self.batches, self.counted = self.batches + made - self.counted, made
+
+    def stop(self, segment: int) -> None:
+        self.stopped = self._engine.now
+        self.replicas.shares()
+
+    @property
+    def waited_s(self) -> float:
+        """For other replicas, the making of averages included."""
+        return self.waited_before_s + self.assembly.stats.now().for_replicas_s

@@ -1,0 +1,75 @@
+r"""Parameters that several workers use: one trains them, the others borrow copies that they never update.
+
+    owner      F0 B0 ------- + -- update --- F1       updates with the sum of all gradients
+                            /             \
+    borrower   F0 B0 gradient              F1         forwards with the version that the owner forwarded with
+
+The owner is the worker of the first block that uses the parameter. All parameters that one worker lends to another
+travel in one message, over a *link*. A frozen parameter never changes, so it does not travel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from torch import Tensor, nn
+
+from pipeline.schedules.pipeline_spec import TieLink
+from pipeline.stage.weights import Home, homes_of, new_leaf
+
+
+@dataclass(frozen=True)
+class Tie:
+    """A parameter that one worker lends to another: its name in checkpoints, and its name at the borrower."""
+
+    owner: int
+    borrower: int
+    owner_name: str
+    borrower_name: str
+    frozen: bool = False
+
+
+def links_of(ties: Iterable[Tie]) -> tuple[TieLink, ...]:
+    """The pairs (owner, borrower) of workers between which something travels, in a fixed order."""
+    return tuple(sorted({(tie.owner, tie.borrower) for tie in ties if not tie.frozen}))
+
+
+@dataclass
+class Borrowed:
+    """A parameter whose owner is another worker: the copy in use here, and its gradient since the last update."""
+
+    name: str
+    owner_name: str
+    homes: list[Home]
+    leaf: nn.Parameter
+    gradient: Tensor | None = None
+
+    def receive(self, value: Tensor) -> None:
+        """Uses the owner's new version from the next forward on; micro-batches in flight keep theirs."""
+        self.leaf = new_leaf(value, like=self.leaf)
+        self.install(self.leaf)
+
+    def install(self, leaf: nn.Parameter) -> None:
+        for module, name in self.homes:
+            module._parameters[name] = leaf
+
+    def take_gradient(self) -> Tensor:
+        """The gradient since the last call; a tensor without elements if there was none."""
+        gradient, self.gradient = self.gradient, None
+        return self.leaf.new_empty(0) if gradient is None else gradient.to_dense()
+
+
+def borrow(modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str]) -> list[Borrowed]:
+    """One `Borrowed` per parameter of these modules (prefix, module) that another worker owns.
+
+    Args:
+        borrowed: full name here -> the owner's name.
+    """
+    loans: dict[str, Borrowed] = {}
+    for name, home, parameter in homes_of(modules):
+        if name in borrowed:
+            loans.setdefault(borrowed[name], Borrowed(name, borrowed[name], [], parameter)).homes.append(home)
+    for loan in loans.values():
+        loan.receive(loan.leaf.detach())  # a leaf of its own, since workers that are threads may have the same
+    return list(loans.values())

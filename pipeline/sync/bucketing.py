@@ -1,0 +1,31 @@
+"""Compression per bucket: a synchroniser that compresses each parameter is told of fewer and larger ones.
+
+    x        | conv.weight  |0| bn.weight |0 0| bn.bias |0 0| fc.weight      |
+    buckets  | conv.weight, bn.weight, bn.bias          |   | fc.weight      |
+
+The zeros between parameters are in no bucket. A sign would make something of them, which no checkpoint has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor
+
+from pipeline.sync.comm_ops import Standing
+from pipeline.sync.compression.per_parameter import buckets
+from pipeline.sync.protocol import Part, Synchroniser
+
+
+class InBuckets:
+    """`sync` in all but this: neighbouring parameters are one to it, until they have `least` numbers."""
+
+    def __init__(self, sync: Synchroniser, least: int) -> None:
+        self._sync, self._least = sync, least
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sync, name)
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+        self._sync.begin(x, buckets(parts, least=self._least), standing)

@@ -1,0 +1,91 @@
+"""CHOCO-SGD: gossip with small messages, beside the next forward and backward.
+
+Koloskova, Stich, Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed Communication",
+ICML 2019; Koloskova, Lin, Stich, Jaggi, "Decentralized Deep Learning with Arbitrary Communication Compression", ICLR
+2020, algorithm 1, with y for x^ and s_i = sum_j w_ij y_j:
+
+    x_i <- x_i - lr d_i + gamma (s_i - y_i)          y_i <- y_i + C(x_i - y_i), told to the neighbours meanwhile
+
+With no compression and gamma 1 this is D-PSGD whose gradients are one step old: x_i <- sum_j w_ij x_j - lr d_i.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from torch import Tensor
+
+from pipeline.core.topologies.matrices import Trait
+from pipeline.core.topologies.topology import NamedTopology, Topology
+from pipeline.sync.comm_ops import Dialogue, broadcast
+from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.decentralized.base import Neighbours, topology_of
+from pipeline.sync.decentralized.neighbor_estimates import (
+    CopyingGossip,
+    PublicCopies,
+    compressor_of_copies,
+    usual_stepsize,
+)
+from pipeline.sync.decentralized.stepsize_tuning import best_stepsize, distances_by_stepsize
+from pipeline.sync.timing import Timing
+
+if TYPE_CHECKING:
+    from pipeline.sync.factory import SyncSettings
+
+TRIED = 400  # rounds times replicas, with each step size: a few seconds
+
+
+class Choco(CopyingGossip):
+    """Tells how its weights differ from what the neighbours know of them.
+
+    Args:
+        stepsize: gamma; None: what suits the compressor; "auto": what is best for whoever gossips, found by trying.
+    """
+
+    needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
+    paper: ClassVar[str] = "CHOCO-SGD"
+    timing: Timing = "alongside"
+
+    def __init__(self, topology: Topology, compressor: Compressor, *, stepsize: float | str | None = None) -> None:
+        super().__init__(topology, compressor)
+        self._tries = stepsize == "auto"
+        self._stepsize = usual_stepsize(compressor) if stepsize in (None, "auto") else float(stepsize)
+
+    def says(self, stages: int, pipelines: int) -> str:
+        said = super().says(stages, pipelines)
+        stepsize = "to be found" if self._tries else f"{self._stepsize:g}"
+        return f"{said}, consensus step size {stepsize}" if said else ""
+
+    def numbers(self) -> Mapping[str, Any]:
+        return {"stepsize": self._stepsize}
+
+    def load_values(self, values: Mapping[str, Any]) -> None:
+        super().load_values(values)
+        if self._tries:
+            self._stepsize = values.get("stepsize", self._stepsize)
+
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+        if near.first:
+            self._copies = PublicCopies(self._compressor, self._parts)
+        theirs = yield from near.tell(self._copies.tell(x, near))
+        self._copies.hear(theirs, near)
+        if near.first and self._tries:
+            self._stepsize = yield from self._found(x, near)
+        return (self._copies.heard - self._copies.own).mul_(self._stepsize).add_(x)
+
+    def _found(self, x: Tensor, near: Neighbours) -> Dialogue[float]:
+        """The best gamma for this graph. The first replica tries, for all must have the same, to the last bit."""
+        best, replicas = self._stepsize, len(near.matrix)
+        if near.place == 0:
+            here = NamedTopology(self._topology.name, lambda _: (near.matrix,))
+            found = distances_by_stepsize(
+                lambda gamma: Choco(here, self._compressor, stepsize=gamma), replicas, rounds=max(20, TRIED // replicas)
+            )
+            best = best_stepsize(found) or best
+        return float((yield from broadcast(near.group, near.group.members[0], x.new_tensor([best]))))
+
+
+def parallel_choco(settings: SyncSettings) -> Choco:
+    topology = topology_of(settings)
+    return Choco(topology, compressor_of_copies(settings), stepsize=settings.consensus_stepsize)

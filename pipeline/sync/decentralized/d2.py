@@ -1,0 +1,63 @@
+"""D2: gossip that also brings replicas together whose data differ, since each corrects what its own data add.
+
+Tang, Lian, Yan, Zhang, Liu, "D2: Decentralized Training over Decentralized Data", ICML 2018, algorithm 1:
+
+    x_i(t + 1) <- sum_j v_ij (2 x_j(t) - x_j(t - 1) - lr d_j(t) + lr d_j(t - 1))          at first as D-PSGD
+
+V = (I + W) / 2: the paper needs eigenvalues above -1/3, where those of an even ring end. After an update, which has
+made u_i = x_i - lr d_i, that is D-PSGD with a correction c_i, the sum of all that its gossip has ever done:
+
+    v_i <- u_i + c_i ;  c_i <- c_i + sum_j w_ij (v_j - v_i) / 2 ;  x_i <- u_i + c_i
+
+In the paper's form a rounding of x is a step like any other, and is taken again and again; a sum of small differences
+has small ones. Where D-PSGD ends beside the optimum, as far as gradients differ there, this one goes on to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, ClassVar
+
+import torch
+from torch import Tensor
+
+from pipeline.core.topologies.matrices import Trait
+from pipeline.core.topologies.topology import Topology
+from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
+
+if TYPE_CHECKING:
+    from pipeline.sync.factory import SyncSettings
+
+CORRECTION = "gossip_correction"
+
+
+class D2(Gossip):
+    """Gossips with weights that already go against what its own data did to them."""
+
+    needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
+    paper: ClassVar[str] = "D2"
+    remembers: frozenset[str] = frozenset({CORRECTION})
+
+    def __init__(self, topology: Topology) -> None:
+        super().__init__(topology)
+        self._correction: Tensor  # c_i, (weights,)
+
+    def known(self) -> Mapping[str, Tensor]:
+        return {CORRECTION: self._correction}
+
+    def know(self, known: Mapping[str, Tensor]) -> None:
+        self._correction = known[CORRECTION]
+
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+        if near.first:
+            self._correction = torch.zeros_like(x)
+        told = x + self._correction
+        theirs = yield from near.tell((told,))
+        apart = near.weighted(torch.zeros_like(x), lambda peer: theirs[peer][0].to(told) - told)
+        self._correction = apart.div_(2).add_(self._correction)
+        return x + self._correction
+
+
+def d2(settings: SyncSettings) -> D2:
+    return D2(topology_of(settings))

@@ -1,0 +1,44 @@
+"""DCD-PSGD: gossip in which weights only ever change by what was told, so that neighbours know them exactly.
+
+Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Training", NeurIPS 2018, algorithm 1:
+
+    z_i <- sum_j w_ij x_j - lr d_i - x_i          x_i <- x_i + C(z_i), here and in the copies of the neighbours
+
+Without compression this is D-PSGD whose mixing comes first: x_i <- sum_j w_ij x_j - lr d_i.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar
+
+from torch import Tensor
+
+from pipeline.core.topologies.matrices import Trait
+from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.compression import make_compressor
+from pipeline.sync.decentralized.base import Neighbours, topology_of
+from pipeline.sync.decentralized.neighbor_estimates import CopyingGossip, PublicCopies
+
+if TYPE_CHECKING:
+    from pipeline.sync.factory import SyncSettings
+
+
+class DcdPsgd(CopyingGossip):
+    """Goes where its neighbours and its gradient want it to go, as far as it can tell them."""
+
+    needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
+    paper: ClassVar[str] = "DCD-PSGD"
+
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+        if near.first:
+            self._copies = PublicCopies(self._compressor, self._parts)
+        elif self._whole:  # its weights before the update are what is known of them
+            x = x + (self._copies.heard - self._copies.own)
+        theirs = yield from near.tell(self._copies.tell(x, near))
+        self._copies.hear(theirs, near)
+        return self._copies.own.clone()
+
+
+def dcd_psgd(settings: SyncSettings) -> DcdPsgd:
+    compressor = make_compressor(settings.compressor or "sign", settings)
+    return DcdPsgd(topology_of(settings), compressor)

@@ -1,0 +1,76 @@
+"""ECD-PSGD: gossip in which replicas tell where their steps would lead, and neighbours work out where they are.
+
+Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Training", NeurIPS 2018, algorithm 2, with
+y for x~, what neighbours take x for, and a = t / 2 in step t:
+
+    x_i(t + 1) <- sum_j w_ij y_j - lr d_i
+    z_i <- (1 - a) x_i(t) + a x_i(t + 1) ;  y_i <- (1 - 1 / a) y_i + 1 / a C(z_i)
+
+So errors of C count less and less, if they do not grow with z: bf16 and finer ones will do, and coarser ones diverge.
+Where all begin afresh y_i is x_i, in full, as if a were 1; and so it is once in a thousand steps, as roundings add up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, ClassVar
+
+import torch
+from torch import Tensor
+
+from pipeline.core.topologies.matrices import Trait
+from pipeline.core.topologies.topology import Topology
+from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.compression import make_compressor
+from pipeline.sync.compression.cast import Uncompressed
+from pipeline.sync.compression.per_parameter import ByParameter
+from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
+from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, HEARD
+
+if TYPE_CHECKING:
+    from pipeline.sync.factory import SyncSettings
+
+BEFORE = "weights_before"
+
+
+class EcdPsgd(Gossip):
+    """Tells what its weights would be, had the last step been longer."""
+
+    needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
+    paper: ClassVar[str] = "ECD-PSGD"
+    remembers: frozenset[str] = frozenset({BEFORE, HEARD})
+
+    def __init__(self, topology: Topology, compressor: Compressor) -> None:
+        super().__init__(topology)
+        self._compressor = compressor
+        self._coder: ByParameter | None = None
+        self._before: Tensor  # x_i(t), (weights,)
+        self._heard: Tensor  # sum_j w_ij y_j
+
+    def known(self) -> Mapping[str, Tensor]:
+        return {BEFORE: self._before, HEARD: self._heard}
+
+    def know(self, known: Mapping[str, Tensor]) -> None:
+        self._coder, self._before, self._heard = None, known[BEFORE], known[HEARD]
+
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+        if near.first:
+            x = x.clone()
+            self._coder, self._before, self._heard = None, x, x
+        elif self._whole:
+            x = x + (self._heard - self._before)
+        self._coder = self._coder or ByParameter(self._compressor, x, self._parts, seed=near.seed)
+        in_full = near.age % FULL_EVERY == 0
+        coder, a = (ByParameter(Uncompressed(), x), 1.0) if in_full else (self._coder, near.age / 2)
+        payload = coder.encode(torch.lerp(self._before, x, a))
+        self._before = x
+        theirs = yield from near.tell(payload)
+        came = near.weighted(coder.decode(payload, x), lambda peer: coder.decode(theirs[peer], x))
+        self._heard = torch.lerp(self._heard, came, 1 / a)
+        return x.clone()
+
+
+def ecd_psgd(settings: SyncSettings) -> EcdPsgd:
+    compressor = make_compressor(settings.compressor or "bf16", settings)
+    return EcdPsgd(topology_of(settings), compressor)

@@ -1,0 +1,139 @@
+"""MoTEF and BEER: compressed gossip that follows the gradient of all replicas, and not the one of its own data.
+
+Islamov, Gao, Stich, "Towards Faster Decentralized Stochastic Optimization with Communication Compression", ICLR 2025;
+BEER (Zhao et al., NeurIPS 2022) is the same with lambda 1. With y and s as in CHOCO-SGD, of x and of v apart:
+
+    m' <- (1 - lambda) m + lambda g ;  v <- v + gamma (s_v - y_v) + m' - m ;  m <- m'        the mean of v is that of m
+    x  <- x - lr v + gamma (s_x - y_x) ;  y_x and y_v follow x and v by C(x - y_x) and C(v - y_v), in one message
+
+m begins at 0: with the whole of its first gradient, one batch would count as much as the 1 / lambda after it. Whoever
+begins afresh, or is alone, has v = m.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, ClassVar
+
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.core.topologies.matrices import Trait
+from pipeline.core.topologies.topology import Topology
+from pipeline.errors import UserError
+from pipeline.sync.comm_ops import Dialogue, Standing
+from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
+from pipeline.sync.decentralized.neighbor_estimates import (
+    HEARD,
+    OWN,
+    PublicCopies,
+    compressor_of_copies,
+    fixed_stepsize,
+    usual_stepsize,
+)
+from pipeline.sync.protocol import ActsOn, Part
+
+if TYPE_CHECKING:
+    from pipeline.sync.factory import SyncSettings
+
+
+GRADIENT, COMMON = "followed_gradient", "common_gradient"  # m and v
+OF_V = "_of_gradient"
+
+
+class Motef(Gossip):
+    """Gives the optimiser v for the gradient, and gossips after its update.
+
+    Args:
+        follow: lambda, how much m takes of a new gradient. stepsize: gamma; None: what suits the compressor.
+        afterwards: the momentum of the optimiser, which comes on top.
+    """
+
+    acts_on: frozenset[ActsOn] = frozenset({"gradients", "parameters"})
+    joins: bool = True  # nobody has to be met for v
+    needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
+    paper: ClassVar[str] = "MoTEF"
+    remembers: frozenset[str] = frozenset({GRADIENT, COMMON, OWN, HEARD, OWN + OF_V, HEARD + OF_V})
+
+    def __init__(
+        self,
+        topology: Topology,
+        compressor: Compressor,
+        *,
+        follow: float = 0.1,
+        stepsize: float | None = None,
+        afterwards: float = 0.0,
+    ) -> None:
+        super().__init__(topology)
+        self._compressor, self._follow, self._afterwards = compressor, follow, afterwards
+        self._stepsize = usual_stepsize(compressor) if stepsize is None else stepsize
+        self._of_x, self._of_v = PublicCopies(compressor), PublicCopies(compressor)
+        self._m: Tensor | None = None  # (weights,), as v
+        self._v: Tensor
+
+    def says(self, stages: int, pipelines: int) -> str:
+        said = super().says(stages, pipelines)
+        more = f", --momentum {self._afterwards:g} on top: 0 is the paper's" if self._afterwards else ""
+        return f"{said}, consensus step size {self._stepsize:g}{more}" if said else ""
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+        super().begin(x, parts, standing)
+        self._m = None
+
+    def known(self) -> Mapping[str, Tensor]:
+        return {COMMON: self._v, **self._of_x.known(), **self._of_v.known(OF_V)}
+
+    def know(self, known: Mapping[str, Tensor]) -> None:
+        self._v = known[COMMON]
+        self._of_x, self._of_v = (PublicCopies.as_known(known, self._compressor, self._parts, of) for of in ("", OF_V))
+
+    def state(self) -> dict[str, Tensor]:
+        return {} if self._m is None else {GRADIENT: self._m, **super().state()}
+
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
+        super().load_state(tensors)
+        m = tensors.get(GRADIENT)
+        self._m = None if m is None else m.clone()
+
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+        before = self._m
+        m = self._m = self._follow * gradient if before is None else before.lerp(gradient, self._follow)
+        if before is None or not (self._named or self._resumed):
+            self._v = m
+        else:
+            self._v = self._v + (m - before)
+            if self._whole:
+                self._v.add_(self._of_v.heard - self._of_v.own, alpha=self._stepsize)
+        return self._v.clone()
+        yield
+
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+        assert self._m is not None, "an update had a gradient"
+        if near.first:
+            self._of_x, self._of_v = (PublicCopies(self._compressor, self._parts) for _ in range(2))
+            self._v = self._m
+        elif self._whole:
+            x = x + self._stepsize * (self._of_x.heard - self._of_x.own)
+        of_x, of_v = self._of_x.tell(x, near), self._of_v.tell(self._v, near)
+        theirs = yield from near.tell((*of_x, *of_v))
+        self._of_x.hear({peer: said[: len(of_x)] for peer, said in theirs.items()}, near)
+        self._of_v.hear({peer: said[len(of_x) :] for peer, said in theirs.items()}, near)
+        return x
+
+
+def motef(settings: SyncSettings, *, follow: float | None = None) -> Motef:
+    """Raises `UserError` for a lambda above 1."""
+    if settings.motef_lambda > 1:
+        raise UserError(f"--motef-lambda {settings.motef_lambda:g}: expected a number above 0 and up to 1, as 0.1")
+    return Motef(
+        topology_of(settings),
+        compressor_of_copies(settings),
+        follow=settings.motef_lambda if follow is None else follow,
+        stepsize=fixed_stepsize(settings),
+        afterwards=settings.momentum if settings.optimizer == "sgd" else 0.0,
+    )
+
+
+def beer(settings: SyncSettings) -> Motef:
+    return motef(settings, follow=1.0)

@@ -1,0 +1,248 @@
+"""The synchronisers of this package as the settings ask for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import inf
+from types import MappingProxyType
+from typing import Any, Protocol
+
+from pipeline.sync.compression import make_compressor
+from pipeline.sync.gradient.allreduce import AllReduce
+from pipeline.sync.gradient.ef_sgd import EfSgd
+from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
+from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer, OuterRule, SlowMo
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.dist_async import SQUARES, DistAsync
+from pipeline.sync.parameter_server.dist_sync import DistSync
+from pipeline.sync.parameter_server.hetpipe import HetPipe
+from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.registry import local_steps_of, momentum_order
+
+REFERENCE_WAVE = 10  # updates between two pulls of the SDPipe reference
+NO_RULES: Mapping[str, Any] = MappingProxyType({})
+OPTIMIZER_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(  # what each rule remembers of a weight
+    {
+        "sgd": ("momentum_buffer",),
+        "lbsgd": ("momentum_buffer",),
+        "lars": ("velocity",),
+        "adamw": ("exp_avg", "exp_avg_sq", "step"),
+        "lamb": ("exp_avg", "exp_avg_sq", "step"),
+        "adam": ("exp_avg", "exp_avg_sq", "step"),
+        "rmsprop": ("square_avg", "step"),
+        "adagrad": ("sum",),
+        "signum": ("momentum_buffer",),
+    }
+)
+
+
+class SyncSettings(Protocol):
+    """The part of `pipeline.settings.Settings` that is read here."""
+
+    @property
+    def synchroniser(self) -> str: ...
+    @property
+    def sync(self) -> str | None: ...
+    @property
+    def momentum_order(self) -> str | None: ...
+    @property
+    def motef_lambda(self) -> float: ...
+    @property
+    def seed(self) -> int: ...
+    @property
+    def team(self) -> int: ...
+    @property
+    def overlap_sync(self) -> bool: ...
+    @property
+    def adpsgd_matching(self) -> str: ...
+    @property
+    def local_steps(self) -> int | None: ...
+    @property
+    def initial_steps(self) -> int: ...
+    @property
+    def initial_step_method(self) -> str: ...
+    @property
+    def host_steps(self) -> int | None: ...
+    @property
+    def outer(self) -> str: ...
+    @property
+    def outer_momentum(self) -> float | None: ...
+    @property
+    def outer_learning_rate(self) -> float | None: ...
+    @property
+    def compressor(self) -> str | None: ...
+    @property
+    def compress_together(self) -> int: ...
+    @property
+    def compress_warmup(self) -> int: ...
+    @property
+    def compress_warmup_parts(self) -> tuple[float, ...] | None: ...
+    @property
+    def unmasked_momentum(self) -> bool: ...
+    @property
+    def clip_local_norm(self) -> float | None: ...
+    @property
+    def topology(self) -> str | None: ...
+    @property
+    def overlap_steps(self) -> int: ...
+    @property
+    def consensus_stepsize(self) -> float | str | None: ...
+    @property
+    def gc_type(self) -> str: ...
+    @property
+    def gc_threshold(self) -> float: ...
+    @property
+    def batch_size(self) -> int: ...
+    @property
+    def slice_bytes(self) -> int | None: ...
+    @property
+    def wave(self) -> int | str | None: ...
+    @property
+    def staleness(self) -> float | None: ...
+    @property
+    def push_scale(self) -> str: ...
+    @property
+    def check_staleness(self) -> bool: ...
+    @property
+    def async_rule(self) -> str: ...
+    @property
+    def task(self) -> str: ...
+    @property
+    def optimizer(self) -> str: ...
+    @property
+    def learning_rate(self) -> float: ...
+    @property
+    def momentum(self) -> float: ...
+    @property
+    def nesterov(self) -> bool: ...
+    @property
+    def weight_decay(self) -> float: ...
+    @property
+    def no_decay_norm_bias(self) -> bool: ...
+    @property
+    def clip_grad_norm(self) -> float | None: ...
+    @property
+    def adam_betas(self) -> tuple[float, float]: ...
+    @property
+    def adam_eps(self) -> float | None: ...
+    @property
+    def warmup_strategy(self) -> str: ...
+
+
+def allreduce(settings: SyncSettings) -> Synchroniser:
+    return AllReduce()
+
+
+def partial_reduce(settings: SyncSettings) -> Synchroniser:
+    return PartialReduce(timing="background" if settings.overlap_sync else "blocking")
+
+
+def adpsgd(settings: SyncSettings) -> Synchroniser:
+    return MatchedAdPsgd() if settings.adpsgd_matching == "sync" else AdPsgd(seed=settings.seed)
+
+
+def local_sgd(settings: SyncSettings) -> Synchroniser:
+    plan = LocalSteps(
+        local_steps=local_steps_of("local_sgd", settings.local_steps),
+        initial_steps=settings.initial_steps,
+        single_process=settings.initial_step_method == "single_process",
+        host_steps=settings.host_steps,
+    )
+    rule = OUTER_RULES[settings.outer](settings.outer_momentum, settings.outer_learning_rate)
+    return LocalSgd(plan, None if rule is None else Outer(rule))
+
+
+def ef_sgd(settings: SyncSettings) -> Synchroniser:
+    compressor = make_compressor(_compressor(settings) or "sign", settings)
+    momentum = settings.momentum if momentum_comes_first(settings) else 0.0
+    return EfSgd(
+        compressor, unit=1 / _of_sums(settings), seed=settings.seed, momentum=momentum, nesterov=settings.nesterov
+    )
+
+
+def momentum_comes_first(settings: SyncSettings) -> bool:
+    """Whether weight decay and momentum are applied before compression, and so not by the optimiser."""
+    return momentum_order(lambda field: getattr(settings, field)) == "before"
+
+
+def hetpipe(settings: SyncSettings) -> Synchroniser:
+    """With `--wave reference` as SDPipe has it: D is infinite for ResNets and 0 for BERT."""
+    reference = settings.wave == "reference"
+    usual = (0.0 if settings.task == "bert" else inf) if reference else 1.0
+    return HetPipe(
+        _served(settings, {"async": settings.async_rule}),
+        length=REFERENCE_WAVE if reference else settings.wave,  # type: ignore[arg-type]
+        push_every=1 if reference else None,
+        staleness=usual if settings.staleness is None else settings.staleness,
+        mean=settings.push_scale == "mean",
+        batch_size=_of_sums(settings),
+        timing="background" if settings.overlap_sync else "blocking",
+        checks=settings.check_staleness,
+    )
+
+
+def dist_sync(settings: SyncSettings) -> Synchroniser:
+    return DistSync(_served(settings), batch_size=_of_sums(settings))
+
+
+def dist_async(settings: SyncSettings) -> Synchroniser:
+    """The servers' optimiser is the one that the settings ask for."""
+    optimizer = {
+        "name": settings.optimizer,
+        "learning_rate": settings.learning_rate,
+        "momentum": settings.momentum,
+        "nesterov": settings.nesterov,
+        "weight_decay": settings.weight_decay,
+        "betas": settings.adam_betas,
+        "eps": settings.adam_eps,
+        "warmup_strategy": settings.warmup_strategy,
+    }
+    measures = settings.optimizer in ("lars", "lamb") or settings.warmup_strategy == "lars"
+    keys = (*OPTIMIZER_KEYS[settings.optimizer], *([SQUARES] if settings.async_rule == "dc-asgd-adaptive" else []))
+    rules = {
+        "async": settings.async_rule,
+        "optimizer": optimizer,
+        "keys": sorted(keys),
+        "spares_norms": settings.no_decay_norm_bias,
+    }
+    weights = _served(settings, rules, keys, whole=measures)
+    return DistAsync(weights, batch_size=_of_sums(settings))
+
+
+def _served(
+    settings: SyncSettings, rules: Mapping[str, Any] = NO_RULES, keys: tuple[str, ...] = (), *, whole: bool = False
+) -> ServedWeights:
+    small = _compressor(settings)
+    return ServedWeights(
+        compressor=None if small in (None, "none") else make_compressor(small, settings),
+        seed=settings.seed,
+        slice_bytes=settings.slice_bytes,
+        rules={**rules, "compressor": None if small == "none" else small},
+        keys=keys,
+        whole=whole,
+    )
+
+
+def _compressor(settings: SyncSettings) -> str | None:
+    """As given, or what MXNet's options for it mean."""
+    return settings.compressor if settings.gc_type == "none" else f"{settings.gc_type}:{settings.gc_threshold!r}"
+
+
+def _of_sums(settings: SyncSettings) -> int:
+    """By what a mean gradient is multiplied before it is compressed: a threshold is one for sums over a batch."""
+    return settings.batch_size if (_compressor(settings) or "").startswith("2bit") else 1
+
+
+def _slowmo(momentum: float | None, rate: float | None) -> OuterRule:
+    return SlowMo(beta=0.5 if momentum is None else momentum, alpha=1.0 if rate is None else rate)
+
+
+def _diloco(momentum: float | None, rate: float | None) -> OuterRule:
+    return DiLoCo(momentum=0.9 if momentum is None else momentum, outer_learning_rate=0.7 if rate is None else rate)
+
+
+OUTER_RULES: Mapping[str, Callable[[float | None, float | None], OuterRule | None]] = MappingProxyType(
+    {"none": lambda momentum, rate: None, "slowmo": _slowmo, "diloco": _diloco}
+)

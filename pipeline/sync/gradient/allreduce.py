@@ -1,0 +1,30 @@
+"""All-reduce: every update uses the mean of all replicas' gradients, as one process with all their samples would.
+
+    x <- x - lr mean(g_i)
+
+Where replicas cannot be lost torch.distributed adds the gradients up while the backward still runs
+(`replicas/reducer.py`); this is the same for workers that are threads of one process.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.sync.comm_ops import Dialogue, average
+from pipeline.sync.protocol import ActsOn, Partners, Plain
+
+
+@dataclass(frozen=True, kw_only=True)
+class AllReduce(Plain):
+    """The mean over all."""
+
+    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
+    partners: Partners = "all"
+    even: bool = True
+
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+        assert group is not None, "the coordinator forms the group"
+        return average(group, gradient)

@@ -1,0 +1,112 @@
+"""EF21 with momentum: replicas know each other's gradients, and tell, made small, how their own have changed.
+
+Fatkhullin, Tyurin, Richtárik, "Momentum Provably Improves Error Feedback!", NeurIPS 2023, algorithm 1:
+
+    v_i <- (1 - a) v_i + a g_i ;  c_i = C(v_i - h_i) ;  h_i <- h_i + c_i ;  x <- x - lr mean(h_i)
+
+What is left out, v_i - h_i, goes to 0 where v_i settles, however unlike the data of replicas are: the error of `ef_sgd`
+does not. With a = 1 it is EF21 itself, for gradients of all data (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021).
+
+All begin with h_i = v_i, told in full: at the start, after a stop, and when a replica is lost or comes back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.core.stateless_rng import draw
+from pipeline.errors import GroupBroken
+from pipeline.sync.all_gather import all_gather
+from pipeline.sync.comm_ops import Dialogue, Standing, average, locate
+from pipeline.sync.compression.error_feedback import SentDifferences
+from pipeline.sync.compression.per_parameter import ByParameter, of_part
+from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.decentralized.motef import GRADIENT
+from pipeline.sync.decentralized.neighbor_estimates import compressor_of_copies
+from pipeline.sync.protocol import ActsOn, Part, Partners, Plain
+
+if TYPE_CHECKING:
+    from pipeline.sync.factory import SyncSettings
+
+STREAM = "changes of gradients"
+
+
+class Ef21(Plain):
+    """Gives the optimiser the mean of all h_i.
+
+    Args:
+        follow: a. afterwards: the momentum of the optimiser, which comes on top. seed: of compressors that draw.
+    """
+
+    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
+    partners: Partners = "all"
+    even: bool = True
+    remembers: frozenset[str] = frozenset({GRADIENT})
+    differs: frozenset[str] = frozenset({GRADIENT})
+
+    def __init__(self, compressor: Compressor, *, follow: float = 0.1, afterwards: float = 0.0, seed: int = 0) -> None:
+        self._compressor, self._follow, self._afterwards, self._seed = compressor, follow, afterwards, seed
+        self._parts: Sequence[Part] = ()
+        self._v: Tensor | None = None  # (weights,)
+        self._known: tuple[Sequence[int], Mapping[int, int]] | None = None  # who knows whom, and in which life
+        self._coder: ByParameter  # has h_i
+        self._mean: Tensor  # of all h_i, (weights,)
+
+    def says(self, stages: int, pipelines: int) -> str:
+        return f"--momentum {self._afterwards:g} on top of EF21's own: 0 is the paper's" if self._afterwards else ""
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+        self._parts, self._v, self._known = parts, None, None
+
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+        assert group is not None, "the coordinator forms the group"
+        v = self._v = gradient.clone() if self._v is None else self._v.lerp(gradient, self._follow)
+        if len(group.members) == 1:
+            self._known = None
+            return v.clone()
+        named = (group.members, dict(group.generations or {}))
+        mine = (yield from locate()).pipeline
+        try:
+            if named == self._known:
+                payload = self._coder.encode(v)
+                said = yield from all_gather(group, payload, STREAM, mine=mine)
+                changes = torch.zeros_like(v)
+                for given in said:
+                    self._coder.add(given, changes)
+                self._mean = self._mean.add(changes, alpha=1 / len(said))
+            else:
+                self._coder = self._begun(v, draw(self._seed, group.members.index(mine), step))
+                self._mean, self._known = v, named
+                self._mean = yield from average(group, v)
+        except GroupBroken:
+            self._known = None
+            return v.clone()
+        return self._mean.clone()
+
+    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+        # Replicas without a batch for the last update cannot tell that the others restarted without them.
+        self._known = None
+        return super().settle(x, group)
+
+    def _begun(self, v: Tensor, seed: int) -> ByParameter:
+        coder = ByParameter(SentDifferences(self._compressor), v, self._parts, seed=seed)
+        for part, (h, *_) in zip(coder.parts, coder.memories, strict=True):
+            h.copy_(of_part(v, part))
+        return coder
+
+    def state(self) -> dict[str, Tensor]:
+        return {} if self._v is None else {GRADIENT: self._v}
+
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
+        v = tensors.get(GRADIENT)
+        self._v, self._known = None if v is None else v.clone(), None
+
+
+def ef21(settings: SyncSettings) -> Ef21:
+    afterwards = settings.momentum if settings.optimizer == "sgd" else 0.0
+    return Ef21(compressor_of_copies(settings), afterwards=afterwards, seed=settings.seed)

@@ -1,0 +1,112 @@
+"""Error-feedback SGD: replicas send compressed gradients, and what the compression left out is added to the next ones.
+
+Karimireddy, Rebjock, Stich, Jaggi, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", ICML 2019,
+algorithm 2, with a memory e_i per replica:
+
+    p_i <- g_i + e_i ;  x <- x - lr mean(C(p_i)) ;  e_i <- p_i - C(p_i)
+
+The paper's memory is lr e_i: the two differ where the learning rate changes. Whoever misses an exchange, because a
+member was lost, uses g_i and keeps e_i; the weights agree again at the next stop. Compressors that are right on average
+have no memory: x <- x - lr mean(C(g_i)), as in QSGD.
+
+With `--momentum-order after` the optimiser applies weight decay and momentum to that mean, as in PowerSGD's code. With
+`before`, as in ChocoSGD's ef_sign_sgd, the optimiser applies neither, and each replica compresses its own SGD step:
+
+    d_i <- g_i + decay x ;  u_i <- m u_i + d_i ;  p_i <- u_i + e_i           Nesterov: p_i <- d_i + m u_i + e_i
+
+`combine` is then given d_i (`pipeline.replicas.momentum.DecayFirstReducer`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.core.stateless_rng import draw
+from pipeline.errors import GroupBroken
+from pipeline.sync.all_gather import all_gather
+from pipeline.sync.comm_ops import Dialogue, Standing, locate
+from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
+from pipeline.sync.compression.per_parameter import buckets
+from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.protocol import ERROR, ActsOn, Part, Partners, Plain
+
+STREAM = "compressed gradients"
+MOMENTUM = "local_momentum"  # u_i
+
+
+class EfSgd(Plain):
+    """Every replica gives its compressed gradient to all, and adds up the same bits in the same order.
+
+    unit: what is compressed, and remembered, is g / unit. seed: of compressors that draw.
+    momentum, nesterov: applied before compression; 0 leaves momentum to the optimiser.
+    """
+
+    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
+    partners: Partners = "all"
+    even: bool = True
+
+    def __init__(
+        self, compressor: Compressor, *, unit: float = 1.0, seed: int = 0, momentum: float = 0.0, nesterov: bool = False
+    ) -> None:
+        self._compressor, self._unit, self._seed = compressor, unit, seed
+        self._momentum, self._nesterov = momentum, nesterov
+        self._u: Tensor | None = None  # (weights,); None: 0
+        self._parts: Sequence[Part] = ()
+        self._coder: WithFeedback | None = None
+        self._error: Tensor | None = None  # (weights,), before there is a coder; None: nothing was left out yet
+
+    @property
+    def remembers(self) -> frozenset[str]:
+        return frozenset({ERROR} if is_biased(self._compressor) else ()) | ({MOMENTUM} if self._momentum else set())
+
+    @property
+    def differs(self) -> frozenset[str]:
+        return self.remembers
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+        self._parts, self._coder, self._error, self._u = parts, None, None, None
+
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+        assert group is not None, "the coordinator forms the group"
+        gradient = self._with_momentum(gradient)
+        g = gradient if self._unit == 1 else gradient / self._unit
+        if len(group.members) == 1:  # nobody needs it small
+            left_out = self.state().get(ERROR)
+            self._coder = self._error = None
+            p = g if left_out is None else g + left_out
+            return p if self._unit == 1 else p * self._unit
+        mine = (yield from locate()).pipeline
+        coder = self._coder = self._coder or self._begun(g, draw(self._seed, group.members.index(mine), step))
+        before, payload = coder.memories, coder.encode(g)
+        try:
+            said = yield from all_gather(group, payload, STREAM, mine=mine)
+        except GroupBroken:
+            coder.memories = before
+            return gradient
+        total = torch.zeros_like(g)
+        for given in said:
+            coder.add(given, total)
+        return total.mul_(self._unit).div_(len(group.members))
+
+    def _with_momentum(self, gradient: Tensor) -> Tensor:
+        if not self._momentum:
+            return gradient
+        u = self._u = gradient.clone() if self._u is None else gradient.add(self._u, alpha=self._momentum)
+        return gradient.add(u, alpha=self._momentum) if self._nesterov else u.clone()
+
+    def _begun(self, g: Tensor, seed: int) -> WithFeedback:
+        parts = self._parts or (Part("x", g.shape, 0),)
+        return WithFeedback(self._compressor, g, buckets(parts), error=self._error, seed=seed, named=parts)
+
+    def state(self) -> dict[str, Tensor]:
+        error = self._error if self._coder is None else self._coder.error()
+        return {name: tensor for name, tensor in ((ERROR, error), (MOMENTUM, self._u)) if tensor is not None}
+
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
+        error, u = tensors.get(ERROR), tensors.get(MOMENTUM)
+        self._u = None if u is None else u.clone()
+        self._coder, self._error = None, None if error is None else error.clone()

@@ -1,0 +1,17 @@
+"""Model averaging: x <- mean over a group; the one step that partial reduce, local SGD and matchings share."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.sync.comm_ops import Dialogue, average, unless_broken
+from pipeline.sync.protocol import Plain
+
+
+class GroupMean(Plain):
+    """Averages with whoever is in the group; a lost member leaves the others as they are."""
+
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+        assert group is not None, "the coordinator forms the groups of an average"
+        return unless_broken(average(group, x), x)

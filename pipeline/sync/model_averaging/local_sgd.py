@@ -1,0 +1,108 @@
+"""Local SGD and post-local SGD: replicas update on their own and average every H steps, or less often at first.
+
+Stich, ICLR 2019, algorithm 1; Lin, Stich, Patel, Jaggi, "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020, also
+for the first S steps (post-local) and for averages inside a host (hierarchical). S = 3, H = 4, h = 2:
+
+    step               1  2  3 | 4  5  6  7  8  9 10 11 12      A   average over all
+    single_process     .  .  L | A  .  h  .  A  .  h  .  A      L   everyone adopts the first pipeline's weights
+    multiple_processes A  A  A | A  .  h  .  A  .  h  .  A      h   average inside the host
+
+With H = 1 on plain SGD this is gradient averaging: the mean of x - lr g_i is x - lr mean(g_i).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import gcd
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.errors import GroupBroken
+from pipeline.sync.comm_ops import Dialogue, Standing, average, broadcast, unless_broken
+from pipeline.sync.model_averaging.outer_optimizers import Outer
+from pipeline.sync.protocol import Part, Partners, Plain
+from pipeline.sync.registry import local_steps_of
+
+if TYPE_CHECKING:
+    from pipeline.sync.factory import SyncSettings
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalSteps:
+    """What happens after which update: "average", "host", "adopt", or "" for nothing."""
+
+    local_steps: int = 4
+    initial_steps: int = 0
+    single_process: bool = True
+    host_steps: int | None = None
+
+    def after(self, step: int) -> str:
+        if step < self.initial_steps:
+            return "" if self.single_process else "average"
+        if step == self.initial_steps:
+            return "adopt" if self.single_process else "average"
+        if step % self.local_steps == 0:
+            return "average"
+        return "host" if self.host_steps is not None and step % self.host_steps == 0 else ""
+
+    @property
+    def every(self) -> int:
+        """A number of updates that divides all steps at which something happens."""
+        regular = gcd(self.local_steps, self.host_steps or 0)
+        if not self.initial_steps:
+            return regular
+        return gcd(regular, self.initial_steps) if self.single_process else 1
+
+
+def exchanges(settings: SyncSettings, *, of: str) -> LocalSteps:
+    """After which updates others than local SGD exchange: after each of the initial ones."""
+    steps = local_steps_of(of, settings.local_steps)
+    return LocalSteps(local_steps=steps, initial_steps=settings.initial_steps, single_process=False)
+
+
+class LocalSgd(Plain):
+    """Averages as planned; each average over all replicas after the initial steps is also an outer step."""
+
+    partners: Partners = "all"
+    even: bool = True
+
+    def __init__(self, plan: LocalSteps, outer: Outer | None = None) -> None:
+        self._plan, self._outer = plan, outer
+        self.every = plan.every
+
+    @property
+    def remembers(self) -> frozenset[str]:
+        return frozenset() if self._outer is None else self._outer.remembers
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+        if self._outer is not None:
+            self._outer.begin(x)
+
+    def scope(self, step: int) -> str | None:
+        return {"": None, "host": "host"}.get(self._plan.after(step), "")
+
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+        assert group is not None, "the coordinator forms the groups of an average"
+        event = self._plan.after(step)
+        if event == "host":
+            return (yield from unless_broken(average(group, x), x))
+        try:
+            mean = yield from broadcast(group, group.members[0], x) if event == "adopt" else average(group, x)
+        except GroupBroken:
+            return x
+        if self._outer is None:
+            return mean
+        if step > self._plan.initial_steps:
+            return self._outer.step(mean, learning_rate)
+        self._outer.restart(mean)
+        return mean
+
+    def state(self) -> dict[str, Tensor]:
+        return {} if self._outer is None else self._outer.state()
+
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
+        if self._outer is not None:
+            self._outer.load_state(tensors)

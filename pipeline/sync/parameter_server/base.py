@@ -1,0 +1,62 @@
+"""What synchronisers have in common whose weights, or gradients, lie on servers.
+
+x    | weights: the servers' | all else: a mean over the replicas |        at a stop
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.sync.comm_ops import Dialogue, Standing, average
+from pipeline.sync.parameter_server.client import ServedWeights, Slice
+from pipeline.sync.protocol import Part, Plain
+
+
+class OnServers(Plain):
+    """A synchroniser that remembers what its `ServedWeights` do, and nothing else."""
+
+    uses_servers: bool = True
+
+    def __init__(self, served: ServedWeights) -> None:
+        self._served = served
+        self._count = 0  # weights among the numbers of x
+        self._begun = False
+        self._changes = 0  # that servers have made for this pipeline since it took over a state
+
+    @property
+    def remembers(self) -> frozenset[str]:
+        return self._served.remembers
+
+    @property
+    def slices(self) -> Sequence[Slice]:
+        return self._served.slices
+
+    def notes(self) -> Mapping[str, float]:
+        return {"changes": self._changes}
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+        self._count = x.numel()
+        self._served.begin(parts)
+
+    def _start(self, like: Tensor) -> Dialogue[None]:
+        """The first time, shows servers what they are to keep, (weights,): they take it where they have nothing yet."""
+        if not self._begun:
+            yield from self._served.start(like)
+            self._begun = True
+
+    def _settled(self, x: Tensor, group: Group) -> Dialogue[tuple[Tensor, Tensor]]:
+        """The servers' weights, and the mean of all else."""
+        rest = x[self._count :]
+        if rest.numel():
+            rest = yield from average(group, rest)
+        return (yield from self._served.read(x[: self._count])), rest
+
+    def state(self) -> dict[str, Tensor]:
+        return self._served.state()
+
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
+        self._begun, self._changes = False, 0
+        self._served.load_state(tensors)

@@ -1,0 +1,289 @@
+"""HetPipe: pipelines push the updates of a wave to servers at once, and run ahead of the slowest by D waves at most.
+
+Park et al., "HetPipe: Enabling Large DNN Training on (Whimpy) Heterogeneous GPU Clusters through Integration of
+Pipelined Model Parallelism and Data Parallelism", ATC 2020, section 4. N micro-batches are a wave, S stages; c is the
+clock: the waves that every pipeline has pushed.
+
+    wave of a pipeline    1 1 2 2 3 3 4 4        w <- w + factor (sum of the wave's N updates)       on the servers
+    pushed after            ^   ^   ^   ^        x <- w + what is not pushed yet                     here, at a pull
+
+Micro-batch p, from 1, begins when  p <= N (c + D + 1) + s_local,  s_local = S - 1: those in flight before it. So its
+weights contain all but the last  s_global = (D + 1) N + s_local - 1  micro-batches of every pipeline, at the least.
+`factor` is 1 in the paper, and 1 / P for the mean of P pipelines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import ceil, inf
+
+from torch import Tensor, cat
+
+from pipeline.core.peers import Group
+from pipeline.sync.comm_ops import Dialogue, Standing, locate, read_clock, wave_done
+from pipeline.sync.parameter_server.base import OnServers
+from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.protocol import Part, Partners
+from pipeline.sync.timing import Timing
+
+NO_MORE = 1 << 40  # what a pipeline without work notes as its wave
+
+
+@dataclass(frozen=True, kw_only=True)
+class Waves:
+    """How far pipelines of so many stages may run ahead; `length` is N, `staleness` D, which may be infinite.
+
+    >>> waves = Waves(stages=4, length=4, staleness=1)
+    >>> waves.local, waves.bound
+    (3, 10)
+    """
+
+    stages: int
+    length: int
+    staleness: float = 1
+
+    @property
+    def local(self) -> int:
+        """s_local: micro-batches of the own pipeline whose updates a forward may lack."""
+        return self.stages - 1
+
+    @property
+    def bound(self) -> float:
+        """s_global: micro-batches of each other pipeline that it may lack."""
+        return (self.staleness + 1) * self.length + self.local - 1
+
+    def needed(self, microbatch: int) -> float:
+        """What the clock must say before this micro-batch, from 1, begins; its weights contain so many waves.
+
+        >>> [Waves(stages=2, length=2, staleness=0).needed(p) for p in range(1, 8)]
+        [-1, 0, 0, 1, 1, 2, 2]
+        """
+        if self.staleness == inf:
+            return -inf
+        return ceil((microbatch - self.local) / self.length) - int(self.staleness) - 1
+
+
+class HetPipe(OnServers):
+    """One stage of one pipeline.
+
+    Args:
+        length: micro-batches of a wave; default the number of stages. staleness: D.
+        mean: whether each wave counts as one of P; else the servers add all up.
+        push_every: updates after which they are pushed, where that is not the wave (the SDPipe reference pushes each).
+        batch_size: in units of which compression looks at updates, which are then sums of gradients.
+        checks: whether the servers are asked, before every pull, if they have the waves that the clock says; and what
+            the weights of every forward lack is held against the bound.
+    """
+
+    partners: Partners = "none"
+    paced: bool = True
+
+    def __init__(
+        self,
+        weights: ServedWeights,
+        *,
+        length: int | None = None,
+        staleness: float = 1,
+        mean: bool = True,
+        push_every: int | None = None,
+        batch_size: int = 1,
+        timing: Timing = "blocking",
+        checks: bool = False,
+    ) -> None:
+        super().__init__(weights)
+        self._length, self._staleness = length, staleness
+        self._mean, self._push_every, self._batch_size = mean, push_every, batch_size
+        self.timing, self._checks = timing, checks
+        self._stage = 0
+        self.waves = self._waves_of(1)
+        self._lacked = 0.0  # micro-batches of another pipeline, by the weights of any forward, at the most
+        self._rate = 0.0  # of the last push
+        self._pushed: Tensor | None = None  # the weights without what is still to be pushed; None: not known yet
+        self._begin_segment(clock=None)
+
+    def _waves_of(self, stages: int) -> Waves:
+        return Waves(stages=stages, length=self._length or stages, staleness=self._staleness)
+
+    def says(self, stages: int, pipelines: int) -> str:
+        waves = self._waves_of(stages)
+        bound = "unbounded" if waves.bound == inf else f"{waves.bound:g}"
+        return f"waves of {waves.length}, D = {self._staleness:g}: s_local {waves.local}, s_global {bound}"
+
+    # --- where it stands
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+        super().begin(x, parts, standing)
+        if standing is not None:
+            self._stage, self.waves = standing.stage, self._waves_of(standing.stages)
+        self._begin_segment(clock=None)
+
+    def _begin_segment(self, *, clock: int | None) -> None:
+        """All is counted anew; `clock`: what it says, if that is known, and the weights here contain."""
+        self._base = self._clock = self._contains = self._coming = clock
+        self._first: int | None = None  # micro-batch, and the updates before its own
+        self._made: int | None = None
+        self._forwards = 0  # of this segment
+        self._needs: float = -inf  # the clock of the last of them
+        self._renewed = False  # for the forward that comes, which begins when the weights are there
+        self._pushed_after = 0  # updates of this segment
+
+    # --- before forwards
+
+    def renews(self, microbatch: int) -> bool:
+        if self._first is None:
+            self._first = microbatch
+        self._forwards = microbatch - self._first + 1
+        if self._base is None or self._contains is None:
+            return True
+        self._needs = self._base + self.waves.needed(self._forwards)
+        if self._contains < self._needs:
+            return True
+        self._forward_begins()
+        return False
+
+    def renew(self, x: Tensor, step: int) -> Dialogue[Tensor]:
+        # `_contains` alone is None if the first pull of the segment was cut short by a fence
+        if self._base is None or self._clock is None or self._pushed is None or self._contains is None:
+            self._base = self._clock = yield from read_clock()
+            weights = yield from self._served.start(x[: self._count])
+            yield from self._note(x, self._base, begun=step)
+            return self._pulled(x, weights, clock=self._clock)
+        begun = step if self._made is None else self._made
+        made = step - begun
+        if made // self.waves.length > self._pushed_after // self.waves.length:  # else it would wait for itself
+            yield from self._push(x, made, self._rate, reply=False)
+            yield from self._end_wave(x, self._base + made // self.waves.length, begun)
+        if (self._stage == 0 or self._checks) and self._needs > self._clock:
+            self._clock = yield from read_clock(int(self._needs))
+        self._clock = max(self._clock, int(self._needs))  # the first stage has waited for that
+        yield from self._check(x, self._clock, begun)
+        pulled = self._pulled(x, (yield from self._served.read(x[: self._count])), clock=self._clock)
+        self._renewed = True
+        return pulled
+
+    def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
+        """The servers' weights, which contain all waves before `clock`, and what is not pushed yet."""
+        own = x[: self._count]
+        pending = None if self._pushed is None else own - self._pushed
+        self._pushed, self._coming = weights, clock
+        return cat([weights if pending is None else weights + pending, x[self._count :]])
+
+    def adopted(self) -> None:
+        self._contains = self._coming
+        if self._renewed:
+            self._renewed = False
+            self._forward_begins()
+
+    def notes(self) -> Mapping[str, float]:
+        """The waves that servers have of this stage, those that its last forward had to contain, and those it did."""
+        known = super().notes()
+        if self._base is None or self._contains is None:
+            return known
+        pushed = self._base + self._pushed_after // self.waves.length
+        checked = {"lacked": self._lacked, "allowed": self.waves.bound} if self._checks else {}
+        return {**known, "pushed": pushed, "needed": max(self._needs, 0), "contained": self._contains, **checked}
+
+    # --- after updates
+
+    def scope(self, step: int) -> str | None:
+        if self._made is None:
+            self._made = step - 1
+        return None if (step - self._made) % (self._push_every or self.waves.length) else ""
+
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+        assert self._made is not None
+        if self._base is None or self._clock is None or self._pushed is None:
+            return x  # this pipeline was declared lost before it had the servers' weights
+        known, begun, made = self._clock, self._made, step - self._made
+        ends = made % self.waves.length == 0
+        next_wave = self._base + self.waves.needed(self._forwards + self.waves.length)
+        if ends and self._staleness > 0 and known < next_wave:  # one of its forwards would have to pull all once more
+            known = yield from read_clock()  # which has gone on since
+        if ends and self._staleness > 0:
+            yield from self._check(x, known, begun)
+        weights = yield from self._push(x, made, learning_rate, reply=ends and self._staleness > 0)
+        if not ends:
+            return x
+        self._clock = max(known, (yield from self._end_wave(x, self._base + made // self.waves.length, begun)))
+        return x if weights is None else self._pulled(x, weights, clock=known)
+
+    def _push(self, x: Tensor, made: int, rate: float, *, reply: bool) -> Dialogue[Tensor | None]:
+        """Pushes what is not pushed yet of the updates made in this segment; the servers' weights, with a reply."""
+        own = x[: self._count]
+        assert self._pushed is not None
+        update, self._pushed = own - self._pushed, own.clone()
+        self._pushed_after, self._rate = made, rate
+        factor = 1 / len((yield from locate()).live) if self._mean else 1.0
+        unit = (rate or 1.0) / self._batch_size
+        step = (self._made or 0) + made
+        weights = yield from self._served.add(update, factor=factor, unit=unit, reply=reply, update=step)
+        self._changes += 1
+        return weights if reply else None
+
+    def _end_wave(self, x: Tensor, wave: int, begun: int) -> Dialogue[int]:
+        """Servers have this wave; the clock as it is then."""
+        yield from self._note(x, wave, begun=begun)
+        return (yield from wave_done(wave))
+
+    # --- whether all that is so
+
+    def _forward_begins(self) -> None:
+        """With the weights as they are.
+
+        Raises:
+            RuntimeError: they are older than they may be.
+        """
+        if not self._checks or self._base is None or self._contains is None:
+            return
+        lacking = self._forwards - 1 - (self._contains - self._base) * self.waves.length
+        if lacking > self.waves.bound:
+            raise RuntimeError(f"weights lack {lacking} micro-batches of others, and may lack {self.waves.bound:g}")
+        self._lacked = max(self._lacked, lacking)
+
+    def _note(self, x: Tensor, wave: int, *, begun: int) -> Dialogue[None]:
+        """`begun`: the step before this segment, the same for all."""
+        if self._checks:
+            yield from self._served.note(x[: self._count], begun, wave)
+
+    def _check(self, x: Tensor, clock: int, begun: int) -> Dialogue[None]:
+        """Servers have so many waves of everybody who lives and has work.
+
+        Raises:
+            RuntimeError: they have not: forwards would run with older weights than they may.
+        """
+        if not self._checks or not self._count:
+            return
+        noted, standing = (yield from self._served.waves(x[: self._count])), (yield from locate())
+        for pipeline in standing.live:
+            life, segment, wave = noted.get(pipeline, (0, -1, 0))
+            if segment != begun or life != standing.generations.get(pipeline, 0):
+                wave = clock if standing.generations.get(pipeline, 0) else 0  # who comes back begins where the clock is
+            if pipeline != standing.pipeline and wave < clock:
+                raise RuntimeError(f"the clock says {clock}, and servers have {wave} waves of pipeline {pipeline}")
+
+    # --- at stops
+
+    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+        """Pushes an unfinished wave, and notes that this pipeline has no more work, even if it got no batch at all."""
+        made = 0 if self._made is None else step - self._made
+        if made > self._pushed_after and self._pushed is not None:
+            yield from self._push(x, made, learning_rate, reply=False)
+        if self._pushed is None:  # it has not pulled yet, and whoever got the batches may be lost before doing so
+            yield from self._served.start(x[: self._count])
+        yield from self._note(x, NO_MORE, begun=step - made)
+        return x
+
+    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+        """The servers' weights, and the mean of all else."""
+        self._pushed, rest = yield from self._settled(x, group)
+        self._begin_segment(clock=0)
+        return cat([self._pushed, rest])
+
+    # --- what it remembers
+
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
+        """The weights are another replica's by now."""
+        super().load_state(tensors)
+        self._pushed = None
+        self._begin_segment(clock=None)

@@ -1,0 +1,159 @@
+"""What is said of recorded runs, one or several in columns: how they went, what was waited for, what would help."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from pipeline.core.trace import Span, bubble_fraction, kind, write_chrome_trace
+from pipeline.errors import UserError
+from pipeline.report.plots import draw_timelines
+from pipeline.report.summary import RankReport
+from pipeline.schedules.validator import Seat
+from pipeline.timelines.recording import longest_stretch, read_recordings
+from pipeline.timelines.wait_analysis import Cause, Deed, Deeds, as_done, causes_of_waiting, look_back
+from pipeline.timelines.what_if import Decide, gains, planned_bubble, speed
+
+BOXES = 20  # of computing that a row of the picture has; more could not be read
+CAUSES = 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunAccount:
+    """One run as it is told."""
+
+    name: str
+    reports: Sequence[RankReport]
+    within_s: float  # clocks of its hosts agree
+    spans: Sequence[Span]  # between two stops
+    past: Deeds
+    settings: Mapping[str, Any] | None = None  # as values, if the run has left them
+
+    @property
+    def hosts(self) -> Mapping[Seat, str]:
+        return {(report.pipeline, report.stage): report.host for report in self.reports}
+
+    @property
+    def microbatches(self) -> int:
+        """That every worker has done, on average over the pipelines."""
+        done = {(seat[0], deed.action.microbatch) for seat, deeds in self.past.items() for deed in deeds}
+        return len(done) // len({pipeline for pipeline, _ in self.past})
+
+    def name_of(self, seat: Seat) -> str:
+        return f"pipeline {seat[0]} stage {seat[1]} on {self.hosts[seat]}"
+
+
+Deciding = Callable[[RunAccount], Decide | None]
+
+
+def tell(folders: Sequence[Path], *, deciding: Deciding = lambda account: None) -> str:
+    """Reads what --trace left in each folder, writes trace.json and timeline.png there, and says what was found.
+
+    deciding: what judges a change of pace in runs whose replicas mix weights (`gains`).
+
+    Raises:
+        UserError: a folder has no trace, or cannot be written.
+    """
+    accounts = [read_account(folder) for folder in folders]
+    pictures = {folder / "timeline.png": [account] for folder, account in zip(folders, accounts, strict=True)}
+    if len(accounts) > 1:
+        pictures[folders[-1] / "beside.png"] = accounts
+    try:
+        for folder, account in zip(folders, accounts, strict=True):
+            write_chrome_trace(folder / "trace.json", [span for report in account.reports for span in report.spans])
+        for path, shown in pictures.items():
+            draw_timelines(path, {each.name: last_part(each.spans) for each in shown})
+    except OSError as error:
+        raise UserError(f"{error.filename}: cannot be written ({error.strerror or error})") from None
+    written = [*(folder / "trace.json" for folder in folders), *pictures]
+    lines = [*_table(accounts), *(line for account in accounts for line in _explained(account, deciding))]
+    return "\n".join([*lines, "", f"written: {', '.join(map(str, written))} (trace.json is for ui.perfetto.dev)"])
+
+
+def read_account(folder: Path) -> RunAccount:
+    """A run, as --trace has kept it.
+
+    Raises:
+        UserError: nothing was kept, or too little.
+    """
+    recordings = read_recordings(folder)
+    reports = [recording.report for recording in recordings]
+    spans = longest_stretch(reports)
+    past = look_back(spans)
+    if not past:
+        raise UserError(f"{folder}: there is no micro-batch that all stages have kept; train for some more steps")
+    within_s = max(recording.clock.within_s for recording in recordings)
+    return RunAccount(
+        name=str(folder), reports=reports, within_s=within_s, spans=spans, past=past, settings=recordings[0].settings
+    )
+
+
+def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:
+    """The end of a run, with so many forwards in the row that has most of them in that time."""
+    starts: dict[Seat, list[float]] = {}
+    for span in spans:
+        if kind(span.action) == "F":
+            starts.setdefault(span[:2], []).append(span.start)
+    begin = max((each[-boxes:][0] for each in starts.values()), default=0.0)
+    return [span for span in spans if span.start >= begin]
+
+
+def _table(accounts: Sequence[RunAccount]) -> Iterator[str]:
+    """A line for everything that is a number, a column for every run; of two also how they compare."""
+    rows: list[tuple[str, Callable[[RunAccount], float | None], Callable[[float], str]]] = [
+        ("micro-batches per second", lambda each: speed(as_done(each.past)), "{:.1f}".format),
+        ("bubble", lambda each: bubble_fraction(as_done(each.past)), "{:.1%}".format),
+        ("bubble of the schedule itself", lambda each: planned_bubble(each.past), "{:.1%}".format),
+    ]
+    for seat in sorted({seat for account in accounts for seat in account.past}):
+        name = f"pipeline {seat[0]} stage {seat[1]}"
+        rows.append((f"{name}: own ms per micro-batch", _of(seat, _own_ms), "{:.2f}".format))
+        rows.append((f"{name}: waits", _of(seat, _waiting), "{:.1%}".format))
+    width = max(12, *(len(account.name) + 2 for account in accounts))
+    yield " " * 48 + "".join(f"{account.name:>{width}}" for account in accounts)
+    for label, value, shown in rows:
+        found = [value(account) for account in accounts]
+        cells = "".join(f"{'' if each is None else shown(each):>{width}}" for each in found)
+        yield f"{label:48}{cells}{_compared(found)}"
+
+
+def _compared(found: Sequence[float | None]) -> str:
+    """How many times as much the second of two is."""
+    if len(found) != 2 or not found[0] or found[1] is None:
+        return ""
+    return f"{found[1] / found[0]:>9.2f}x"
+
+
+def _of(seat: Seat, value: Callable[[Sequence[Deed]], float]) -> Callable[[RunAccount], float | None]:
+    return lambda account: value(account.past[seat]) if seat in account.past else None
+
+
+def _own_ms(deeds: Sequence[Deed]) -> float:
+    return 1e3 * sum(deed.own_s for deed in deeds) / len({deed.action.microbatch for deed in deeds})
+
+
+def _waiting(deeds: Sequence[Deed]) -> float:
+    """Of its time."""
+    return sum(deed.waited_s for deed in deeds) / max(1e-9, deeds[-1].over - deeds[0].start)
+
+
+def _explained(account: RunAccount, deciding: Deciding) -> Iterator[str]:
+    """What was waited for and what would help, in words."""
+    all_s = sum(deeds[-1].over - deeds[0].start for deeds in account.past.values())
+    agree = (
+        f"clocks agree to {1e3 * account.within_s:.2g} ms" if account.within_s < 1e3 else "clocks as hosts have them"
+    )
+    yield ""
+    yield f"{account.name}: {account.microbatches} micro-batches of each pipeline; {agree}"
+    yield "of everybody's time was spent waiting while"
+    for cause, seconds in list(causes_of_waiting(account.past).items())[:CAUSES]:
+        yield f"  {seconds / all_s:6.1%}  {_in_words(cause, account)}"
+    yield "faster it would be with"
+    for words, gain in gains(account.past, account.hosts, deciding(account)).items():
+        yield f"  {gain:+6.1%}  {words}"
+
+
+def _in_words(cause: Cause, account: RunAccount) -> str:
+    return cause.what if cause.whom is None else f"{account.name_of(cause.whom)} {cause.what}"

@@ -1,0 +1,284 @@
+"""Who waited for whom, and how long: read off what the workers of a job did, with what is known of their actions.
+
+    worker 0   F4 ─── SA4 │                             own: from the moment an action could begin, until the next one
+    worker 1   RA4 ·······│····│ F4 ───                 RA4 waited: for worker 0 until that was through with SA4, then
+                        left  until                     for the message to arrive
+
+Workers who wait for each other all need the same time for a step; whose own time is longest has made it last so long.
+
+What others were waiting for: every wait is followed to whoever was at work meanwhile, and not waiting itself.
+
+stage 0   F5 | RG4 ··············· | B4           stage 0 waits for stage 1, and that for stage 2:
+stage 1   RG4 ··············· | B4 |              "stage 2 computes" has cost both of them this time
+stage 2   ───── F4 ───── B4 ─ |
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from math import inf
+from statistics import median
+from typing import NamedTuple
+
+from pipeline.core.actions import Action, Op, parse
+from pipeline.core.trace import Span
+from pipeline.schedules.validator import MessageKey, Seat, meeting_of, met, way_of
+
+MOST = 500  # micro-batches that are looked at; more would tell nothing new
+CHANCE = 0.01  # of all the time
+
+
+class Deed(NamedTuple):
+    """One action as it was done, in seconds of a clock that all workers share.
+
+    over: when the next action of this worker began; what its host did between them belongs to this one. whom: who had
+    to be waited for, until it had `left` its part of this. travel: seconds that a message needs from there.
+    until: the end of the waiting, where there was any.
+    """
+
+    action: Action
+    start: float
+    end: float
+    over: float
+    left: float
+    until: float
+    travel: float = 0.0
+    whom: Seat | None = None
+    early: bool = False  # a sum that needed no more of the others than that they had opened it
+
+    @property
+    def waited_s(self) -> float:
+        return max(0.0, self.until - self.start)
+
+    @property
+    def own_s(self) -> float:
+        return self.over - self.start - self.waited_s
+
+    @property
+    def cost_s(self) -> float:
+        """What it takes when all whom it depends on are there; a sum over replicas still has to be made then."""
+        return max(0.0, self.over - max(self.start, self.left + self.travel))
+
+
+Deeds = Mapping[Seat, Sequence[Deed]]  # what every worker did, in order
+
+
+def look_back(spans: Iterable[Span]) -> Deeds:
+    """The past of a job between two stops, as far as all workers of a pipeline have kept it.
+
+    It is made of whole micro-batches, the last `MOST` of them; empty where there are none.
+    """
+    done: defaultdict[Seat, list[Span]] = defaultdict(list)
+    for span in spans:
+        done[span[:2]].append(span._replace(action=parse(str(span.action))[0]))
+    over = {(seat, one.action): other.start for seat, spans in done.items() for one, other in pairwise(spans)}
+    kept = _with_both_ends(_whole(done))
+    sent = _sent(kept)
+    typical = _typical_travel(kept, sent)
+    met_at: defaultdict[object, list[tuple[float, Seat]]] = defaultdict(list)
+    for seat, span in _all(kept):
+        if span.action.op.traits.meets:
+            met_at[meeting_of(seat, span.action)].append((span.start, seat))
+
+    def deed(seat: Seat, span: Span) -> Deed:
+        _, _, action, start, end = span
+        traits, own = action.op.traits, Deed(action, start, end, over.get((seat, action), end), start, start)
+        if (seat, action) in sent:
+            whom, left, way = sent[seat, action]
+            travel = max(0.0, end - left)
+            if start >= left:  # it may have been there long before
+                travel = min(travel, typical[way])
+            early = action.op is Op.REDUCE
+            return own._replace(whom=whom, left=left, travel=travel, until=min(end, left + travel), early=early)
+        if traits.meets:
+            last, whom = max(met_at[meeting_of(seat, action)])
+            return own._replace(whom=whom, left=last, until=end)
+        return own._replace(until=end) if traits.needs_others else own
+
+    return {seat: [deed(seat, span) for span in spans] for seat, spans in kept.items()}
+
+
+def as_done(past: Deeds) -> list[Span]:
+    """What was done, and when."""
+    return [Span(*seat, deed.action, deed.start, deed.end) for seat, deeds in past.items() for deed in deeds]
+
+
+class _Awaited(NamedTuple):
+    """What an action waits for that comes by itself: who has sent it last, when, and which way it comes."""
+
+    whom: Seat
+    left: float
+    way: object
+
+
+def _sent(done: Mapping[Seat, Sequence[Span]]) -> dict[tuple[Seat, Action], _Awaited]:
+    """By who receives it: messages, and sums that are under way since all have opened them."""
+    messages, opened = {}, defaultdict[object, list[tuple[float, Seat]]](list)
+    for seat, span in _all(done):
+        if span.action.op.traits.sends:
+            messages[_message(seat, span.action)] = (seat, span.end)
+        elif span.action.op is Op.OPEN_REDUCE:
+            opened[_sum_of(seat, span.action)].append((span.start, seat))
+    found, early = {}, _are_early(done)
+    for seat, span in _all(done):
+        action = span.action
+        if action.op.traits.receives:
+            found[seat, action] = _Awaited(*messages[_message(seat, action)], way_of(seat, action))
+        elif early and action.op is Op.REDUCE:
+            left, whom = max(opened[_sum_of(seat, action)])
+            found[seat, action] = _Awaited(whom, left, "sums")
+    return found
+
+
+def _all(done: Mapping[Seat, Sequence[Span]]) -> Iterable[tuple[Seat, Span]]:
+    return ((seat, span) for seat, spans in done.items() for span in spans)
+
+
+def _sum_of(seat: Seat, action: Action) -> object:
+    """The meeting in which the gradients of an action's micro-batch are added up."""
+    return meeting_of(seat, action._replace(op=Op.REDUCE, stage=None))
+
+
+def _are_early(done: Mapping[Seat, Sequence[Span]]) -> bool:
+    """Whether sums over replicas did not wait for the backwards that they are of, as on emulated devices.
+
+    Then they were there, by more than clocks and chance explain, while somebody still computed.
+    """
+    computed, there = defaultdict[object, float](lambda: -inf), defaultdict[object, float](lambda: inf)
+    opened = False
+    for seat, span in _all(done):
+        opened = opened or span.action.op is Op.OPEN_REDUCE
+        if span.action.op.traits.ends_graph:
+            computed[_sum_of(seat, span.action)] = max(computed[_sum_of(seat, span.action)], span.end)
+        elif span.action.op is Op.REDUCE:
+            there[_sum_of(seat, span.action)] = min(there[_sum_of(seat, span.action)], span.end)
+    if not opened or not there:
+        return False
+    spared_s = sum(max(0.0, computed[each] - end) for each, end in there.items())
+    return spared_s > CHANCE * (max(there.values()) - min(there.values()))
+
+
+def _message(seat: Seat, action: Action) -> tuple[MessageKey, int]:
+    """The same for a send and the receive that answers it."""
+    return way_of(seat, action), action.microbatch
+
+
+def _whole(done: Mapping[Seat, Sequence[Span]]) -> dict[Seat, list[Span]]:
+    """What belongs to micro-batches that every worker of a pipeline has taken forward and back.
+
+    Of every pipeline, if they meet in sums of gradients: they then count alike.
+    """
+    meeting = any(span.action.op.traits.meets == "replicas" for _, span in _all(done))
+    common: dict[int, set[int]] = {}
+    for (pipeline, _), spans in done.items():
+        begun = {span.action.microbatch for span in spans if span.action.op.traits.begins_graph}
+        ended = {span.action.microbatch for span in spans if span.action.op.traits.ends_graph}
+        group = 0 if meeting else pipeline
+        common[group] = common.get(group, begun) & begun & ended
+    last = {group: set(sorted(numbers)[-MOST:]) for group, numbers in common.items()}
+    return {
+        seat: [span for span in spans if span.action.microbatch in last[0 if meeting else seat[0]]]
+        for seat, spans in done.items()
+        if last[0 if meeting else seat[0]]
+    }
+
+
+def _with_both_ends(done: Mapping[Seat, Sequence[Span]]) -> dict[Seat, list[Span]]:
+    """Without messages of which one end is missing, and meetings to which somebody did not come."""
+    ends: dict[str, set[object]] = {"sends": set(), "receives": set()}
+    came: defaultdict[object, set[Seat]] = defaultdict(set)
+    for seat, span in _all(done):
+        traits = span.action.op.traits
+        if traits.sends or traits.receives:
+            ends["sends" if traits.sends else "receives"].add(_message(seat, span.action))
+        elif traits.meets:
+            came[meeting_of(seat, span.action)].add(seat)
+    both = ends["sends"] & ends["receives"]
+
+    def is_whole(seat: Seat, action: Action) -> bool:
+        if action.op.traits.meets:
+            return came[meeting_of(seat, action)] == set(met(seat, action, done))
+        return not (action.op.traits.sends or action.op.traits.receives) or _message(seat, action) in both
+
+    return {seat: [span for span in spans if is_whole(seat, span.action)] for seat, spans in done.items()}
+
+
+def _typical_travel(
+    done: Mapping[Seat, Sequence[Span]], sent: Mapping[tuple[Seat, Action], _Awaited]
+) -> defaultdict[object, float]:
+    """Seconds on each way, by those times when somebody was waiting already when it was sent.
+
+    Where nobody ever was, as on the other ways.
+    """
+    found: defaultdict[object, list[float]] = defaultdict(list)
+    for seat, span in _all(done):
+        if (seat, span.action) in sent:
+            _, left, way = sent[seat, span.action]
+            if span.start < left:
+                found[way].append(max(0.0, span.end - left))
+    anywhere = median([time for times in found.values() for time in times] or [0.0])
+    return defaultdict(lambda: anywhere, {way: median(times) for way, times in found.items()})
+
+
+class Cause(NamedTuple):
+    """What was waited for: what somebody did, or what is nobody's doing (`whom` is None)."""
+
+    whom: Seat | None
+    what: str
+
+
+def causes_of_waiting(past: Deeds) -> Mapping[Cause, float]:
+    """Seconds that all workers together waited, by their cause, the largest first."""
+    starts = {seat: [deed.start for deed in deeds] for seat, deeds in past.items()}
+
+    def of_worker(seat: Seat, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
+        """What it did in that time."""
+        deeds = past[seat]
+        for place in range(max(0, bisect_right(starts[seat], begin) - 1), len(deeds)):
+            if deeds[place].start >= end:
+                return
+            yield from of_deed(seat, deeds[place], begin, end, depth)
+
+    def of_deed(seat: Seat, deed: Deed, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
+        """Of one action, in that time: waiting for somebody, then for what is on its way, then its own work."""
+        begin, end = max(begin, deed.start), min(end, deed.over)
+        left, until = min(end, deed.left), min(end, deed.until)
+        if deed.whom is not None and begin < left and depth:
+            yield from of_worker(deed.whom, begin, left, depth - 1)
+        if max(begin, left) < until:
+            yield Cause(None, _on_the_way(deed.action)), until - max(begin, left)
+        if max(begin, until) < end:
+            yield Cause(seat, _doing(deed.action)), end - max(begin, until)
+
+    found: Counter[Cause] = Counter()
+    for seat, deeds in past.items():
+        for deed in deeds:
+            if deed.waited_s:
+                for cause, seconds in of_deed(seat, deed, deed.start, deed.until, len(past)):
+                    found[cause] += seconds  # type: ignore[assignment]  # a Counter of seconds
+    return dict(found.most_common())
+
+
+def _on_the_way(action: Action) -> str:
+    """Of an action that waits, when all whom it waited for had done their part."""
+    if action.op.traits.receives:
+        return "messages between stages are on their way"
+    if action.op.traits.meets == "replicas":
+        return "gradients are summed over the replicas"
+    if action.op is Op.PACE:
+        return "others have to catch up, or weights to come"
+    return (
+        "replicas look for partners, or average weights" if action.op in (Op.WAIT, Op.MIX) else "stages agree on a norm"
+    )
+
+
+def _doing(action: Action) -> str:
+    traits = action.op.traits
+    if traits.computes:
+        return "computes"
+    if traits.sends:
+        return "sends"
+    return "loads data" if action.op is Op.LOAD else "takes in what has come"

@@ -1,0 +1,114 @@
+"""Migrations of the settings that earlier releases stored in checkpoints and traces.
+
+Stored settings are a JSON object with one entry per field that `Settings` had at the time. `migrate_settings` turns
+them into today's fields:
+
+- a field that did not exist yet gets its value from `ADDED_SETTINGS`: the value that describes what the run did,
+  which need not be today's default;
+- a field whose stored value has changed its meaning is rewritten by a function in `MIGRATIONS`.
+
+Every new field of `Settings` needs a line in `ADDED_SETTINGS`; tests/unit/train/test_migrations.py fails without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Any
+
+from pipeline.core.options.flags import from_values
+from pipeline.settings import Settings
+
+StoredSettings = dict[str, Any]
+
+# Field of Settings -> its value in a run from before the field existed, as JSON. Write literals, never today's default.
+# Where the value depends on the run, give a function of the stored settings; it also sees the lines above its own.
+ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
+    {
+        # Absent from release caf1492.
+        "norm": "batch",
+        "dropout": 0.0,
+        "memory_efficient": False,
+        "init": None,
+        "init_partial": False,
+        "partition_data": "random",
+        "top_k": None,
+        "measure": None,
+        "dry_run": False,
+        "evaluate": False,
+        "stages_per_worker": None,
+        "nan": "off",
+        "scale_lr": "none",
+        "macrobatch_size": 0,
+        "warmup_strategy": "linear",
+        "adam_betas": [0.9, 0.999],
+        "adam_eps": None,
+        "warmup_from": 0.0,
+        "lr_patience": None,
+        "lr_pieces": None,
+        "lr_power": None,
+        "sync": None,
+        "team": 1,
+        "compressor": None,
+        "topology": None,
+        "overlap_steps": 1,
+        "consensus_stepsize": None,
+        "compress_together": 0,
+        "compress_warmup": 0,
+        "compress_warmup_parts": None,
+        "clip_local_norm": None,
+        "unmasked_momentum": False,
+        "kvstore": None,
+        "gc_type": "none",
+        "gc_threshold": 0.5,
+        "wave": None,
+        "staleness": None,
+        "push_scale": "mean",
+        "check_staleness": False,
+        "async_rule": "plain",
+        "server_balance": "even",
+        "server_replicas": 1,
+        "slice_bytes": None,
+        "trace": None,
+        "checkpoint_errors": "stop",
+        # Absent from release 1cac1df as well.
+        "motef_lambda": 0.1,
+        "replica_transport": "tcp",
+        "momentum_order": None,  # "after": `sync` was stored as ef_sgd for ef_sign_sgd, too
+        "pooling": lambda stored: "ceil" if stored.get("model") == "mxnet-googlenet" else None,
+    }
+)
+
+
+def _unset_unused_local_steps(stored: StoredSettings) -> StoredSettings:
+    """Release caf1492, which had no `sync`, stored `local_steps` 4 in runs without local SGD; today that is None."""
+    if "sync" not in stored and not stored.get("local_sgd"):
+        return {**stored, "local_steps": None}
+    return stored
+
+
+# Applied in order, before absent fields are filled in. Each one returns settings of other releases unchanged.
+MIGRATIONS: tuple[Callable[[StoredSettings], StoredSettings], ...] = (_unset_unused_local_steps,)
+
+
+def migrate_settings(stored: Mapping[str, Any]) -> StoredSettings:
+    """Return stored settings of any release as JSON values with today's fields.
+
+    Nothing is validated: the files that the settings name need not exist any more. Unknown fields are kept.
+    """
+    migrated = dict(stored)
+    for migration in MIGRATIONS:
+        migrated = migration(migrated)
+    for name, value in ADDED_SETTINGS.items():
+        if name not in migrated:
+            migrated[name] = value(migrated) if callable(value) else value
+    return migrated
+
+
+def restore_settings(stored: Mapping[str, Any]) -> Settings:
+    """Build the `Settings` of a stored run of any release.
+
+    Raises:
+        UserError: the settings are invalid, or have fields of a later release.
+    """
+    return from_values(Settings, migrate_settings(stored))

@@ -1,0 +1,34 @@
+"""Check --resume and --init in the modes that load no weights (--dry-run, heturun profile)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from pipeline.settings import Settings
+from pipeline.train.checkpointing.pretrained import check_initial, open_source
+from pipeline.train.checkpointing.resume import find_begun
+from pipeline.train.plan import Task
+
+
+def check_weights(settings: Settings, task: Task, say: Callable[[str], None], *, elsewhere: bool = False) -> None:
+    """Say which weights a run with these settings would start from.
+
+    Args:
+        elsewhere: whether the job will run on other hosts, which may have files that this one lacks.
+
+    Raises:
+        UserError: the weights cannot be read or do not fit, as that run would find.
+    """
+    directory = settings.resume_directory
+    given = settings.init if directory is None else directory
+    if given is None:
+        return
+    if elsewhere and not Path(given).exists():
+        say(f"{'--init' if directory is None else '--resume'} {given}: not checked, since this host has no such path")
+    elif directory is not None:
+        begun = find_begun(directory, settings, samples=None if settings.evaluate else task.train.size)
+        say(f"a run would resume from {begun.folder} after {begun.updates} updates")
+    else:
+        _, line = check_initial(task.model, open_source(given, task.model.config), partial=settings.init_partial)
+        say(f"a run would take {line}")

@@ -1,0 +1,155 @@
+"""The update rule that settings ask for, and learning rates as pure functions of the update's number.
+
+    rate = make_learning_rate(settings, updates_per_epoch=390)   # rate(0) = lr / W ... rate(W - 1) = lr
+    optimizer = optimizer_of(settings)(parameters)
+
+Nothing here remembers how far training is, so a resumed run only needs the update's number.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+
+from pipeline.core.options.piecewise_lr import Piece, rate_at, read_pieces
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.optim.gradient_stash import KeptGradients
+from pipeline.stage.stage import OptimizerFactory
+from pipeline.sync import make_synchroniser
+from pipeline.sync.factory import momentum_comes_first
+from pipeline.train.lr.large_batch import multipliers
+
+LearningRate = Callable[[int], float]  # the number of an update, from 0 -> its rate
+
+PHOTOS_DECAY, REFERENCE_DECAY = (0.2, 30), (0.1, 60)  # factor, epochs between decays
+STEP_FACTOR = 0.1
+POLY_POWER = 2.0
+
+
+def optimizer_of(settings: Settings) -> OptimizerFactory:
+    """The update rule that the settings ask for; where servers update, only their gradients are kept here."""
+    if make_synchroniser(settings).updates_elsewhere:
+        return KeptGradients
+    if momentum_comes_first(settings):
+        return make_optimizer("sgd", learning_rate=settings.learning_rate, momentum=0.0)
+    return make_optimizer(
+        settings.optimizer,
+        learning_rate=settings.learning_rate,
+        weight_decay=settings.weight_decay,
+        momentum=settings.momentum,
+        nesterov=settings.nesterov,
+        betas=settings.adam_betas,
+        eps=settings.adam_eps,
+        warmup_strategy=settings.warmup_strategy,
+    )
+
+
+SCALES: Mapping[str, Callable[[int], float]] = MappingProxyType(
+    {"none": lambda batches: 1.0, "linear": float, "sqrt": math.sqrt}
+)
+
+
+def scaled(settings: Settings, *, pipelines: int) -> Settings:
+    """The settings with the rate that --scale-lr makes of theirs, for so many pipelines.
+
+    What they do until all have met once is one update of K P batches: under all-reduce at once, under the other
+    synchronisers as the mean of weights that each of P replicas moved by K batches (Goyal et al. 2017, section 2.1).
+    """
+    factor = SCALES[settings.scale_lr](settings.accumulate * pipelines)
+    return dataclasses.replace(settings, learning_rate=settings.learning_rate * factor)
+
+
+def make_learning_rate(
+    settings: Settings, *, updates_per_epoch: int, batches_per_epoch: int | None = None, photos: bool = False
+) -> LearningRate:
+    """The rate of every update: linear warm-up, then the schedule of --lr-schedule; lbsgd has a warm-up of its own.
+
+    It depends on --epochs and never on --max-steps, so a run that is cut short follows the same curve.
+    `batches_per_epoch`: unless every update has as many as --accumulate says. `photos`: as `Task` has it.
+
+    Raises:
+        UserError: no update fits in an epoch.
+    """
+    if updates_per_epoch < 1:
+        raise UserError(
+            f"--batch-size {settings.batch_size} with --accumulate {settings.accumulate}: an epoch has "
+            "too few samples for one update; give a smaller batch"
+        )
+    lr = settings.learning_rate
+    warmup = settings.warmup_updates(updates_per_epoch)
+    total = settings.epochs * updates_per_epoch
+    milestones = settings.lr_milestones or default_milestones(settings.epochs)
+    factor = STEP_FACTOR if settings.lr_factor is None else settings.lr_factor
+    schedules: dict[str, Callable[[], LearningRate]] = {
+        "reference": lambda: _reference(settings, updates_per_epoch, photos=photos),
+        "constant": lambda: constant(lr),
+        "plateau": lambda: constant(lr),  # which validations lower: `pipeline.train.lr.scheduler`
+        "step": lambda: step(lr, milestones=[m * updates_per_epoch for m in milestones], factor=factor),
+        "poly": lambda: poly(lr, start=warmup, end=total, power=settings.lr_power or POLY_POWER),
+        "cosine": lambda: cosine(lr, start=warmup, end=total),
+        "pieces": lambda: in_pieces(read_pieces(settings.lr_pieces or ""), updates_per_epoch=updates_per_epoch),
+    }
+    schedule = schedules[settings.lr_schedule]()
+    if settings.optimizer != "lbsgd":
+        return warm_up(lr, updates=warmup, start=settings.warmup_from, then=schedule)
+    growth = multipliers(settings, batches_per_epoch=batches_per_epoch or updates_per_epoch * settings.accumulate)
+    return lambda update: schedule(update) * growth(update)
+
+
+def default_milestones(epochs: int) -> tuple[int, ...]:
+    """Where "step" acts unless told: after one half and three quarters of the epochs."""
+    return tuple(sorted({max(1, epochs // 2), max(1, 3 * epochs // 4)}))
+
+
+def warm_up(lr: float, *, updates: int, then: LearningRate, start: float = 0.0) -> LearningRate:
+    """From `start` to lr in W equal steps, the first of which is made before the first of W `updates`; then `then`."""
+    return lambda update: start + (lr - start) * (update + 1) / updates if update < updates else then(update)
+
+
+def constant(lr: float) -> LearningRate:
+    """The same rate for ever."""
+    return lambda update: lr
+
+
+def step(lr: float, *, milestones: Sequence[int], factor: float) -> LearningRate:
+    """The rate times `factor` for each milestone (a number of updates, ascending) that has been reached."""
+    return lambda update: lr * factor ** bisect_right(milestones, update)
+
+
+def poly(lr: float, *, start: int, end: int, power: float = POLY_POWER) -> LearningRate:
+    """lr (1 - t)^power, where t runs from 0 at update `start` to 1 at `end`."""
+    return lambda update: lr * (1 - _part(update, start, end)) ** power
+
+
+def cosine(lr: float, *, start: int, end: int) -> LearningRate:
+    """lr (1 + cos(pi t)) / 2, where t runs from 0 at update `start` to 1 at `end`."""
+    return lambda update: lr * (1 + math.cos(math.pi * _part(update, start, end))) / 2
+
+
+def in_pieces(pieces: Sequence[Piece], *, updates_per_epoch: int) -> LearningRate:
+    """That of each piece, whatever --learning-rate says."""
+    return lambda update: rate_at(pieces, update / updates_per_epoch)
+
+
+def decay_by_epoch(lr: float, *, factor: float, every: int, updates_per_epoch: int) -> LearningRate:
+    """The reference's decay: after the epoch of index e the rate becomes lr factor^(e // every).
+
+    It is set at the end of an epoch, so the first decay acts from epoch `every` + 1 (31 or 61) on.
+    """
+    return lambda update: lr * factor ** (max(0, update // updates_per_epoch - 1) // every)
+
+
+def _reference(settings: Settings, updates_per_epoch: int, *, photos: bool) -> LearningRate:
+    if settings.task == "bert":
+        return constant(settings.learning_rate)
+    factor, every = PHOTOS_DECAY if photos else REFERENCE_DECAY
+    return decay_by_epoch(settings.learning_rate, factor=factor, every=every, updates_per_epoch=updates_per_epoch)
+
+
+def _part(update: int, start: int, end: int) -> float:
+    return min(1.0, max(0.0, (update - start) / max(1, end - start)))

@@ -1,0 +1,44 @@
+"""The memory of a run's synchroniser: what the catalogue says of it, and what graph and options add.
+
+The figures are those of `bench/sync_memory.py --with OPTIONS` and `--replicas N`.
+"""
+
+from __future__ import annotations
+
+from pipeline.core.memory_footprint import ALONE, Footprint
+from pipeline.core.topologies.matrices import is_uniform
+from pipeline.errors import UserError, attempt
+from pipeline.settings import Settings
+from pipeline.sync.decentralized.base import topology_of
+from pipeline.sync.registry import AVERAGING, GOSSIPING, SERVED, SYNCHRONISERS
+
+ON_A_RING = 2  # neighbours
+OUTER = Footprint(2, 7, 6)
+QUASI_GLOBAL = Footprint(2, 3, 2)
+
+
+def footprint_of(settings: Settings, pipelines: int, *, moments: int) -> Footprint:
+    """That of a replica among so many; of the user's own synchroniser what is usual.
+
+    moments: that the optimiser keeps of every weight.
+    """
+    name = settings.synchroniser
+    if pipelines == 1 and name not in SERVED:
+        return ALONE
+    known = SYNCHRONISERS.get(name)
+    found = AVERAGING if known is None else known.footprint.plus(known.varying, pipelines > 2)
+    if name in GOSSIPING:
+        found = found.plus(SYNCHRONISERS[name].neighbour, _num_neighbours(settings, pipelines) - ON_A_RING)
+    found = found.plus(OUTER, settings.outer != "none")
+    found = found.plus(QUASI_GLOBAL, settings.sync_momentum == "quasi-global")
+    return found.plus(Footprint(3, 3, 3), moments * (settings.sync_momentum == "average"))  # sent, received, mixed
+
+
+def _num_neighbours(settings: Settings, pipelines: int) -> float:
+    """Whom a replica hears at once, on average: the hub of a star needs more, and the host of a whole star does not."""
+    matrices = attempt(lambda: topology_of(settings).of(max(2, pipelines // settings.team)))
+    if isinstance(matrices, UserError):  # a plan may take fewer; a run is refused by its synchroniser
+        return ON_A_RING
+    if SYNCHRONISERS[settings.synchroniser].whole_mean and is_uniform(matrices[0]):
+        return ON_A_RING
+    return max(sum(len(row.keys() - {own}) for own, row in enumerate(matrix)) / len(matrix) for matrix in matrices)

@@ -1,0 +1,477 @@
+"""MXNet's command lines on our engine: what every flag comes to, what is printed and kept, networks, and real runs."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import json
+import re
+import subprocess
+import sys
+from io import BytesIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from PIL import Image
+from torchvision.models import mobilenet_v2
+
+from pipeline.compat.mxnet import augmentation
+from pipeline.compat.mxnet.flags import CIFAR10, FLAGS, IMAGENET, MNIST, parse
+from pipeline.compat.mxnet.log_format import MxLines, large_batch_lines, reading_lines
+from pipeline.compat.mxnet.params_files import ParamsFiles
+from pipeline.compat.mxnet.translate import MxJob, counted, model_of, needs_servers, translate
+from pipeline.datasets.recordio.files import RecordWriter
+from pipeline.datasets.recordio.record import ImageRecord, pack
+from pipeline.errors import UserError
+from pipeline.models import build_whole, full_state, load_full_state, make_model
+from pipeline.models.criterion import Classification
+from pipeline.models.mxnet.initializers import INITIALIZERS, begun_as
+from pipeline.models.mxnet.params import from_bytes, named_as_here, named_as_mxnet, to_bytes
+from pipeline.settings import Settings
+from tests.conftest import ROOT, thorough
+from tests.helpers.heturun_jobs import clean_environment
+
+EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand before it for it to matter
+    "network": ("vgg", "--num-layers 11"),
+    "num_layers": ("18", ""),
+    "gpus": ("0", ""),
+    "kv_store": ("dist_sync", ""),
+    "num_epochs": ("3", "--lr-step-epochs 2"),
+    "lr": ("0.2", ""),
+    "lr_factor": ("0.5", ""),
+    "lr_step_epochs": ("2,3", ""),
+    "initializer": ("msra", ""),
+    "optimizer": ("adam", ""),
+    "mom": ("0.5", ""),
+    "wd": ("0.1", ""),
+    "batch_size": ("8", ""),
+    "disp_batches": ("5", ""),
+    "load_epoch": ("2", "--model-prefix m"),
+    "top_k": ("5", ""),
+    "loss": ("ce", ""),
+    "dtype": ("float16", ""),
+    "gc_type": ("2bit", ""),
+    "gc_threshold": ("0.7", "--gc-type 2bit"),
+    "macrobatch_size": ("999", "--optimizer lbsgd"),
+    "warmup_epochs": ("2", "--optimizer lbsgd"),
+    "warmup_strategy": ("sqrt", "--optimizer lbsgd"),
+    "profile_worker_suffix": ("x", ""),
+    "profile_server_suffix": ("x", ""),
+    "seed": ("1", ""),
+    "image_shape": ("3,64,64", ""),
+    "data_nthreads": ("1", ""),
+}
+IN_THE_SCRIPT = {  # which reads them itself
+    "model_prefix", "save_period", "monitor", "test_io", "log_file", "num_classes", "num_examples", "benchmark",
+    "data_train", "data_train_idx", "data_val", "data_val_idx", "data_dir", "add_stn",
+}  # fmt: skip
+OF_IMAGES = {
+    "rgb_mean": "1,2,3", "rgb_std": "1,2,3", "pad_size": "4", "fill_value": "1", "random_crop": "0",
+    "random_mirror": "0", "max_random_h": "1", "max_random_s": "1", "max_random_l": "1",
+    "min_random_aspect_ratio": "0.5", "max_random_aspect_ratio": "0.5", "max_random_rotate_angle": "3",
+    "max_random_shear_ratio": "0.5", "min_random_scale": "0.5", "max_random_scale": "2", "min_random_area": "0.5",
+    "max_random_area": "0.9", "min_crop_size": "8", "max_crop_size": "9", "brightness": "0.5", "contrast": "0.5",
+    "saturation": "0.5", "pca_noise": "0.5", "random_resized_crop": "1", "use_imagenet_data_augmentation": "1",
+}  # fmt: skip
+
+
+def job(line: str = "", script: str = IMAGENET, **machine: int) -> MxJob:
+    return translate(parse(line.split(), script=script), **{"cores": 64, **machine})
+
+
+def settings(line: str) -> Settings:
+    return job(line).settings
+
+
+@pytest.mark.parametrize("flag", EXAMPLES)
+def test_no_flag_is_silently_ignored(flag: str) -> None:
+    """It makes another job, or something is said of it, or it is refused by its name."""
+    value, rest = EXAMPLES[flag]
+    before, name = job(rest), FLAGS[flag].names[0]
+    try:
+        assert job(f"{rest} {name} {value}") != before
+    except UserError as error:
+        assert str(error).startswith(f"{name} {value}: ") and ";" in str(error), error
+
+
+@pytest.mark.parametrize("flag", OF_IMAGES)
+def test_no_flag_about_images_is_ignored(flag: str) -> None:
+    before = augmentation.for_training(parse([]))
+    assert augmentation.for_training(parse([FLAGS[flag].names[0], OF_IMAGES[flag]])) != before
+
+
+def test_every_flag_has_an_example() -> None:
+    assert {*EXAMPLES, *IN_THE_SCRIPT, *OF_IMAGES} == set(FLAGS)
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ("--network inception-bn", "--network inception-bn: is not here; give one of resnet, resnet-v1"),
+        ("--network resnett", "--network resnett: is no network; .* did you mean resnet"),
+        ("--network vgg", "--num-layers 50: no vgg has so many"),
+        ("--optimizer lbnag", "--optimizer lbnag: expected one of sgd, "),
+        ("--initializer xavir", "--initializer xavir: expected one of default, xavier"),
+        ("--top-k 1", "--top-k 1: expected 2 or more, for 1 is the accuracy"),
+        ("--kv-store local --gc-type 2bit", "--gc-type 2bit: not supported for --kv-store local"),
+        ("--load-epoch 3", "--load-epoch 3: of which model"),
+        ("--load-epoch 80 --model-prefix m", "--load-epoch 80 with --num-epochs 80"),
+        ("--image-shape 3,224", "--image-shape 3,224: expected channels"),
+        ("--lr-step-epochs soon", "--lr-step-epochs soon: expected epochs"),
+        ("--dtype int8", "--dtype int8: expected float32 or float16"),
+        ("--mom 1", "--mom 1: expected a number from 0 to below 1"),
+        ("--save-period 0", "--save-period 0: expected 1 or more"),
+    ],
+)
+def test_what_cannot_be_is_refused_in_one_line_and_in_their_words(line: str, complaint: str) -> None:
+    with pytest.raises(UserError, match=complaint) as error:
+        job(line)
+    assert "\n" not in str(error.value)
+
+
+def test_scripts_begin_with_what_theirs_do() -> None:
+    found = [(job(script=script).settings, job(script=script).pictures) for script in (IMAGENET, CIFAR10, MNIST)]
+    assert [(each.model, each.epochs, each.learning_rate, each.lr_milestones) for each, _ in found] == [
+        ("mxnet-resnet50", 80, 0.1, (30, 60)),
+        ("mxnet-resnet110", 300, 0.05, (200, 250)),
+        ("mxnet-mlp", 20, 0.05, (10,)),
+    ]
+    assert [tuple(shape) for _, shape in found] == [(3, 224, 224), (3, 28, 28), (1, 28, 28)]
+
+
+def test_a_run_that_goes_on_begins_with_the_rate_of_its_epoch() -> None:
+    later = settings("--load-epoch 40 --model-prefix m/m")
+    assert (later.epochs, later.lr_milestones, later.init) == (40, (20,), "m/m-0040.params")
+    assert later.learning_rate == pytest.approx(0.01) and later.seed != settings("").seed
+    assert settings("--load-epoch 70 --model-prefix m").lr_schedule == "constant"
+    power = settings("--lr-step-epochs pow3")
+    assert (power.lr_schedule, power.lr_power) == ("poly", 3.0)
+
+
+def test_the_gpus_of_a_machine_share_its_batch_and_there_may_be_none() -> None:
+    assert job("--gpus 0,1,2,3 --batch-size 64", gpus=4, processes=4).settings.batch_size == 16
+    assert job("--gpus 0,1 --batch-size 64", gpus=2, processes=2).remarks == ()
+    alone = job("--gpus 0,1,2,3 --batch-size 64 --dtype float16", processes=4)
+    assert alone.settings.batch_size == 64 and alone.settings.amp == "bf16"
+    assert [line.partition(":")[0] for line in alone.remarks] == ["--gpus 0,1,2,3", "--dtype float16"]
+    assert job("--gpus 0 --dtype float16", gpus=1).settings.amp == "fp16"
+
+
+def test_an_epoch_has_as_many_images_as_there_are() -> None:
+    assert not [*counted(parse([]), 200), *counted(parse(["--num-examples", "200"]), 200)]
+    assert list(counted(parse(["--num-examples", "100"]), 200)) == [
+        "--num-examples 100: there are 200, which make an epoch"
+    ]
+
+
+def test_late_gradients_are_compensated_where_there_are_any() -> None:
+    assert settings("--optimizer dcasgd --kv-store dist_async").async_rule == "dc-asgd"
+    assert "so it is sgd" in job("--optimizer dcasgd").remarks[0]
+    assert [needs_servers(parse(["--kv-store", name])) for name in ("device", "dist_device_sync")] == [False, True]
+
+
+# ---------------------------------------------------------------- lines
+
+
+def said_of(updates: int, *, top_k: int = 0, loss: str = "", seconds: float = 0.5) -> list[str]:
+    """What is printed of an epoch of so many batches of 64, of which only the first has a sample that is right."""
+    said: list[str] = []
+    clock = iter(seconds * count for count in range(1000))
+    criterion = Classification(top_k=(1, top_k or 1))
+    metrics = job(f"--top-k {top_k} --loss {loss}" if loss else f"--top-k {top_k}").metrics
+    lines = MxLines(
+        say=said.append,
+        now=lambda: next(clock),
+        metrics=metrics,
+        means=criterion.means,
+        batch_size=64,
+        disp_batches=20,
+        first_epoch=2,
+    )
+    for batch in range(1, updates + 1):
+        sums = {"loss": 64.0, "samples": 64.0, "correct": float(batch == 1), "correct5": 32.0}
+        rate = 0.1 if batch < 30 else 0.01
+        lines.write("update", {"epoch": 0, "batch": batch, "update": batch, "lr": rate, "sums": sums})
+    lines.write("train", {"epoch": 0, "seconds": 12.3456})
+    lines.write("validation", {"epoch": 0, "acc": 0.5, "acc5": 0.75, "loss": 1.0})
+    return said
+
+
+def test_lines_are_those_of_mxnet_to_the_letter() -> None:
+    """The first one is over 21 batches: 1 / (21 * 64) is the number in the log that everybody copies."""
+    assert said_of(45, seconds=2.0) == [
+        "Epoch[2] Batch [20]\tSpeed: 640.00 samples/sec\taccuracy=0.000744",
+        "Update[30]: Change learning rate to 1.00000e-02",
+        "Epoch[2] Batch [40]\tSpeed: 640.00 samples/sec\taccuracy=0.000000",
+        "Epoch[2] Train-accuracy=0.000000",
+        "Epoch[2] Time cost=12.346",
+        "Epoch[2] Validation-accuracy=0.500000",
+    ]
+
+
+def test_more_can_be_measured_and_an_epoch_may_end_with_a_line() -> None:
+    first, *rest = said_of(21, top_k=5, loss="ce,nll_loss")
+    assert first.endswith("\taccuracy=0.000744\ttop_k_accuracy_5=0.500000\tcross-entropy=1.000000\tnll-loss=1.000000")
+    assert rest[:2] == ["Epoch[2] Train-accuracy=nan", "Epoch[2] Train-top_k_accuracy_5=nan"]
+    assert rest[-1] == "Epoch[2] Validation-nll-loss=1.000000"
+
+
+def test_lbsgd_says_how_large_its_batches_are() -> None:
+    asked = settings("--optimizer lbsgd --warmup-strategy power2")
+    assert large_batch_lines(asked, scale=4, batches_per_epoch=25) == [
+        "Running Large-Batch SGD Algorithm",
+        "(Batch_scale=4.000000, warmup_epochs=5, warmup_strategy=power2, updates_per_epoch=25)",
+    ]
+
+
+def test_reading_counts_batches_from_zero() -> None:
+    clock = iter((0.0, 2.0, 6.0))
+    found = list(reading_lines(range(45), batch_size=8, disp_batches=20, now=lambda: next(clock)))
+    assert found == ["Batch [19]\tSpeed: 80.00 samples/sec", "Batch [39]\tSpeed: 40.00 samples/sec"]
+
+
+# ---------------------------------------------------------------- networks
+
+SIZES = {  # network, layers, side, classes -> weights and biases: arrays, MB; parameters with gamma and beta
+    ("resnet", 18, 224, 1000): (23, 46.736032, 11_691_950),
+    ("resnet", 34, 224, 1000): (39, 87.138976, 21_800_110),
+    ("resnet", 50, 224, 1000): (55, 102.015648, 25_549_486),
+    ("resnet", 101, 224, 1000): (106, 177.775264, 44_541_614),
+    ("resnet", 152, 224, 1000): (157, 240.165536, 60_185_262),
+    ("resnet", 200, 224, 1000): (205, 257.991328, 64_666_286),
+    ("resnet", 110, 28, 10): (114, 6.890728, 1_730_784),
+    ("alexnet", 0, 224, 1000): (16, 203.376032, 50_844_008),
+    ("vgg", 11, 224, 1000): (22, 531.453344, None),
+    ("vgg", 16, 224, 1000): (32, 553.430176, None),
+    ("vgg", 19, 224, 1000): (38, 574.668960, None),
+}
+
+
+def arrays_of(network: str, depth: int, side: int, classes: int) -> dict[str, torch.Tensor]:
+    """The network's arrays under MXNet's names, without numbers in them."""
+    model = make_model(model_of(network, depth, side=side), num_classes=classes, image_size=side)
+    with torch.device("meta"):
+        return named_as_mxnet(full_state(model, list(build_whole(model, 0).links)))
+
+
+@pytest.mark.parametrize("network", SIZES, ids=lambda network: "-".join(map(str, network)))
+def test_a_network_has_the_arrays_and_the_size_of_mxnets(network: tuple[str, int, int, int]) -> None:
+    arrays, megabytes, parameters = SIZES[network]
+    found = arrays_of(*network)
+    measured = [array.numel() for name, array in found.items() if name.endswith(("_weight", "_bias"))]
+    assert (len(measured), round(sum(measured) * 4 / 1e6, 6)) == (arrays, megabytes)
+    if parameters is not None:
+        assert sum(array.numel() for name, array in found.items() if name.startswith("arg:")) == parameters
+
+
+def test_arrays_have_the_names_of_mxnets() -> None:
+    names = set(arrays_of("resnet", 18, 224, 10))
+    assert {"arg:conv0_weight", "arg:bn_data_gamma", "aux:bn0_moving_var", "arg:stage2_unit1_sc_weight"} <= names
+    assert {"arg:stage4_unit2_bn2_beta", "aux:bn1_moving_mean", "arg:fc1_weight", "arg:fc1_bias"} <= names
+
+
+@pytest.mark.parametrize(
+    ("name", "side"),
+    [
+        ("mxnet-resnet8", 28),
+        ("mxnet-resnet20", 28),
+        ("mxnet-resnet18", 32),
+        ("mxnet-resnet50-v1", 33),
+        ("mxnet-resnet8-v1", 28),
+        ("mxnet-resnext50", 33),
+        ("mxnet-resnext8", 32),
+        ("mxnet-mobilenet", 32),
+        ("mxnet-mobilenetv2", 32),
+        ("mxnet-googlenet", 64),
+        ("mxnet-inception-v3", 75),
+        ("mxnet-vgg11", 32),
+        ("mxnet-alexnet", 67),
+        ("mxnet-lenet", 28),
+        ("mxnet-mlp", 28),
+    ],
+)
+def test_every_network_gives_a_score_for_every_class(name: str, side: int) -> None:
+    """Of pictures without numbers, which have one channel."""
+    model = make_model(name, num_classes=7, image_size=side, channels=1)
+    with torch.device("meta"):
+        whole = build_whole(model, 0)
+    assert whole(*(tensor.to("meta") for tensor in model.sample(2))).shape == (2, 7)
+
+
+def test_the_second_mobilenet_is_torchvisions() -> None:
+    theirs = mobilenet_v2(num_classes=7).eval()
+    model = make_model("mxnet-mobilenetv2", num_classes=7, image_size=32)
+    ours = build_whole(model, 0).eval()
+    load_full_state(model, list(ours.links), theirs.state_dict())
+    assert full_state(model, list(ours.links)).keys() == theirs.state_dict().keys()
+    images = torch.randn(2, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+    torch.testing.assert_close(ours(images), theirs(images))
+
+
+def test_a_network_that_fits_no_image_of_this_size_is_refused() -> None:
+    for name, side, expected in (
+        ("resnet19", 28, "expected 6n"),
+        ("resnet20", 224, "expected 18"),
+        ("vgg11", 8, "8 p"),
+    ):
+        with pytest.raises(UserError, match=expected):
+            make_model(f"mxnet-{name}", image_size=side)
+
+
+def test_first_weights_are_as_large_as_their_name_says() -> None:
+    model = make_model("mxnet-lenet", num_classes=10)
+    kernel = "fullyconnected0.weight"  # 500 from 800
+    deviations = {"xavier": (2 / 1300) ** 0.5, "msra": (4 / 1.0625 / 1300) ** 0.5, "relu": 0.05, "normal": 0.01,
+                  "uniform": 0.07 / 3**0.5, "orthogonal": (2 / 800) ** 0.5, "one": 0.0, "zero": 0.0}  # fmt: skip
+    assert deviations.keys() == INITIALIZERS.keys()
+    for name, deviation in deviations.items():
+        changed = begun_as(model, name)
+        state = full_state(changed, list(build_whole(changed, 0).links))
+        assert float(state[kernel].std()) == pytest.approx(deviation, rel=0.02), name
+        assert not state["fullyconnected0.bias"].any()
+
+
+# ---------------------------------------------------------------- .params
+
+
+def test_a_params_file_is_the_one_that_mxnet_writes() -> None:
+    arrays = {
+        "arg:fc1_weight": torch.arange(1.0, 7.0).view(2, 3),
+        "arg:fc1_bias": torch.tensor([0.5, -1.0]),
+        "aux:bn_moving_mean": torch.tensor([9.0]),
+    }
+    data = to_bytes(arrays)
+    assert len(data) == 240
+    assert hashlib.sha256(data).hexdigest() == "6206be2e6ed451355168cc23c01fa82613181a818ba270bba3d9690e9e8e17a0"
+    found = from_bytes(data)
+    assert found.keys() == arrays.keys() and all(torch.equal(found[name], arrays[name]) for name in arrays)
+    for damaged in (data[:-1], data[:100], b"", b"x" * 64):
+        with pytest.raises(ValueError, match="it "):
+            from_bytes(damaged)
+
+
+def test_names_of_weights_go_there_and_back() -> None:
+    model = make_model("mxnet-resnet8")
+    state = full_state(model, list(build_whole(model, 0).links))
+    assert {named_as_here(name) for name in named_as_mxnet(state)} == {
+        name for name in state if not name.endswith("num_batches_tracked")
+    }
+
+
+# ---------------------------------------------------------------- runs
+
+
+def write_records(stem: Path, count: int) -> None:
+    """Pictures of 32 pixels, each of one colour, which says its class."""
+    with RecordWriter(stem) as writer:
+        for number in range(count):
+            png = BytesIO()
+            Image.new("RGB", (32, 32), (60 * (number % 4),) * 3).save(png, "PNG")
+            writer.write(number, pack(ImageRecord(float(number % 4), number, png.getvalue())))
+
+
+def run(capfd: pytest.CaptureFixture[str], line: str, script: str = IMAGENET) -> list[str]:
+    """What it says in MXNet's way."""
+    importlib.import_module("train_imagenet").main(line.split(), script=script)
+    return [said[len("INFO:root:") :] for said in capfd.readouterr().out.splitlines() if said.startswith("INFO:root:")]
+
+
+def test_a_run_says_and_leaves_what_mxnets_does_and_another_goes_on_with_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(ROOT / "examples" / "mxnet")
+    write_records(tmp_path / "train", 48)
+    write_records(tmp_path / "val", 8)
+    line = (
+        "--data-train train.rec --data-val val.rec --image-shape 3,28,28 --num-layers 8 --num-classes 4 --batch-size 8 "
+        "--disp-batches 2 --data-nthreads 0 --model-prefix m/m --lr 0.01 --lr-step-epochs 1 --log-file log/all.log"
+    )
+    first = run(capfd, f"{line} --num-epochs 1 --monitor 4")
+    kinds = [re.sub(r"[\d.]+", "N", said) for said in first if said.startswith(("Epoch", "Saved"))]
+    assert kinds == [
+        *["Epoch[N] Batch [N]\tSpeed: N samples/sec\taccuracy=N"] * 2,
+        "Epoch[N] Train-accuracy=N",
+        "Epoch[N] Time cost=N",
+        'Saved checkpoint to "m/m-N"params"'.replace('N"', "N"),
+        "Epoch[N] Validation-accuracy=N",
+    ]
+    looked = [said.split() for said in first if said.startswith("Batch:")]
+    assert {words[1] for words in looked} == {"1", "5"}
+    assert {"conv0_output", "stage1_unit1_conv1_weight", "bn1_moving_var"} <= {words[2] for words in looked}
+    second = run(capfd, f"{line} --num-epochs 2 --load-epoch 1")
+    assert "Loaded model m/m_0001.params" in second
+    assert "Adjust learning rate to 1.000000e-03 for epoch 1" in second
+    assert second[-1].startswith("Epoch[1] Validation-accuracy=")
+    weights = from_bytes(Path("m/m-0002.params").read_bytes())
+    assert weights["arg:fc1_weight"].shape == (4, 64) and weights["arg:bn_data_gamma"].eq(1).all()
+    assert json.loads(Path("m/m-symbol.json").read_text())["heturun"]["num_layers"] == 8
+    assert Path("log/all.log").read_text().splitlines() == [f"INFO:root:{said}" for said in (*first, *second)]
+    with pytest.raises(SystemExit):
+        run(capfd, f"{line} --num-epochs 2 --load-epoch 1 --num-layers 14")
+    assert "--num-layers 14: m/m-symbol.json has 8" in capfd.readouterr().err
+
+
+def test_weights_that_cannot_be_written_are_said_at_once_and_at_the_end(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "file").write_text("")
+    with pytest.raises(UserError, match=r"^--model-prefix .*file/m-symbol.json: cannot be written"):
+        ParamsFiles(parse(["--model-prefix", str(tmp_path / "file" / "m")]), first_epoch=0, say=print)
+    files = ParamsFiles(parse(["--model-prefix", str(tmp_path / "m")]), first_epoch=0, say=print)
+    state = {
+        f"model.{name}": tensor.detach() for name, tensor in build_whole(make_model("mxnet-mlp"), 0).named_parameters()
+    }
+    (tmp_path / "m-0001.params").mkdir()
+    files.keep(1, state)
+    assert capsys.readouterr().err.startswith("WARNING: --model-prefix ")
+    with pytest.raises(UserError, match="cannot be written"):
+        files.complain()
+    files.keep(2, state)
+    files.complain()
+    assert len(from_bytes((tmp_path / "m-0002.params").read_bytes())) == len(state)
+
+
+def test_reading_can_be_measured_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(ROOT / "examples" / "mxnet")
+    write_records(tmp_path / "train", 48)
+    line = "--data-train train.rec --image-shape 3,28,28 --batch-size 8 --disp-batches 2 --data-nthreads 0 --test-io 1"
+    said = run(capfd, line)
+    assert [each.partition("\t")[0] for each in said[1:]] == ["Batch [1]", "Batch [3]", "Batch [5]"]
+
+
+@thorough
+def test_a_lone_process_gets_the_servers_that_it_asks_for(tmp_path: Path) -> None:
+    write_records(tmp_path / "train", 48)
+    line = "--data-train train.rec --image-shape 3,28,28 --num-layers 8 --num-classes 4 --batch-size 8 --num-epochs 1"
+    done = subprocess.run(
+        [
+            sys.executable,
+            str(ROOT / "examples" / "mxnet" / "train_imagenet.py"),
+            *line.split(),
+            "--kv-store",
+            "dist_sync",
+        ],
+        cwd=tmp_path,
+        env=clean_environment(),
+        capture_output=True,
+        text=True,
+        timeout=200,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "INFO:root:Epoch[0] Train-accuracy=" in done.stdout
+
+
+def options(line: str) -> Any:
+    return vars(parse(line.split()).arguments())
+
+
+def test_a_flag_may_be_cut_short_and_the_last_one_counts() -> None:
+    assert options("--num-ep 3 --batch-size 128 --batch-size 8")["num_epochs"] == 3
+    assert options("--num-ep 3 --batch-size 128 --batch-size 8")["batch_size"] == 8
+    assert "data_dir" not in options("")

@@ -1,0 +1,216 @@
+"""MXNet's launch.py on heturun: who runs where, what queues are handed, and real jobs."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from pipeline.compat.mxnet.batch_schedulers import CLIENT, QUEUES, script, submission
+from pipeline.compat.mxnet.hostfile import HostLine, cluster_of, gpus_named, read_hosts
+from pipeline.errors import UserError
+from tests.conftest import thorough
+from tests.helpers.heturun_jobs import ROOT, clean_environment
+from tests.helpers.netns import find, two_hosts
+
+LAUNCH = (sys.executable, str(ROOT / "examples" / "mxnet" / "launch.py"))
+
+
+def run(*words: str, cwd: Path, **extra: str) -> subprocess.CompletedProcess[str]:
+    env = clean_environment(**extra)
+    return subprocess.run([*LAUNCH, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=100)
+
+
+# ---------------------------------------------------------------- hosts
+
+
+def test_jobs_take_turns_on_the_hosts_servers_first() -> None:
+    nodes = cluster_of(read_hosts("w0\n\nw1:2222\n"), servers=3, workers=3, processes={"w0": 4})["nodes"]
+    assert nodes == [
+        {"host": "w0", "servers": 2, "workers": 4, "chief": True},
+        {"host": "w1", "servers": 1, "workers": 2, "port": 2222},
+    ]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a\na\nb\nb\nb\n",  # $PBS_NODEFILE
+        "a slots=2\nb slots=3",
+        "a 2 all.q@a UNDEFINED\nb 3 all.q@b UNDEFINED\n",  # $PE_HOSTFILE
+    ],
+)
+def test_slots_are_filled_evenly_however_they_are_written(text: str) -> None:
+    turns = read_hosts(text)
+    assert Counter(line.host for line in turns) == {"a": 2, "b": 3}
+    for workers in range(1, 11):
+        nodes = cluster_of(turns, servers=0, workers=workers, processes={})["nodes"]
+        found = {node["host"]: node["workers"] for node in nodes}
+        assert sum(found.values()) == workers
+        assert len(found) == min(workers, 2), "no host is idle while another has two"
+
+
+def test_a_host_is_a_name_or_an_address() -> None:
+    lines = read_hosts("10.0.0.1:22  # the first\nfd00::7\n[fd00::8]:2222")
+    assert lines == [HostLine("10.0.0.1", 22), HostLine("fd00::7"), HostLine("fd00::8", 2222)]
+    for wrong in ("w0 w1", "w0:ssh", "", "# nobody"):
+        with pytest.raises(UserError, match=r"--hostfile: .*; "):
+            read_hosts(wrong)
+
+
+def test_the_gpus_of_a_worker_are_those_that_the_last_flag_names() -> None:
+    assert gpus_named(["python3", "train.py", "--gpus=0", "--gpus", "0,1,2"]) == 3
+    assert gpus_named(["python3", "train.py", "--gpus", ""]) == gpus_named(["python3"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ("-n 2 true", "on which hosts"),
+        ("-n 0 --launcher local true", "-n 0 -s 0: expected a worker"),
+        ("-n 2 --launcher local", "nothing to run"),
+        ("-n 2 --launcher local -H hosts true", "runs on this machine"),
+        ("-n 2 --launcher local --sync-dst-dir x true", "copies nothing"),
+        ("-n 2 -H nowhere true", "--hostfile nowhere: cannot be read"),
+        ("-n 2 --launcher sge true", "no qsub here; hand heturun-sge.sh in"),
+        ("-n 2 --launcher yarn train --gpus 0,1", "one GPU"),
+    ],
+)
+def test_a_mistake_is_one_line(
+    line: str, complaint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.syspath_prepend(ROOT / "examples" / "mxnet")
+    import launch  # type: ignore[import-not-found]
+
+    assert launch.main(line.split()) == 2
+    said = capsys.readouterr().err
+    assert complaint in said and said.count("\n") == 1
+
+
+# ---------------------------------------------------------------- queues
+
+GIVEN = {  # what a queue tells the script of a job on hosts a and b
+    "pbs": ("PBS_NODEFILE", "a\nb\n"),
+    "sge": ("PE_HOSTFILE", "a 1 all.q@a UNDEFINED\nb 1 all.q@b UNDEFINED\n"),
+    "slurm": ("SLURM_JOB_NODELIST", "[ab]"),
+}
+
+
+@pytest.mark.parametrize("name", GIVEN)
+def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: str, tmp_path: Path) -> None:
+    variable, told = GIVEN[name]
+    (tmp_path / "hosts").write_text(told)
+    (tmp_path / "scontrol").write_text('#!/bin/sh\n[ "$*" = "show hostnames [ab]" ] && printf "a\\nb\\n"\n')
+    (tmp_path / "scontrol").chmod(0o755)
+    shows = ["bash", "-c", 'cat "$2"; shift 2; echo "# $PWD: $*"', "launch.py"]  # in the place of launch.py
+    text = script(QUEUES[name], ["train", "it's", "$HOME"], launcher=shows, hosts=2, folder=str(tmp_path))
+    env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    env[variable] = told if name == "slurm" else str(tmp_path / "hosts")
+    done = subprocess.run(["bash", "-s"], input=text, env=env, capture_output=True, text=True, timeout=60)
+    assert [line.host for line in read_hosts(done.stdout)] == ["a", "b"], done.stderr
+    assert done.stdout.endswith(f"# {tmp_path}: train it's $HOME\n")
+
+
+def test_containers_of_yarn_meet_at_a_file_and_end_as_their_command_does(tmp_path: Path) -> None:
+    says = 'echo "$RANK of $WORLD_SIZE at $MASTER_ADDR:$MASTER_PORT ${#HETURUN_KEY}"; exit $((RANK * 3))'
+    text = script(QUEUES["yarn"], ["bash", "-c", says], launcher=[], hosts=2, folder=str(tmp_path))
+    (tmp_path / "job.sh").write_text(text)
+    started = [
+        subprocess.Popen(
+            ["bash", str(tmp_path / "job.sh")],
+            env={**os.environ, "YARN_SHELL_ID": str(number), "CONTAINER_ID": f"container_e1_17_0042_01_00000{number}"},
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        for number in (2, 1)
+    ]
+    said = [process.communicate(timeout=60)[0].split() for process in started]
+    assert [words[0] for words in said] == ["1", "0"] and said[0][1:] == said[1][1:]
+    assert said[0][-2].endswith(":20042") and said[0][-1] == "64", "a key of 32 bytes"
+    assert [process.returncode for process in started] == [3, 0]
+    (met,) = tmp_path.glob(".heturun*")
+    assert met.stat().st_mode & 0o077 == 0, "the key is nobody else's affair"
+
+
+STAND_IN = """#!/bin/bash
+if [ "$1" = classpath ]; then echo "$0.lib/conf:$0.lib/*"; exit; fi
+printf '%s\\n' "$@" > "$0.told"
+exit 3
+"""
+
+
+@pytest.mark.parametrize("name", QUEUES)
+def test_a_queue_is_handed_the_script_with_the_users_options(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = tmp_path / QUEUES[name].program
+    program.write_text(STAND_IN)
+    program.chmod(0o755)
+    jar = tmp_path / "yarn.lib" / "hadoop-yarn-applications-distributedshell-3.3.jar"
+    jar.parent.mkdir()
+    jar.touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.syspath_prepend(ROOT / "examples" / "mxnet")
+    import launch
+
+    words = ["-n", "3", "--launcher", name, "--queue-options", "-q 'my own'", "python3", "train.py", "-n", "9"]
+    assert launch.main(words) == 3, "the program's own status"
+    file, own = f"heturun-{name}.sh", ["-q", "my own"]
+    told = Path(f"{program}.told").read_text().splitlines()
+    assert [QUEUES[name].program, *told] == submission(QUEUES[name], options=own, file=file, hosts=3, jar=str(jar))
+    assert told[-1] == file and (CLIENT in told) == (name == "yarn")
+    assert "python3 train.py -n 9\n" in Path(file).read_text()
+
+
+# ---------------------------------------------------------------- jobs
+
+WORKER = """
+import os, socket, sys, time
+from pathlib import Path
+print("I am on", socket.gethostname(), "in", os.getcwd(), flush=True)
+Path(f"came.{os.environ['RANK']}").touch()
+while not Path("came.0").exists() or not Path("came.1").exists():
+    time.sleep(0.05)
+sys.exit(7) if os.environ["RANK"] == "1" else time.sleep(600)
+"""
+
+
+@pytest.mark.skipif(find("rsync") is None, reason="no `rsync` on this machine (apt-get install rsync)")
+def test_the_folder_comes_to_both_hosts_and_a_worker_that_fails_ends_all(tmp_path: Path) -> None:
+    here, there = tmp_path / "here", tmp_path / "here" / "of mine" / "there"
+    here.mkdir()
+    (here / "worker.py").write_text(WORKER)
+    (here / "Hosts").write_text("w0\nw1\n")
+    line = ["-n", "2", "-s", "2", "--hostfile", "Hosts", "--sync-dst-dir", str(there), "python3", "worker.py"]
+    with two_hosts() as net:
+        path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
+        job = net.run_in(
+            "w0",
+            [*LAUNCH, "-i", str(net.key), *line],
+            cwd=here,
+            env=clean_environment(PATH=path),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        output, _ = job.communicate(timeout=100)
+        assert net.wait_until_empty(within_s=5.0) == {}
+    assert job.returncode == 7, output
+    said = {line.partition(" ")[0]: line.partition("I am on ")[2] for line in output.splitlines() if "I am on" in line}
+    assert said == {"[w0/0/0]": f"w0 in {there}", "[w1/0/1]": f"w1 in {there}"}
+    assert not (there / "of mine" / "there").exists(), "a folder is not copied into itself"
+
+
+@thorough
+def test_workers_start_here_without_any_host(tmp_path: Path) -> None:
+    done = run("-n", "2", "--launcher", "mpi", "bash", "-c", "echo $RANK of $WORLD_SIZE -n $0", "5", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert sorted(line.partition("] ")[2] for line in done.stdout.splitlines()) == ["0 of 2 -n 5", "1 of 2 -n 5"]

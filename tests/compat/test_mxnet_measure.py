@@ -1,0 +1,69 @@
+"""MXNet's measure.py on heturun: its sizes, its lines, and sums that are right whoever makes them."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from pipeline.compat.mxnet.bandwidth import Measured, error_of, gigabytes_per_s, lines, made_up, shapes_of
+from pipeline.models import make_model
+from tests.conftest import thorough
+from tests.helpers.heturun_jobs import ROOT, clean_environment
+
+
+def test_the_gradients_are_as_many_and_as_large_as_those_of_mxnet() -> None:
+    shapes = shapes_of(make_model("mxnet-resnet200", num_classes=1000, image_size=224))
+    assert len(shapes) == 205
+    assert f"{sum(shape.numel() for shape in shapes.values()) * 4 / 1e6:f}" == "257.991328"
+
+
+def test_lines_are_those_of_mxnet_and_the_first_exchange_warms_up() -> None:
+    measured = [Measured(number, seconds, 0.25) for number, seconds in enumerate((9.0, 0.1, 0.3, 0.2, 0.2, 5.0))]
+
+    def rate(seconds: float) -> float:
+        return gigabytes_per_s(100, seconds, processes=2, served=False)
+
+    assert list(lines(iter(measured), every=2, rate=rate)) == [
+        "iter 2, 0.200000 sec, 0.500000 GB/sec per gpu, error 0.250000",
+        "iter 4, 0.200000 sec, 0.500000 GB/sec per gpu, error 0.250000",
+    ]
+
+
+def test_a_process_alone_sends_only_to_servers() -> None:
+    assert gigabytes_per_s(1000, 1.0, processes=1, served=False) == 0
+    assert gigabytes_per_s(1000, 1.0, processes=1, served=True) == 2
+
+
+def test_the_error_is_relative_to_what_is_right() -> None:
+    exact = made_up([torch.Size([3, 4]), torch.Size([5])], 0)
+    assert error_of(exact, exact) == 0
+    assert error_of([array * 0.75 for array in exact], exact) == pytest.approx(0.25)
+
+
+@pytest.mark.parametrize(
+    ("store", "right"),
+    [
+        ("dist_sync", True),
+        pytest.param("dist_async", True, marks=thorough),
+        pytest.param("device", True, marks=thorough),
+        pytest.param("device --gc-type 2bit", False, marks=thorough),
+    ],
+)
+def test_three_processes_add_up_alike(store: str, right: bool) -> None:
+    small = "--num-layers 8 --image-shape 3,28,28 --num-classes 10 --num-batches 4 --disp-batches 2 --gpus 0,1,2"
+    done = subprocess.run(
+        [sys.executable, str(ROOT / "examples" / "mxnet" / "measure.py"), *small.split(), "--kv-store", *store.split()],
+        env=clean_environment(),
+        capture_output=True,
+        text=True,
+        timeout=200,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "INFO:root:num of arrays = 12, total size = " in done.stdout
+    found = re.findall(r"INFO:root:iter (\d), [\d.]+ sec, [\d.]+ GB/sec per gpu, error ([\d.]+)", done.stdout)
+    assert [number for number, _ in found] == ["2", "4"]
+    assert all((float(error) < 1e-4) == right for _, error in found)

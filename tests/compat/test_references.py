@@ -1,0 +1,105 @@
+"""The commands of other systems: a run of them is true and goes on where it was, and one of each system works."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import thorough
+from tests.helpers.heturun_jobs import ROOT
+
+sys.path.append(str(ROOT / "examples" / "references"))
+
+import run_references
+import small_data
+from reference_commands import REFERENCES, Reference
+from run_references import Outcome, complaint
+
+SYSTEMS = {reference.system for reference in REFERENCES}
+
+
+def made_up(command: str, *says: str) -> Reference:
+    return Reference("tests/made-up", command, "", says)
+
+
+def test_every_system_has_one_command_that_is_always_tested() -> None:
+    assert sorted(each.system for each in REFERENCES if each.always) == sorted(SYSTEMS)
+    assert len({each.name for each in REFERENCES}) == len(REFERENCES)
+    assert all("$SHORT" in each.command for each in REFERENCES if each.short)
+
+
+def test_commands_name_scripts_that_are_there() -> None:
+    named = {found for each in REFERENCES for found in re.findall(r"\$\{?(\w+)\}?/([\w/]+\.(?:py|sh|yml))", each.line)}
+    assert len(named) > 8
+    for variable, path in named:
+        assert (run_references.FOLDERS[variable] / path).is_file(), f"${variable}/{path}"
+
+
+@pytest.mark.parametrize(
+    ("status", "left", "said", "expected"),
+    [
+        (0, 0, "Epoch 7", None),
+        (0, 0, "Epoch", "it did not say 'Epoch .'"),
+        (3, 0, "Epoch 7", "status 3"),
+        (0, 2, "Epoch 7", "2 processes outlived it"),
+        (None, 1, "Epoch 7", "had not ended after 9 s"),
+    ],
+)
+def test_a_command_went_well_if_it_ended_well_and_said_what_it_should(
+    status: int | None, left: int, said: str, expected: str | None
+) -> None:
+    assert complaint(made_up("", r"Epoch ."), Outcome(status, left, said, 9.0)) == expected
+
+
+def test_a_run_goes_on_with_what_has_not_gone_well(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    good, bad = made_up("echo $DATA | tee log"), made_up('test -e "$DATA/there" | cat')._replace(name="tests/other")
+    monkeypatch.setattr(run_references, "REFERENCES", (good, bad))
+    data = tmp_path / "data"
+    data.mkdir()
+    arguments = ["--data", str(data), "--out", str(tmp_path / "out")]
+
+    def results() -> list[str]:
+        return [line.split()[0] for line in capsys.readouterr().out.splitlines()]
+
+    assert run_references.main(arguments) == 1, "also when the failure is at the beginning of a pipe"
+    assert results() == ["ok", "FAILED", "1"]
+    (data / "there").touch()
+    assert run_references.main(arguments) == 0
+    assert results() == ["earlier", "ok", "2"]
+    assert (tmp_path / "out" / good.name / "output.txt").read_text() == f"{data}\n"
+    data = data.rename(tmp_path / "other")
+    assert run_references.main(["--data", str(data), *arguments[2:]]) == 0
+    assert results() == ["ok", "ok", "2"], "with other inputs it is another run"
+
+
+def test_nothing_of_a_command_outlives_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_references, "GONE_S", 0.5)
+    outcome = run_references.run(
+        made_up("setsid sleep 100 & trap '' TERM; while :; do sleep 1; done"), tmp_path, tmp_path, 1
+    )
+    assert outcome.status is None and outcome.left, "bash did not listen, and was killed"
+    outcome = run_references.run(made_up("setsid sleep 100 & exit 0"), tmp_path, tmp_path / "next", 60)
+    assert (outcome.status, outcome.left) == (0, 1)
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("references") / "data"
+    small_data.make(folder)
+    return folder
+
+
+@pytest.mark.parametrize(
+    "reference",
+    [pytest.param(each, id=each.name, marks=() if each.always else thorough) for each in REFERENCES],
+)
+def test_a_command_of_another_system_runs_as_its_readme_has_it(
+    reference: Reference, data: Path, tmp_path: Path
+) -> None:
+    outcome = run_references.run(reference, data, tmp_path, 280)
+    assert complaint(reference, outcome) is None, outcome.output[-5000:]

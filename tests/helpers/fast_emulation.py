@@ -1,0 +1,26 @@
+"""train_resnet.py --emulate as a test needs it: when the file $HURRY is there it waits no more, and soon ends."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+import pipeline.train.emulated
+import train_resnet
+from pipeline.hetero.emulator.precise_sleep import SharpClock
+
+
+class HurriedClock(SharpClock):
+    """Waits until told to hurry."""
+
+    def wait_until(self, moment: float) -> None:
+        if not os.path.exists(os.environ["HURRY"]):
+            super().wait_until(moment)
+
+
+if __name__ == "__main__":
+    pipeline.train.emulated.SharpClock = HurriedClock  # type: ignore[misc]
+    train_resnet.main()

@@ -1,0 +1,92 @@
+"""One worker of a pipeline alone, with neighbours that send zeros: prints what it was told to need, and needed.
+
+python tests/helpers/peak_memory.py JSON      {"model": NAME, "options": {...}, "batch": 8, "schedule": "1f1b", ...}
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.models import make_model
+from pipeline.models.criterion import Classification
+from pipeline.models.profiler import profile_blocks
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import most_in_flight, program
+from pipeline.stage.build import make_stage
+from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.memory_estimate import memory_of
+from pipeline.stage.optim.factory import make_optimizer
+
+
+class Zeros:
+    """A transport whose every message is there: activations and gradients of these shapes."""
+
+    def __init__(self, entering: Any, leaving: Any) -> None:
+        self.shapes = {"A": entering, "G": leaving}
+
+    def post(self, source: int, channel: str, microbatch: int) -> None: ...
+
+    def send(self, to: int, channel: str, microbatch: int, tensors: tuple[Tensor, ...]) -> None: ...
+
+    def recv(self, source: int, channel: str, microbatch: int) -> tuple[Tensor, ...]:
+        return tuple(torch.zeros(shape) for shape in self.shapes[channel])
+
+
+def status(name: str) -> int:
+    """Bytes of this process as Linux counts them: VmRSS now, VmHWM at most."""
+    found = re.search(rf"{name}:\s+(\d+) kB", Path("/proc/self/status").read_text())
+    assert found is not None
+    return int(found[1]) * 1024
+
+
+def main() -> None:
+    asked = json.loads(sys.argv[1])
+    torch.set_num_threads(1)
+    model, batch, counts = make_model(asked["model"], **asked["options"]), asked["batch"], asked["counts"]
+    schedule, worker = SCHEDULES[asked["schedule"]], asked["worker"]
+    shape = Shape(stages=len(counts), microbatches=asked["microbatches"])
+    criterion = Classification()
+    labels = (torch.zeros(batch, dtype=torch.long),)
+
+    costs = profile_blocks(
+        model, batch=batch, device="cpu", clock=lambda: 0.0, repeats=1, warmup=0, kernels=True,
+        loss=lambda outputs: criterion(outputs, labels, criterion.count(labels))[0],
+    )  # fmt: skip
+    inputs = model.sample(batch)
+    told = memory_of(
+        costs, counts, schedule, shape, worker,
+        moments=1, input_bytes=sum(tensor.nbytes for tensor in inputs),
+    )  # fmt: skip
+
+    ends = [tuple(inputs[0].shape)]
+    with torch.no_grad():
+        tensor = inputs[0][:2]
+        for block in model.blocks:
+            tensor = block.build()(tensor)
+            ends.append((batch, *tensor.shape[1:]))
+    first, last = sum(counts[:worker]), sum(counts[: worker + 1])
+    transport: Any = Zeros([ends[first]], [ends[last]])
+    Path("/proc/self/clear_refs").write_text("5")  # the peak begins anew
+    before = status("VmRSS")
+    stage = make_stage(
+        model, counts, worker, make_optimizer("sgd", learning_rate=0.1), seed=0, criterion=criterion,
+        in_flight=most_in_flight(schedule, shape, worker),
+    )  # fmt: skip
+    hooks = Hooks(inputs=lambda _: model.sample(batch), targets=lambda _: (labels, criterion.count(labels)))
+    executor = Executor(stage, transport, position=worker, shape=shape, hooks=hooks)
+    executor.run(program(schedule, shape, worker, range(shape.microbatches * 4)))
+    print(
+        json.dumps({"told": told.total - told.communication, "needed": status("VmHWM") - before, "parts": vars(told)})
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,103 @@
+"""Decentralised algorithms as their papers have them, in NumPy: all replicas at once, a row for each.
+
+A problem with other optima for every replica, so that those who only train apart never agree:
+
+    gradient of replica i in step t at x:   A_i x - b_i + noise of (i, t)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from pipeline.settings import Settings
+from pipeline.sync import Synchroniser, make_synchroniser
+from tests.helpers.sync_harness import Replicas
+
+Rows = NDArray[np.float64]  # (replicas, weights)
+Compressing = Callable[[Rows], Rows]
+REPLICAS, WEIGHTS, RATE = 8, 12, 0.05
+
+
+def gradients(x: Rows, step: int) -> Rows:
+    """Of every replica at its own x."""
+    found = []
+    for replica, own in enumerate(x):
+        fixed, noise = np.random.default_rng(replica), np.random.default_rng((replica, step))
+        a = fixed.standard_normal((WEIGHTS, WEIGHTS))
+        found.append(a.T @ a @ own / WEIGHTS - fixed.standard_normal(WEIGHTS) + 0.1 * noise.standard_normal(WEIGHTS))
+    return np.stack(found)
+
+
+def ring(replicas: int = REPLICAS) -> Rows:
+    """The mixing matrix of a ring."""
+    eye = np.eye(replicas)
+    return (eye + np.roll(eye, 1, 0) + np.roll(eye, -1, 0)) / 3
+
+
+def scaled_sign(x: Rows) -> Rows:
+    """|x|_1 / n sign(x) of every row; the scale travels as a float32."""
+    scale = np.abs(x).mean(axis=1, keepdims=True).astype(np.float32)
+    return scale * np.where(x >= 0, 1.0, -1.0)
+
+
+def top_k(part: float) -> Compressing:
+    def largest(x: Rows) -> Rows:
+        order = np.argsort(-np.abs(x), axis=1)[:, : round(part * x.shape[1])]
+        kept = np.zeros_like(x)
+        np.put_along_axis(kept, order, np.take_along_axis(x, order, 1), 1)
+        return kept
+
+    return largest
+
+
+def as_it_is(x: Rows) -> Rows:
+    return x
+
+
+COMPRESSORS: dict[str, Compressing] = {"none": as_it_is, "sign": scaled_sign, "top-k:0.25": top_k(0.25)}
+
+
+@dataclass(frozen=True)
+class Trained:
+    """What our synchronisers have made of the problem, and the replicas that can go on."""
+
+    syncs: Sequence[Synchroniser]
+    replicas: Replicas
+
+    @property
+    def x(self) -> Rows:
+        return np.stack([x.numpy() for x in self.replicas.models.values()])
+
+    def go_on(self, steps: range, rate: float = RATE) -> Trained:
+        """Plain SGD on every replica, and then the dialogues."""
+        for step in steps:
+            moved = self.x - rate * gradients(self.x, step)
+            self.replicas.models = {replica: torch.from_numpy(row) for replica, row in enumerate(moved.copy())}
+            self.replicas.mix(self.syncs, step, rate)
+        return self
+
+    def go_on_alongside(self, steps: range) -> Trained:
+        """The same where gradients are computed, and used, while the dialogues of the step before go on."""
+        for step in steps:
+            moves = RATE * gradients(self.x, step)
+            self.replicas.mix(self.syncs, step - 1, RATE)
+            self.replicas.models = {n: x - torch.from_numpy(moves[n]) for n, x in self.replicas.models.items()}
+        return self
+
+
+def begun(replicas: int = REPLICAS, **settings: object) -> Trained:
+    """The synchronisers of these settings, before the first step, all at the same x."""
+    syncs = [make_synchroniser(Settings(**settings)) for _ in range(replicas)]  # type: ignore[arg-type]
+    x = torch.from_numpy(start(replicas)[0])
+    for sync in syncs:
+        sync.begin(x)
+    return Trained(syncs, Replicas([x.clone() for _ in syncs]))
+
+
+def start(replicas: int = REPLICAS) -> Rows:
+    return np.tile(np.linspace(-1, 1, WEIGHTS), (replicas, 1))

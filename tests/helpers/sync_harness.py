@@ -1,0 +1,186 @@
+"""Carries out the dialogues of several replicas against each other, in one thread and without any I/O.
+
+A dialogue goes on until it asks for something that needs others; once all have, groups are formed, and so on:
+
+    pipeline 0   scope(1) ----.                  Average ----.
+    pipeline 1   scope(1) -----+- groups(...) -> Average -----+- mean -> x
+    pipeline 2   scope(1) ----'                  Average ----'
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.core.peers import Group
+from pipeline.core.stateless_rng import draw, shuffled
+from pipeline.errors import GroupBroken
+from pipeline.sync import Synchroniser
+from pipeline.sync.comm_ops import Average, Broadcast, Dialogue, Exchange, Locate, Request, Standing
+
+Grouping = Callable[[Sequence[int], int], "list[tuple[int, ...]]"]
+
+
+def everyone(waiting: Sequence[int], step: int) -> list[tuple[int, ...]]:
+    return [tuple(waiting)]
+
+
+def pairs(waiting: Sequence[int], step: int) -> list[tuple[int, ...]]:
+    """A random perfect matching; an odd one stays alone."""
+    order = shuffled(waiting, step)
+    return [tuple(sorted(order[at : at + 2])) for at in range(0, len(order), 2)]
+
+
+def ragged(waiting: Sequence[int], step: int) -> list[tuple[int, ...]]:
+    """Two random groups of uneven sizes."""
+    order = shuffled(waiting, step)
+    cut = 1 + draw(step) % len(order)
+    return [tuple(sorted(part)) for part in (order[:cut], order[cut:]) if part]
+
+
+class Replicas:
+    """The models of the replicas of one stage, and what is known of the world around them.
+
+    Args:
+        models: (n,) each; a swap changes its passive side's at once.
+        hosts: of each pipeline, for groups of scope "host".
+        lost: pipelines whose groups break.
+    """
+
+    def __init__(
+        self,
+        models: Sequence[Tensor],
+        *,
+        groups: Grouping = everyone,
+        hosts: Sequence[str] | None = None,
+        lost: Collection[int] = (),
+    ) -> None:
+        self.models = dict(enumerate(models))
+        self.groups, self.lost = groups, lost
+        self.hosts = hosts or [""] * len(models)
+        self._given = dict(self.models)
+        self.rounds: list[tuple[str, tuple[int, ...]]] = []  # (scope, members) of every group, in order
+
+    def mix(self, syncs: Synchroniser | Sequence[Synchroniser], step: int, rate: float = 0.1) -> None:
+        """Every replica has its dialogue; its result becomes its model, as a correction if that changed meanwhile."""
+        self._given = dict(self.models)
+        self._syncs = dict(enumerate(syncs)) if isinstance(syncs, Sequence) else dict.fromkeys(self.models, syncs)
+        scopes = {pipeline: self._syncs[pipeline].scope(step) for pipeline in self.models}
+        meeting = {p: scope for p, scope in scopes.items() if scope is not None and self._syncs[p].partners != "none"}
+        groups = {pipeline: group for group in self._form(meeting, step) for pipeline in group.members}
+        talks = {
+            pipeline: self._syncs[pipeline].mix(x, step, groups.get(pipeline), learning_rate=rate)
+            for pipeline, x in self.models.items()
+            if scopes[pipeline] is not None
+        }
+        self._carry_out(talks, self._adopt)
+
+    def combine(self, syncs: Sequence[Synchroniser], gradients: Sequence[Tensor], step: int) -> list[Tensor]:
+        """The gradients that the replicas, all in one group, make of theirs."""
+        (group,) = self._form(dict.fromkeys(self.models, ""), step)
+        talks = {p: syncs[p].combine(gradient, step, group) for p, gradient in enumerate(gradients)}
+        combined: dict[int, Tensor] = {}
+        self._carry_out(talks, combined.__setitem__)
+        return [combined[pipeline] for pipeline in self.models]
+
+    def settle(self, syncs: Sequence[Synchroniser]) -> list[Tensor]:
+        """What each of the replicas, all in one group, would adopt at a stop."""
+        (group,) = self._form(dict.fromkeys(self.models, ""), 0)
+        settled: dict[int, Tensor] = {}
+        self._carry_out({p: syncs[p].settle(x, group) for p, x in self.models.items()}, settled.__setitem__)
+        return [settled[pipeline] for pipeline in self.models]
+
+    def _carry_out(self, talks: Mapping[int, Dialogue[Tensor]], end: Callable[[int, Tensor], None]) -> None:
+        """All these dialogues to their ends, which are told."""
+        asked: dict[int, Request] = {}
+
+        def go_on(pipeline: int, answer: Any, method: str = "send") -> None:
+            try:
+                asked[pipeline] = getattr(talks[pipeline], method)(answer)
+            except StopIteration as stop:
+                end(pipeline, stop.value)
+
+        for pipeline in talks:
+            go_on(pipeline, None)
+        while asked:
+            for pipeline, (method, answer) in self._answers(asked).items():
+                del asked[pipeline]
+                go_on(pipeline, answer, method)
+
+    def _adopt(self, pipeline: int, result: Tensor) -> None:
+        given, now = self._given[pipeline], self.models[pipeline]
+        self.models[pipeline] = result if now is given else now + (result - given)
+
+    def _answers(self, asked: Mapping[int, Request]) -> dict[int, tuple[str, Any]]:
+        """The answers that can be given now: to swaps and the like one at a time, to the rest once all have asked."""
+        for pipeline, request in asked.items():
+            if isinstance(request, Locate):
+                return {pipeline: ("send", Standing(0, pipeline, tuple(self.models)))}
+            if isinstance(request, Exchange) and request.number is None:
+                return {pipeline: self._exchange(request)}
+        return {p: self._collective(p, asked) for p in asked}
+
+    def _exchange(self, request: Exchange) -> tuple[str, Any]:
+        """With peers that answer at any time."""
+        theirs = {}
+        for peer, payload in request.payloads.items():
+            if peer in self.lost:
+                return "throw", GroupBroken(peer)
+            theirs[peer], delta = self._syncs[peer].answer(self.models[peer], payload, request.stream)
+            self.models[peer] = self.models[peer] + delta
+        return "send", theirs
+
+    def _among(self, pipeline: int, request: Exchange, asked: Mapping[int, Request]) -> tuple[str, Any]:
+        """With peers that exchange under the same number."""
+        gone = [peer for peer in (pipeline, *request.payloads) if peer in self.lost]
+        if gone:
+            return "throw", GroupBroken(gone[0])
+        theirs = {}
+        for peer in request.payloads:
+            other = asked[peer]
+            assert isinstance(other, Exchange) and other[1:] == request[1:]
+            theirs[peer] = other.payloads[pipeline]
+        return "send", theirs
+
+    def _form(self, meeting: Mapping[int, str], step: int) -> list[Group]:
+        formed = []
+        kinds = sorted({(scope, self.hosts[p] if scope else "") for p, scope in meeting.items()})
+        for scope, host in kinds:
+            waiting = [p for p, other in meeting.items() if (other, self.hosts[p] if other else "") == (scope, host)]
+            for members in self.groups(waiting, step):
+                formed.append(Group(len(self.rounds) + 1, members, "test"))
+                self.rounds.append((scope, members))
+        return formed
+
+    def _collective(self, pipeline: int, asked: Mapping[int, Request]) -> tuple[str, Any]:
+        request = asked[pipeline]
+        if isinstance(request, Exchange):
+            return self._among(pipeline, request, asked)
+        assert isinstance(request, Average | Broadcast)
+        gone = [member for member in request.group.members if member in self.lost]
+        if gone:
+            return "throw", GroupBroken(gone[0])
+        if isinstance(request, Broadcast):
+            root = asked[request.root]
+            assert isinstance(root, Broadcast)
+            return "send", root.x.clone()
+        offered = [asked[member] for member in request.group.members]
+        assert all(isinstance(other, Average) and other.group == request.group for other in offered)
+        return "send", torch.stack([other.x for other in offered if isinstance(other, Average)]).mean(0)
+
+    @property
+    def mean(self) -> Tensor:
+        return torch.stack(list(self.models.values())).mean(0)
+
+    @property
+    def equal(self) -> bool:
+        """Whether all models are, bit for bit."""
+        return all(torch.equal(x, self.models[0]) for x in self.models.values())
+
+    @property
+    def disagreement(self) -> float:
+        """The mean squared distance of the models to their mean."""
+        return float(torch.stack([(x - self.mean).square().sum() for x in self.models.values()]).mean())

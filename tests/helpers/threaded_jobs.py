@@ -1,0 +1,67 @@
+"""Jobs of the tiny task in this process: its workers are threads, and so are the coordinator and a server."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, cast
+from unittest import mock
+
+import torch
+
+from pipeline.cluster.rank_info import Identity
+from pipeline.cluster.rendezvous import ControlLine
+from pipeline.cluster.world import World
+from pipeline.core.peers import server
+from pipeline.placement import cpu, grid
+from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.report import summary
+from pipeline.settings import Settings
+from pipeline.train.plan import Task
+from pipeline.train.run import train
+from tests.helpers.tiny_task import tiny_settings, tiny_task
+from tests.unit.coordination.test_coordinator import KEY, coordinator
+
+WAIT_S = 60.0
+SERVER = "server 0"
+
+
+class Launcher:
+    """Says where everybody is, and wants to hear nothing."""
+
+    def __init__(self, addresses: dict[str, str]) -> None:
+        self._addresses = addresses
+
+    def lookup(self, key: str, *, timeout_s: float) -> str:
+        return self._addresses[key]
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *values, **more: None
+
+
+def train_here(folder: Path, *, pipelines: int, task: dict[str, Any], stages: int = 1, **values: Any) -> None:
+    """Trains replicas of so many stages to the end."""
+    settings = tiny_settings(folder, **{"pipeline": "dp", "microbatches": None, **values})
+    train_in_threads(settings, tiny_task(**task), pipelines=pipelines, stages=stages)
+
+
+def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: int = 1) -> None:
+    """Trains any task with the given settings, as `heturun --launcher threads` would."""
+    torch.set_num_threads(1)
+    layout = grid(stages, pipelines, cpu)
+    size = stages * pipelines
+    keeper = Mesh(server(0), KEY, timeout_s=WAIT_S)
+    serve(keeper, Store())
+    me = Identity(
+        launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",
+        placement=layout, threads=True, servers=((SERVER, "localhost"),),
+    )  # fmt: skip
+    no_picture = {name: lambda path, *_: path.touch() for name in ("draw_timeline", "draw_losses", "draw_reached")}
+    with (
+        coordinator() as serving,
+        mock.patch.dict("os.environ", HETURUN_KEY=KEY.hex()),
+        mock.patch.multiple(summary, **no_picture),
+    ):
+        line = Launcher({"coordinator": serving.address, SERVER: keeper.address})
+        train(settings, task, World(me, layout, timeout_s=WAIT_S, control=cast(ControlLine, line)))
+    keeper.close()

@@ -1,0 +1,163 @@
+"""heturun compare and report with real jobs: what they leave, how they go on, and how they end."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, end, heturun, processes_with
+
+# What trains here: writes metrics as a trainer does, at the speed that it is told; --hetero makes it half of that.
+TRAINER = """
+import json, sys, time
+given = dict(zip(sys.argv, sys.argv[1:]))
+if "--broken" in given:
+    sys.exit("it is broken")
+if "--for-ever" in given:
+    print("ready", flush=True); time.sleep(100)
+speed = float(given.get("--speed", 10)) / (2 if "--hetero" in given else 1)
+with open(given["--metrics"], "w") as file:
+    for update in range(10, int(given["--max-steps"]) + 1, 10):
+        window = {"event": "window", "update": update, "samples_per_s": speed, "step_s": 8 / speed, "loss": 9 / update}
+        file.write(json.dumps(window) + "\\n")
+"""
+WHERE = ("-w", "1", "--launcher", "local", "--steps", "30", "--warmup", "10", "--out", "results")
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """A directory with that trainer."""
+    (tmp_path / "train.py").write_text(TRAINER)
+    return tmp_path
+
+
+def compare(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
+    return heturun("compare", *WHERE, *words, "--", sys.executable, "train.py", cwd=folder)
+
+
+def test_every_run_is_a_row_and_the_same_command_goes_on_with_what_is_missing(folder: Path) -> None:
+    runs = ("--run", "slow: --speed 10", "--run", "quick: --speed 40")
+    done = compare(folder, *runs, "--run", "wrong: --broken 1", "--hetero", "0", "--hetero", "slow:factor=2")
+    assert done.returncode == 1, done.stderr
+    table = (folder / "results" / "table.md").read_text()
+    assert table.strip() in done.stdout and done.stdout.endswith("results/index.html\n")
+    rows = {tuple(row.split(" | ")[:2]): row for row in table.splitlines()[2:]}
+    assert "| 40 | 4.00x | 200 |" in rows["| quick", "even machines"]
+    assert "| 20 | 4.00x | 400 |" in rows["| quick", "slow:factor=2"]
+    assert "status 1: it is broken" in rows["| wrong", "even machines"]
+
+    kept = json.loads((folder / "results" / "results.json").read_text())
+    kept["results"] = [each for each in kept["results"] if each["label"] == "quick"]
+    (folder / "results" / "results.json").write_text(json.dumps(kept))
+    again = compare(folder, *runs, "--hetero", "0", "--hetero", "slow:factor=2")
+    assert again.returncode == 0, again.stderr
+    assert [line.partition(":")[2] for line in again.stderr.splitlines()] == [
+        " slow, 10.0 samples/s", "factor=2: slow, 5.0 samples/s",
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["--run", "preduse"], "did you mean preduce"),
+        (["--rum", "preduce"], "unknown option --rum; did you mean --run?"),
+        ([], "nothing to compare"),
+        (["--run", "allreduce", "--rounds", "0"], "--rounds 0: expected 1 or more"),
+        (["--run", "allreduce", "-i", "nowhere"], "-i nowhere: no such file"),
+    ],
+)
+def test_a_mistake_is_one_line_and_starts_nothing(folder: Path, words: list[str], said: str) -> None:
+    done = compare(folder, *words)
+    assert (done.returncode, done.stdout) == (2, "") and len(done.stderr.splitlines()) == 1
+    assert said in done.stderr and not (folder / "results").exists()
+
+
+def test_a_dry_run_prints_the_commands(folder: Path) -> None:
+    done = compare(folder, "--run", "preduce", "--rounds", "2", "--dry-run")
+    assert done.returncode == 0, done.stderr
+    assert len(done.stdout.splitlines()) == 2 and not (folder / "results").exists()
+    assert "train.py --sync preduce --max-steps 40" in done.stdout
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_whatever_ends_it_ends_the_job_and_what_was_done_is_kept(folder: Path, number: int) -> None:
+    marker = f"job-{secrets.token_hex(8)}"
+    words = ["compare", *WHERE, "--run", "a: --speed 10", "--run", "b: --for-ever 1"]
+    process = subprocess.Popen(
+        [*HETURUN, *words, "--", sys.executable, "train.py", marker],
+        cwd=folder, env=clean_environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+    )  # fmt: skip
+    try:
+        log = folder / "results" / "trials" / "002" / "log.txt"
+        until(lambda: log.exists() and "ready" in log.read_text())
+        os.kill(process.pid, number)
+        said, _ = process.communicate(timeout=30)
+        assert process.returncode == (130 if number == signal.SIGINT else -number), said
+        assert ("the same command goes on" in said) == (number == signal.SIGINT)
+        assert (folder / "results" / "index.html").exists() == (number == signal.SIGINT), "of what there is"
+        until(lambda: not processes_with(marker))
+    finally:
+        end(process, marker)
+    kept = json.loads((folder / "results" / "results.json").read_text())
+    assert [each["label"] for each in kept["results"]] == ["a"]
+
+
+def until(true: object, *, within_s: float = 30.0) -> None:
+    assert callable(true)
+    deadline = time.monotonic() + within_s
+    while not true():
+        assert time.monotonic() < deadline, "it did not come to that"
+        time.sleep(0.05)
+
+
+def test_report_shows_comparisons_and_plain_logs_on_one_page(folder: Path) -> None:
+    compare(folder, "--run", "a: --speed 10")
+    (folder / "old.log").write_text("Epoch[0] Batch [20]\tSpeed: 123.00 samples/sec\taccuracy=0.1\n")
+    (folder / "results" / "index.html").unlink()
+    assert heturun("report", "results", cwd=folder).stdout == "results/index.html\n"
+    assert heturun("report", ".", cwd=folder).stdout == "index.html\n", "a folder of comparisons"
+    done = heturun("report", "results", "results/trials/001", "old.log", "--out", "all", cwd=folder)
+    assert done.stdout == "all/index.html\n", done.stderr
+    page = (folder / "all" / "index.html").read_text()
+    assert re.findall(r"<tr><td>(.*?)</td><td class=\"number\">(.*?)</td>", page) == [
+        ("a", "10"), ("results/trials/001", "10"), ("old.log", "123"),
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["nowhere"], "nowhere: no such folder"),
+        (["train.py", "--out", "x"], "train.py: no training run; expected results.json"),
+        (["train.py", "train.py"], "train.py"),
+    ],
+)
+def test_report_says_what_it_cannot_show(folder: Path, words: list[str], said: str) -> None:
+    done = heturun("report", *words, cwd=folder)
+    assert (done.returncode, done.stdout) == (2, "") and said in done.stderr
+    assert len(done.stderr.splitlines()) == 1
+
+
+def test_the_figures_of_real_training_are_all_there(tmp_path: Path) -> None:
+    """Two emulated replicas under partial reduce, from the command to the table."""
+    done = heturun(
+        "compare", "-w", "2", "--launcher", "threads", "--run", "preduce", "--steps", "15", "--warmup", "5",
+        "--out", str(tmp_path), "--", sys.executable, "train_resnet.py", "--placement", "1x2", "--pipeline", "dp",
+        "--emulate", "5,5", "--batch-size", "4", cwd=ROOT,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    (result,) = json.loads((tmp_path / "results.json").read_text())["results"]
+    figures = result["figures"]
+    missing = {name for name, value in figures.items() if value is None}
+    assert missing == {"validation"} and figures["curve"] == [], "emulated computing has no losses"
+    assert figures["step_s"] >= 0.008 and 0 < figures["samples_per_s"] <= 2 * 4 / 0.008
+    assert 1 <= figures["group"] <= 2 and 0 <= figures["bubble"] < 1 and figures["sent_bytes"] > 0

@@ -1,0 +1,159 @@
+"""Real jobs of several processes: replicas equal one big batch, transports agree, checkpoints change their cut."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from pipeline.train.checkpointing import dcp
+from tests.conftest import thorough
+from tests.helpers.tiny_task import even_cut, losses
+
+ROOT = Path(__file__).resolve().parents[2]
+TINY = ROOT / "tests/helpers/tiny_task.py"
+BIN = Path(sys.executable).parent
+
+
+def heturun(
+    folder: Path,
+    layout: str,
+    *,
+    launcher: str = "mpi",
+    task: dict[str, Any] | None = None,
+    status: int = 0,
+    servers: int = 0,
+    words: tuple[str, ...] = (),
+    **values: Any,
+) -> str:
+    """Runs the tiny task as a job under heturun, which ends with this status; returns what it printed.
+
+    `words` stand on the command line for the launcher to see.
+    """
+    stages, pipelines = (int(number) for number in layout.removeprefix("local_").split("x"))
+    held = (values.get("stages_per_worker") or 2) if values.get("pipeline") == "interleaved" else 1
+    settings = json.dumps({"placement": layout, "partition": even_cut(stages * held), **values})
+    command = [
+        sys.executable, "-m", "heturun", "-w", str(stages * pipelines), "-s", str(servers), "--launcher", launcher,
+        sys.executable, str(TINY), str(folder), settings, json.dumps(task or {}),
+        "--placement", layout if "local" not in layout else f"{ROOT / 'device_list.py'}:{layout}", *words,
+    ]  # fmt: skip
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+    environment["PATH"] = f"{BIN}:{environment['PATH']}"
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=150, cwd=ROOT)
+    assert done.returncode == status, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout + done.stderr
+
+
+def launchers() -> list[str]:
+    return ["mpi", "local"] if (BIN / "mpirun").exists() or shutil.which("mpirun") else ["local"]
+
+
+ONE_OF_THEM = [launchers()[0], *(pytest.param(launcher, marks=thorough) for launcher in launchers()[1:])]
+
+
+def final(directory: Path) -> dict[str, torch.Tensor]:
+    folder = dcp.latest(directory)
+    tensors = {name: torch.zeros(shape) for name, shape in dcp.read_shapes(folder).items()}
+    dcp.load(folder, tensors)
+    return tensors
+
+
+def assert_close(one: dict[str, torch.Tensor], two: dict[str, torch.Tensor], tolerance: float) -> None:
+    assert one.keys() == two.keys()
+    for name in one:
+        torch.testing.assert_close(
+            one[name], two[name], rtol=tolerance, atol=tolerance, msg=lambda m, n=name: f"{n}: {m}"
+        )
+
+
+@pytest.mark.parametrize("launcher", ONE_OF_THEM)
+def test_two_pipelines_of_two_stages_equal_one_process_with_the_double_batch(tmp_path: Path, launcher: str) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 48}, "clip_grad_norm": 0.5}
+    heturun(tmp_path / "four", "local_2x2", launcher=launcher, batch_size=8, checkpoint=str(tmp_path / "a"), **options)
+    heturun(tmp_path / "one", "local_1x1", launcher="local", batch_size=16, checkpoint=str(tmp_path / "b"), **options)
+    assert_close(final(tmp_path / "a"), final(tmp_path / "b"), 1e-6)
+
+
+def test_clipped_replicas_have_the_same_digits_cut_or_not_over_gloo_or_the_mesh(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 48}, "clip_grad_norm": 0.05, "microbatches": 2}
+    cuts = {"two": ("local_2x2", "local", "gpipe"), "one": ("local_1x2", "threads", "1f1b")}
+    for name, (layout, launcher, schedule) in cuts.items():
+        kept = str(tmp_path / f"{name}_kept")
+        heturun(tmp_path / name, layout, launcher=launcher, pipeline=schedule, checkpoint=kept, **options)
+    assert_close(final(tmp_path / "two_kept"), final(tmp_path / "one_kept"), 0.0)
+
+
+def test_replicas_without_a_pipeline_equal_one_process_with_the_double_batch(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 48}, "pipeline": "dp", "microbatches": None}
+    heturun(tmp_path / "two", "local_1x2", batch_size=8, checkpoint=str(tmp_path / "a"), **options)
+    heturun(tmp_path / "one", "local_1x1", batch_size=16, checkpoint=str(tmp_path / "b"), **options)
+    assert_close(final(tmp_path / "a"), final(tmp_path / "b"), 1e-6)
+
+
+@pytest.mark.parametrize("schedule", [pytest.param("gpipe", marks=thorough), "pipedream"])
+def test_transports_agree_bit_for_bit(tmp_path: Path, schedule: str) -> None:
+    microbatches = 2 if schedule == "gpipe" else None
+    for launcher in launchers():
+        heturun(tmp_path / launcher, "local_3x1", launcher=launcher, pipeline=schedule, microbatches=microbatches)
+    curves = [losses(tmp_path / launcher) for launcher in launchers()]
+    assert all(curve == curves[0] for curve in curves) and len(curves[0]) == 12
+
+
+@thorough
+def test_a_checkpoint_of_four_stages_resumes_with_two(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"task": {"batchnorm": True}, "checkpoint_every": 1, "keep": 99, "clip_grad_norm": 0.05}
+    heturun(tmp_path / "whole", "local_4x1", checkpoint=str(tmp_path / "a"), **options)
+    begun = str(tmp_path / "b")
+    heturun(tmp_path / "begun", "local_4x1", checkpoint=begun, max_steps=7, **options)
+    heturun(tmp_path / "resumed", "local_2x1", checkpoint=begun, resume="", **options)
+    assert losses(tmp_path / "resumed") == losses(tmp_path / "whole")
+    assert_close(final(tmp_path / "a"), final(tmp_path / "b"), 0.0)
+
+
+INTERLEAVED: dict[str, Any] = {"pipeline": "interleaved"}
+
+
+@pytest.mark.parametrize("launcher", ONE_OF_THEM)
+def test_workers_that_hold_several_stages_train_the_model_of_one_process_bit_for_bit(
+    tmp_path: Path, launcher: str
+) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 48, "dropout": 0.2}, "clip_grad_norm": 0.5, "epochs": 1}
+    options |= {"microbatches": 4}
+    kept, target = str(tmp_path / "two_kept"), tmp_path / "model.safetensors"
+    several = {"mpi": INTERLEAVED, "local": INTERLEAVED | {"stages_per_worker": 4, "recompute": True}}[launcher]
+    text = heturun(
+        tmp_path / "two", "local_2x1", launcher=launcher, checkpoint=kept, export=str(target), **several, **options
+    )
+    heturun(tmp_path / "one", "local_1x1", launcher="local", checkpoint=str(tmp_path / "one_kept"), **options)
+    assert losses(tmp_path / "two") == losses(tmp_path / "one")
+    assert_close(final(tmp_path / "two_kept"), final(tmp_path / "one_kept"), 0.0)
+    stages = "0, 2" if launcher == "mpi" else "0, 2, 4, 6"
+    assert stages in text and target.stat().st_size > 1000
+
+
+@thorough
+def test_a_run_goes_on_with_another_schedule_and_as_many_stages_as_its_workers_hold(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 48}, "epochs": 1, "microbatches": 4}
+    heturun(tmp_path / "whole", "local_1x1", launcher="local", checkpoint=str(tmp_path / "whole_kept"), **options)
+    options |= {"checkpoint": str(tmp_path / "kept"), "resume": ""}
+    heturun(tmp_path / "a", "local_2x1", launcher="local", max_steps=2, **options | INTERLEAVED | {"resume": None})
+    heturun(tmp_path / "b", "local_3x1", launcher="local", max_steps=4, **options)
+    heturun(tmp_path / "c", "local_2x1", launcher="local", **options | INTERLEAVED | {"stages_per_worker": 3})
+    assert_close(final(tmp_path / "kept"), final(tmp_path / "whole_kept"), 0.0)
+
+
+@pytest.mark.parametrize("launcher", ["threads", pytest.param("local", marks=thorough)])
+@pytest.mark.parametrize("sync", [{}, {"preduce": True}], ids=["all-reduce", "preduce"])
+def test_replicas_agree_whose_workers_hold_several_stages(tmp_path: Path, launcher: str, sync: dict[str, Any]) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 96}, "epochs": 3, "learning_rate": 0.2, "microbatches": 4}
+    heturun(tmp_path, "local_2x2", launcher=launcher, **options | INTERLEAVED | sync)
+    curve = losses(tmp_path)
+    assert sum(curve[-4:]) < sum(curve[:4])

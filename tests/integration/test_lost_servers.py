@@ -1,0 +1,138 @@
+"""Jobs that lose a server, of whose weights others have copies: on a virtual clock, and real ones."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from bench.fault_injection import longest_pause
+from pipeline.core.peers import server
+from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
+from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.hetpipe import HetPipe
+from tests.conftest import thorough
+from tests.helpers.faulty_jobs import HEARTBEAT_S, agreed, tiny_job
+
+SERVERS, EACH = 3, 32  # numbers that count for a pipeline
+SILENCE_S = 0.5  # that virtual jobs bear
+PATIENCE_S = 90.0  # for a busy machine
+
+
+class Counts(FewNumbers):
+    """Weights of which some are the number of updates of a pipeline, so many for each; every server has its share."""
+
+    size = 3 * EACH
+
+    def __init__(self, seed: int, stage: int, pipeline: int) -> None:
+        super().__init__(seed, stage, pipeline)
+        self.x = torch.zeros(self.size, dtype=torch.float64)
+        self._own = slice(pipeline * EACH, (pipeline + 1) * EACH)
+
+    def update(self, rate: float) -> None:
+        self.updates += 1
+        self.x = self.x.clone()
+        self.x[self._own] += 1
+
+
+class Rounded(FewNumbers):
+    """As many weights, whose sums depend in their last bits on the order in which updates come."""
+
+    size = 3 * EACH
+
+    def __init__(self, seed: int, stage: int, pipeline: int) -> None:
+        super().__init__(seed, stage, pipeline)
+        self.x = torch.zeros(self.size, dtype=torch.float64)
+        self._random = torch.Generator().manual_seed(pipeline)
+
+    def update(self, rate: float) -> None:
+        self.x = self.x + torch.randn(self.size, generator=self._random, dtype=torch.float64)
+
+
+def run(*fates: Fate, numbers: Any = Counts, seed: int = 0, **more: Any) -> JobRun:
+    values = {"pipelines": 3, "samples": 60, "batch_size": 2, "epochs": 1, "delay_s": 0.002, **more}
+    job = VirtualJob(
+        sync=lambda: HetPipe(ServedWeights(slice_bytes=128), mean=False),
+        numbers=numbers,
+        servers=SERVERS,
+        server_replicas=2,
+        fates=fates,
+        seed=seed,
+        **values,
+    )
+    done = JobRun(job).run()
+    assert not done.unfinished()
+    return done
+
+
+@pytest.mark.parametrize(("kind", "late_s"), [("killed", 0.5 * SILENCE_S), ("frozen", 1.5 * SILENCE_S)])
+def test_no_push_is_lost_with_a_server_and_training_goes_on_soon(kind: Any, late_s: float) -> None:
+    """Whichever server it is, and whenever."""
+    usual_s = run().engine.now
+    for moment in range(24):
+        victim = server(moment % SERVERS)
+        done = run(Fate(moment * usual_s / 24, kind, victim, 0, inf), seed=moment)
+        counts = [float(done.workers[pipeline, 0].numbers.updates) for pipeline in range(3)]
+        for worker in done.workers.values():
+            assert worker.numbers.x.view(3, EACH).unique(dim=1).flatten().tolist() == counts
+        assert sum(counts) == 30 and done.engine.now < usual_s + late_s
+        assert done.coordinator.director.lost_servers <= {moment % SERVERS}
+
+
+def test_replicas_are_equal_after_a_stop_though_a_server_is_lost_while_they_read() -> None:
+    """Its copy elsewhere has the same updates, added up in another order; the stop is in the last fifth of the job."""
+    job: dict[str, Any] = {"numbers": Rounded, "samples": 36, "delay_s": 0.01}
+    usual_s = run(**job).engine.now
+    for moment in range(40):
+        fate = Fate((0.8 + 0.2 * moment / 40) * usual_s, "killed", server(moment % SERVERS), 0, inf)
+        (found,) = run(fate, **job).means.values()
+        assert all(torch.equal(x, found[0]) for x in found), moment
+
+
+@pytest.mark.parametrize("kind", ["killed", "frozen"])
+def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may_be_lost(kind: Any) -> None:
+    """Every server of a ring of two copies is lost once, one after another, and no push with them."""
+    for seed in range(2):
+        order = [(seed + number) % SERVERS for number in range(SERVERS)]
+        fates = [Fate(0.03 * seed + 1.2 * at, kind, server(number), 0, 0.6) for at, number in enumerate(order, 1)]
+        done = run(*fates, seed=seed, samples=24, epochs=24, forward_s=0.01, backward_s=0.03)
+        counts = [float(done.workers[pipeline, 0].numbers.updates) for pipeline in range(3)]
+        for worker in done.workers.values():
+            assert worker.numbers.x.view(3, EACH).unique(dim=1).flatten().tolist() == counts
+        notes = done.coordinator.director.take_notes()
+        assert [note for note in notes if "counts again" in note] == [
+            f"server {number} has copies of everything that it keeps, and counts again" for number in order
+        ]
+
+
+def test_a_server_that_stands_still_for_a_moment_is_not_lost() -> None:
+    done = run(Fate(0.05, "frozen", server(0), 0, SILENCE_S / 2))
+    assert not done.coordinator.director.lost_servers
+
+
+# --- real processes
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=thorough)])
+def test_a_job_goes_on_when_one_of_two_servers_is_killed_or_frozen(tmp_path: Path, fault: signal.Signals) -> None:
+    options = {"sync": "hetpipe", "server_replicas": 2, "more": ("-s", "2")}
+    with tiny_job(tmp_path, pipelines=2, epochs=2, epoch_s=HEARTBEAT_S + 4.0, **options) as job:
+        job.wait_for_updates(20, within_s=PATIENCE_S)
+        victim, _ = job.running("pipeline.replicas.parameter_server.main")
+        harmed = time.time()
+        os.kill(victim, fault)
+        assert job.finish(within_s=PATIENCE_S) == 0, job.text()
+        for pipeline in range(2):
+            times = [entry.time for entry in job.entries("update", pipeline=pipeline)]
+            assert longest_pause(times, harmed, harmed + HEARTBEAT_S + 2.0) < HEARTBEAT_S + 1.0, job.text()
+        assert len(agreed(job, 0)[0]) == len(agreed(job, 1)[0]) == 2
+        assert job.text().count(" was declared lost: ") == 1, job.text()
+        assert job.tail(1).startswith("heturun: the job ended well, though it lost server"), job.text()
+        assert not job.processes()

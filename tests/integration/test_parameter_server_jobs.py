@@ -1,0 +1,94 @@
+"""Real jobs whose weights or gradients are on servers: they equal those that need none, and end well or say why."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.conftest import thorough
+from tests.helpers.faulty_jobs import tiny_job
+from tests.helpers.tiny_task import losses
+from tests.integration.test_jobs import ROOT, TINY, assert_close, final, heturun
+
+OPTIONS: dict[str, Any] = {
+    "heartbeat_timeout": 60.0,
+    "task": {"train_size": 96},
+    "pipeline": "pipedream",
+    "microbatches": None,
+    "epochs": 1,
+}
+
+
+@pytest.mark.parametrize("clip", [None, pytest.param(0.5, marks=thorough)])
+def test_synchronous_servers_are_an_all_reduce(tmp_path: Path, clip: float | None) -> None:
+    """With two replicas; the servers are as many as the launcher is told."""
+    more = {"launcher": "local", "batch_size": 4, "accumulate": 2, "clip_grad_norm": clip, **OPTIONS}
+    served = heturun(
+        tmp_path / "a", "2x2", checkpoint=str(tmp_path / "one"), servers=3, words=("--kvstore", "dist_sync"),
+        kvstore="dist_sync", **more,
+    )  # fmt: skip
+    heturun(tmp_path / "b", "2x2", checkpoint=str(tmp_path / "two"), **more)
+    assert "servers: 3 in the cluster keep weights" in served
+    assert_close(final(tmp_path / "one"), final(tmp_path / "two"), 1e-7 if clip else 0)  # a norm is another sum
+
+
+@pytest.mark.parametrize("name", ["dist_async", pytest.param("hetpipe", marks=thorough)])
+def test_one_pipeline_with_servers_trains_as_without(tmp_path: Path, name: str) -> None:
+    """The launcher does not see that there is need of servers, so rank 0 starts one."""
+    more = {"launcher": "local", **OPTIONS}
+    heturun(tmp_path / "a", "2x1", checkpoint=str(tmp_path / "one"), sync=name, **more)
+    heturun(tmp_path / "b", "2x1", checkpoint=str(tmp_path / "two"), **more)
+    one, two = final(tmp_path / "one"), final(tmp_path / "two")
+    kept = {key: tensor for key, tensor in one.items() if key.startswith("model.")}
+    assert_close(kept, {key: two[key] for key in kept}, 1e-6)
+
+
+def test_one_pipeline_is_pipedream_to_the_last_bit_until_it_pulls(tmp_path: Path) -> None:
+    """D = 0, and a wave that is as long as the epoch."""
+    more = {"launcher": "local", **OPTIONS, "disp_batches": 1}
+    heturun(tmp_path / "a", "2x1", sync="hetpipe", staleness=0, wave=12, **more)
+    heturun(tmp_path / "b", "2x1", **more)
+    assert len(losses(tmp_path / "a")) == 12 and losses(tmp_path / "a") == losses(tmp_path / "b")
+
+
+@thorough
+def test_under_torchrun_rank_0_starts_a_server(tmp_path: Path) -> None:
+    settings = {"placement": "1x2", "sync": "hetpipe", "checkpoint": str(tmp_path / "a"), "pipeline": "hetpipe"}
+    values = {**settings, "microbatches": None}
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    command += [str(TINY), str(tmp_path), json.dumps(values), "{}"]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=150, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    assert final(tmp_path / "a")
+
+
+@pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=thorough)])
+def test_weights_are_as_old_as_the_bound_allows_and_never_older(tmp_path: Path, overlap: bool) -> None:
+    """Those of a fast pipeline, beside one that is slowed down."""
+    more = {**OPTIONS, "pipeline": "hetpipe", "task": {"train_size": 320}, "hetero": "slow:pipeline=1,factor=5"}
+    said = heturun(
+        tmp_path, "2x2", launcher="local", servers=1, words=("--sync", "hetpipe"), staleness=1, check_staleness=True,
+        overlap_sync=overlap, **more,
+    )  # fmt: skip
+    assert "waves of 2, D = 1: s_local 1, s_global 4" in said
+    assert "weights lacked 4 micro-batches of another pipeline at the most; s_global is 4" in said
+
+
+def test_without_its_server_a_job_ends_and_says_where_to_go_on(tmp_path: Path) -> None:
+    saves = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": 5}
+    with tiny_job(tmp_path, pipelines=2, sync="hetpipe", epochs=50, heartbeat_timeout=1.0, **saves) as job:
+        job.wait_for_updates(20, within_s=60)
+        (server,) = job.running("pipeline.replicas.parameter_server.main")
+        os.kill(server, signal.SIGKILL)
+        status = job.finish(within_s=60)
+        assert status != 0 and "the server (localhost) was ended by signal 9" in job.text(), job.text()
+        assert f"nobody else had the weights that it kept; last checkpoint: {tmp_path / 'ck'}" in job.text()
+        assert not job.processes(), job.text()

@@ -1,0 +1,118 @@
+"""Seeded chaos for jobs whose servers have copies: workers and servers killed and frozen, and each push counts once.
+
+HETURUN_CHAOS_S is how long each job trains on an idle machine (40, so two minutes for all three); HETURUN_CHAOS_SEED
+draws other faults. `make search` does the same to thousands of short jobs, on a virtual clock.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import time
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.conftest import thorough
+from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, agreed, same_bits, tiny_job
+from tests.integration.test_chaos import CALM_S, PATIENCE_S, SEED, SLOWER, Chaos
+
+LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "40"))
+EPOCH_S = 3.0  # a lost server comes back at the end of one
+SERVERS = 3
+UNHEARD = 2  # changes that a pipeline may have made before its loss and not written down
+SERVER = "pipeline.replicas.parameter_server.main"
+FATE = r"coordinator: server (\d+) (was declared lost|has copies of everything)"
+
+
+class ServerChaos(Chaos):
+    """Strikes servers as well, when the last that was struck has copies of everything again."""
+
+    struck = 0.0
+    servers = 0  # that were killed or frozen
+
+    def strike(self) -> None:
+        if self.random.random() < 0.5 and self.servers_are_well():
+            with suppress(ProcessLookupError):  # the job has ended
+                self.strike_a_server()
+        else:
+            super().strike()
+
+    def servers_are_well(self) -> bool:
+        calm = time.time() > self.struck + HEARTBEAT_S + CALM_S  # by then it was declared lost, or was not
+        return calm and not lost_servers(self.job) and len(self.job.running(SERVER)) == SERVERS
+
+    def strike_a_server(self) -> None:
+        running = self.job.running(SERVER)
+        if not running:
+            return
+        pid = self.random.choice(sorted(running))
+        self.servers += 1
+        if self.random.random() < 0.5:
+            os.kill(pid, signal.SIGKILL)
+        else:
+            os.kill(pid, signal.SIGSTOP)
+            self.goes_on(self.random.uniform(0.2, 2 * HEARTBEAT_S))
+            os.kill(pid, signal.SIGCONT)
+        self.struck = time.time()
+
+
+def lost_servers(job: FaultyJob) -> frozenset[int]:
+    last = dict(re.findall(FATE, job.text()))
+    return frozenset(int(number) for number, what in last.items() if what == "was declared lost")
+
+
+def changes_known(job: FaultyJob) -> dict[tuple[int, int], int]:
+    """(pipeline, life) -> the changes that it knew servers to have made when it was last heard of."""
+    known: defaultdict[tuple[int, int], int] = defaultdict(int)
+    lives: dict[int, int] = {}
+    for entry in job.entries():
+        if entry.event == "joined":
+            lives[entry.pipeline] = entry.values["generation"]
+        elif "changes" in entry.values:
+            known[entry.pipeline, lives.get(entry.pipeline, 0)] = entry.values["changes"]
+    return known
+
+
+def ledgers(job: FaultyJob) -> dict[int, dict[int, dict[tuple[int, int], int]]]:
+    """server that counts -> first number of the slice -> (pipeline, life) -> changes that were made there."""
+    found: dict[int, dict[int, dict[tuple[int, int], int]]] = {}
+    for path in (job.folder / "diary").glob("server*.jsonl"):
+        for entry in map(json.loads, path.read_text().splitlines()):
+            if entry["event"] == "ledger":
+                slices = found[int(path.name[len("server")])] = defaultdict(dict)
+                for _, start, pipeline, life, changes in entry["rows"]:
+                    slices[start][pipeline, life] = changes
+    return {number: slices for number, slices in found.items() if number not in lost_servers(job)}
+
+
+@thorough
+@pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
+@pytest.mark.parametrize("name", ["hetpipe", "dist_async", "dist_sync"])
+def test_chaos_among_servers_loses_no_push_and_repeats_none(tmp_path: Path, name: str) -> None:
+    epochs = max(2, round(LENGTH_S / EPOCH_S))
+    options: dict[str, Any] = {"sync": name, "server_replicas": 2, "more": ("-s", str(SERVERS)), "restarts": 99}
+    with tiny_job(tmp_path, pipelines=3, epochs=epochs, epoch_s=EPOCH_S, **options) as job:
+        chaos = ServerChaos(job, SEED, length_s=LENGTH_S)
+        job.wait_for_updates(3, within_s=PATIENCE_S)
+        chaos.run()
+        said = f"killed {chaos.killed}, frozen {chaos.frozen}, and {chaos.servers} servers\n{job.text()}"
+        print(said)
+        assert job.finish(within_s=1.0) == 0, said
+        assert not job.processes(), said
+        same_bits(job)
+        members = agreed(job, epochs - 1)[0][0].values["members"]
+        known, found = changes_known(job), ledgers(job)
+        last = {(pipeline, max(life for other, life in known if other == pipeline)) for pipeline in members}
+        assert set(found) == set(range(SERVERS)) - lost_servers(job), said
+        for made in (made for slices in found.values() for made in slices.values()):
+            for whose, changes in known.items():
+                if whose in last:
+                    assert made[whose] == changes, (whose, known, made, said)
+                elif name != "dist_sync":  # where nobody needs a lost pipeline's gradients
+                    assert changes <= made.get(whose, 0) <= changes + UNHEARD, (whose, known, made, said)

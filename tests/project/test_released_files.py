@@ -1,0 +1,175 @@
+"""Files that the releases really wrote still open, and their checkpoints resume to the release's own result.
+
+tests/releases/make_fixtures.py made them.
+"""
+
+import json
+import shutil
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import train_bert
+import train_resnet
+from heturun.__main__ import main as heturun
+from heturun.compare.storage import keep, read_comparison, read_run
+from pipeline.analysis.trace_replay import tell
+from pipeline.core.trace import write_chrome_trace
+from pipeline.errors import UserError
+from pipeline.report.summary import write_reports
+from pipeline.timelines.recording import read_recordings, write_recording
+from pipeline.train.checkpointing import dcp
+from pipeline.train.checkpointing.migrations import restore_settings
+from tests.conftest import ROOT
+from tests.helpers.threaded_jobs import train_in_threads
+
+FIXTURES = Path(__file__).parents[1] / "releases"
+SCRIPTS = {"train_bert.py": train_bert, "train_resnet.py": train_resnet}
+
+
+def runs_with(pattern):
+    """The runs, as RELEASE/NAME, that left such a file."""
+    found = {"/".join(path.relative_to(FIXTURES).parts[:2]) for path in FIXTURES.glob(f"*/*/{pattern}")}
+    assert found, pattern
+    return sorted(found)
+
+
+def read(path):
+    return json.loads(path.read_text(encoding="utf-8"))
+
+
+def run_again(run, folder, monkeypatch, *options):
+    """Runs the stored command with more options through today's script, its workers as threads of this process.
+
+    Returns the first pipeline's weights as --export would write them, which needs processes.
+    """
+    script, *words = read(FIXTURES / run / "command.json")
+    stages, pipelines = map(int, words[words.index("--placement") + 1].removeprefix("local_").split("x"))
+    shutil.copytree(FIXTURES / run / "checkpoint", folder / "checkpoint")
+    outputs = ["--resume", folder / "checkpoint", "--out", folder / "out", "--runs", folder / "runs"]
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr("sys.argv", [script, *words, *map(str, [*outputs, *options])])
+    module = SCRIPTS[script]
+    with mock.patch.multiple(module, join_world=mock.DEFAULT, train=mock.DEFAULT, report_failures=mock.DEFAULT) as seen:
+        module.main()
+    settings, task, _ = seen["train"].call_args.args
+    weights = {}
+
+    def collect(trainer):
+        if trainer.world.pipeline == 0:
+            state = trainer.stage.model_state()
+            weights.update({name.removeprefix("model."): tensor.detach().clone() for name, tensor in state.items()})
+
+    with mock.patch("pipeline.train.run.export", collect):
+        train_in_threads(settings, task, stages=stages, pipelines=pipelines)
+    return weights | {name: weights[owner] for name, owner in dict(task.model.ties).items()}
+
+
+@pytest.mark.parametrize("run", runs_with("checkpoint"))
+def test_a_checkpoint_resumes_to_the_result_of_its_release(run, tmp_path, monkeypatch, capsys):
+    weights = run_again(run, tmp_path, monkeypatch, "--max-steps", 8)
+    said = capsys.readouterr().out
+    assert "after 4 updates, with weights" in said and "left out" not in said, said
+    curve = read(tmp_path / "out" / "summary.json")["curve"]
+    stored = dcp.read_values(dcp.latest(tmp_path / "checkpoint"))["journal"]["curve"]
+    assert curve[: len(stored)] == stored and curve[-1][0] == 8
+    assert all(tensor.isfinite().all() for tensor in weights.values())
+    if run.split("/")[1] not in ("preduce", "hetpipe"):  # whose results depend on timing
+        torch.testing.assert_close(weights, load_file(FIXTURES / run / "result.safetensors"), rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("run", runs_with("checkpoint"))
+def test_the_settings_of_a_checkpoint_are_restored(run):
+    stored = dcp.read_values(dcp.latest(FIXTURES / run / "checkpoint"))["settings"]
+    settings = restore_settings(stored)
+    assert (settings.batch_size, settings.max_steps, settings.momentum) == (8, 4, 0.9)
+
+
+def test_a_checkpoint_of_the_first_release_refuses_another_model(tmp_path, monkeypatch):
+    with pytest.raises(UserError, match="was written with --untied False, this run has True"):
+        run_again("caf1492/sgd", tmp_path, monkeypatch, "--untied")
+
+
+@pytest.mark.parametrize("run", runs_with("out/summary.json"))
+def test_heturun_report_shows_a_summary(run, tmp_path):
+    summary = read(FIXTURES / run / "out" / "summary.json")
+    figures = read_run(FIXTURES / run / "out", warmup=1)
+    assert figures.samples_per_s == summary["totals"]["samples_per_s"]
+    assert [loss for _, loss in figures.curve] == [loss for _, loss in summary["curve"]]
+    if run.endswith("preduce"):
+        shares = [
+            (each["mixing"]["waited_s"] + each["mixing"]["mixed_s"]) / each["seconds"] for each in summary["ranks"]
+        ]
+        assert figures.waited == pytest.approx(sum(shares) / 2) and figures.group >= 1
+    if run == "caf1492/preduce":  # drawing takes seconds
+        assert heturun(["report", str(FIXTURES / run / "out"), "--out", str(tmp_path)]) == 0
+        assert "preduce/out" in (tmp_path / "table.md").read_text()
+
+
+@pytest.mark.parametrize("run", runs_with("metrics.jsonl"))
+def test_metrics_are_read(run):
+    events = [json.loads(line) for line in (FIXTURES / run / "metrics.jsonl").read_text().splitlines()]
+    windows = {event["update"]: event["loss"] for event in events if event["event"] == "window"}
+    figures = read_run(FIXTURES / run / "metrics.jsonl", warmup=1)
+    assert [loss for _, loss in figures.curve] == list(windows.values()) != []
+
+
+def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
+    folder = FIXTURES / "1cac1df" / "compare"
+    keep(tmp_path, read_comparison(folder))
+    assert read(tmp_path / "results.json") == {"format": 1, **read(folder / "results.json")}
+
+
+@pytest.mark.parametrize("run", runs_with("trace"))
+def test_a_trace_is_read_with_its_settings(run, tmp_path):
+    folder = shutil.copytree(FIXTURES / run / "trace", tmp_path / "trace")  # telling adds pictures
+    recordings = read_recordings(folder)
+    stored = [read(path)["report"]["spans"] for path in sorted(folder.iterdir())]
+    assert [len(each.report.spans) for each in recordings] == [len(spans) for spans in stored]
+    assert restore_settings(recordings[0].settings).preduce == run.endswith("preduce")
+    assert "stage 0" in tell([folder])
+
+
+@pytest.mark.parametrize("run", runs_with("profile.json"))
+def test_a_profile_decides_the_cut(run, tmp_path, monkeypatch, capsys):
+    profile = shutil.copy(FIXTURES / run / "profile.json", tmp_path)
+    with mock.patch("pipeline.train.run.costs_to_cut_by", side_effect=AssertionError("measured anew")):
+        run_again(
+            "caf1492/sgd", tmp_path, monkeypatch, "--partition", "balanced", "--profile", profile, "--max-steps", 5
+        )
+    assert "blocks per stage" in capsys.readouterr().out
+    assert read(Path(profile)) == read(FIXTURES / run / "profile.json")
+
+
+def test_today_s_files_have_a_format_number(tmp_path):
+    recording = read_recordings(FIXTURES / "1cac1df" / "sgd" / "trace")[0]
+    assert read(write_recording(tmp_path, recording))["format"] == 1
+    write_chrome_trace(tmp_path / "trace.json", recording.report.spans)
+    assert read(tmp_path / "trace.json")["format"] == 1
+    with mock.patch("pipeline.report.summary.draw_timeline"):
+        write_reports(tmp_path, [recording.report], curve=(), validations=(), say=print)
+    assert read(tmp_path / "summary.json")["format"] == 2
+    assert read_run(tmp_path, warmup=1).samples_per_s == recording.report.samples_per_s
+
+
+@pytest.mark.parametrize(
+    ("number", "complaint"),
+    [(99, "has format 99, .* upgrade heturun$"), ("1", "format is '1', expected"), (0, "format is 0, expected")],
+)
+@pytest.mark.parametrize(
+    ("file", "reader"),
+    [
+        ("sgd/out/summary.json", lambda folder: read_run(folder, warmup=1)),
+        ("compare/results.json", read_comparison),
+        ("sgd/trace/pipeline-0-stage-0.json", read_recordings),
+    ],
+    ids=["summary", "results", "trace"],
+)
+def test_a_file_of_an_unknown_format_is_refused_in_one_line(file, reader, number, complaint, tmp_path):
+    source = FIXTURES / "1cac1df" / file
+    (tmp_path / source.name).write_text(json.dumps({**read(source), "format": number}))
+    with pytest.raises(UserError, match=f"{source.name}: {complaint}"):
+        reader(tmp_path)

@@ -1,0 +1,168 @@
+"""Programs and command lines that were written for a release run with today's package."""
+
+import ast
+import json
+import os
+import subprocess
+import sys
+from dataclasses import replace
+from importlib import import_module
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from PIL import Image
+from safetensors.torch import load_file
+
+from pipeline.cli import parse_resnet
+from pipeline.legacy.modules import MOVED_MODULES
+from tests.conftest import ROOT, thorough
+from tests.helpers.threaded_jobs import train_here, train_in_threads
+from tests.helpers.tiny_task import losses, tiny_settings, tiny_task
+
+RELEASES = ("caf1492", "1cac1df")
+PROGRAMS = ("train_resnet.py", "train_bert.py", "device_list.py", "datasets", "examples")
+
+
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory):
+    """Release -> a folder with its scripts, data sets and examples, and without its packages."""
+    folders = {}
+    for release in RELEASES:
+        try:
+            archive = subprocess.run(["git", "archive", release, *PROGRAMS], cwd=ROOT, capture_output=True, check=True)
+        except (OSError, subprocess.CalledProcessError):
+            pytest.skip(f"needs the git history with release {release}")
+        folders[release] = tmp_path_factory.mktemp(release)
+        subprocess.run(["tar", "-x"], cwd=folders[release], input=archive.stdout, check=True)
+    return folders
+
+
+def python(folder, *words):
+    """Runs Python in the folder of a release's programs, whose own datasets/ comes first on the path."""
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
+    command = [sys.executable, *map(str, words)]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout
+
+
+def job(folder, workers, *words):
+    return python(folder, "-m", "heturun", "-w", workers, "--launcher", "local", sys.executable, *words)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_everything_that_a_release_s_programs_import_is_there(programs, release):
+    imports = {
+        (node.module, alias.name)
+        for path in programs[release].rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.ImportFrom) and node.module.split(".")[0] in ("pipeline", "heturun")
+        for alias in node.names
+    }
+    assert len(imports) > 20
+    assert [each for each in sorted(imports) if not hasattr(__import__(each[0], fromlist=[each[1]]), each[1])] == []
+
+
+@pytest.mark.parametrize("release", ["caf1492", pytest.param("1cac1df", marks=thorough)])
+def test_train_bert_of_a_release_trains_to_the_weights_that_it_reached_then(programs, release, tmp_path):
+    run = ROOT / "tests" / "releases" / release / "sgd"
+    result = tmp_path / "result.safetensors"
+    job(programs[release], 2, *json.loads((run / "command.json").read_text()), "--max-steps", 8, "--export", result)
+    torch.testing.assert_close(load_file(result), load_file(run / result.name), rtol=0, atol=1e-5)
+
+
+@thorough
+@pytest.mark.parametrize("release", RELEASES)
+def test_train_resnet_of_a_release_trains(programs, release, tmp_path):
+    options = "--dataset digits --image-size 8 --placement local_2x1 --partition 5,5 --batch-size 8 --max-steps 3"
+    job(programs[release], 2, "train_resnet.py", *options.split(), "--validate-every", 0, "--out", tmp_path / "out")
+    curve = losses(tmp_path)
+    assert len(curve) == 3 and curve[0] == pytest.approx(np.log(10), abs=1)
+
+
+@thorough
+def test_the_local_sgd_example_of_the_first_release_learns(programs, tmp_path):
+    for part in ("train", "test"):
+        for colour in ("red", "blue"):
+            (tmp_path / part / colour).mkdir(parents=True)
+            for number in range(8):
+                Image.new("RGB", (32, 32), colour).save(tmp_path / part / colour / f"{number}.jpg")
+    options = "--nprocs 2 --epochs 8 --batch-size 4 --lr 0.02 --local-steps 2"
+    assert "Epoch [7]  test accuracy 100.00 %" in python(
+        programs["caf1492"], "examples/cifar.py", tmp_path, *options.split()
+    )
+
+
+@thorough
+def test_the_own_model_data_schedule_and_synchroniser_of_the_second_release_learn(programs, tmp_path):
+    own = {"model": "net", "dataset": "spirals", "pipeline": "deep", "sync": "HalfWay"}
+    words = [f"--{option}=examples/own.py:{name}" for option, name in own.items()]
+    options = "--placement 2x2 --partition 2,3 --batch-size 32 --epochs 4 --learning-rate 0.05"
+    job(programs["1cac1df"], 4, "train_resnet.py", *words, *options.split(), "--out", tmp_path / "out")
+    curve = losses(tmp_path)
+    assert np.mean(curve[-20:]) < 0.8 * np.mean(curve[:5])
+
+
+def test_every_old_module_path_imports():
+    for old, homes in MOVED_MODULES.items():
+        home = import_module(homes.split()[0])
+        module = import_module(old)
+        assert all(getattr(module, name) is value for name, value in vars(home).items() if not name.startswith("__"))
+
+
+@pytest.mark.parametrize("name", ["coordination", "report", "schedules", "stage"])
+def test_a_module_that_became_a_package_keeps_its_names(name):
+    package = import_module(f"pipeline.{name}")
+    for home, names in package._HOMES.items():
+        assert all(getattr(package, each) is getattr(import_module(f"pipeline.{name}.{home}"), each) for each in names)
+
+
+def test_the_seeding_functions_of_the_first_release_give_the_same_numbers():
+    from pipeline.seeding import mix, seeded
+
+    from pipeline.models import draws_random_numbers
+
+    assert mix(0) == 0xE220A8397B1DCDAF >> 1  # SplitMix64's first number
+    with seeded(5, torch.device("cpu")):
+        assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(5)))
+    assert draws_random_numbers(torch.nn.Sequential(torch.nn.Dropout(0.1)))
+    assert not draws_random_numbers(torch.nn.Dropout(0.0))
+
+
+class FirstReleaseCriterion:
+    """Cross entropy with only the members that release caf1492 used."""
+
+    names, uneven = ("loss", "samples", "correct"), False
+
+    def count(self, targets):
+        return (torch.tensor(float(len(targets[0]))),)
+
+    def __call__(self, outputs, targets, counts):
+        total = F.cross_entropy(outputs[0], targets[0], reduction="sum")
+        correct = (outputs[0].argmax(1) == targets[0]).sum()
+        return total / counts[0], {"loss": total.detach(), "samples": self.count(targets)[0], "correct": correct}
+
+
+def test_a_criterion_of_the_first_release_trains_like_the_built_in_one(tmp_path):
+    for name, change in (("own", {"criterion": FirstReleaseCriterion()}), ("built-in", {})):
+        settings = tiny_settings(tmp_path / name, pipeline="dp", microbatches=None, epochs=1)
+        train_in_threads(settings, replace(tiny_task(), **change), pipelines=2)
+    assert losses(tmp_path / "own") == pytest.approx(losses(tmp_path / "built-in"), abs=1e-5)
+
+
+def test_local_steps_4_without_local_sgd_warns_and_trains_as_without_it(tmp_path, capsys):
+    assert parse_resnet(["--local-steps", "4"]).synchroniser == "allreduce"
+    train_here(tmp_path / "without", pipelines=2, task={}, epochs=1)
+    assert "warning" not in capsys.readouterr().out
+    train_here(tmp_path / "with", pipelines=2, task={}, epochs=1, local_steps=4)
+    assert capsys.readouterr().out.count("warning: --local-steps 4 has no effect with --sync allreduce") == 1
+    assert losses(tmp_path / "with") == losses(tmp_path / "without")
+
+
+def test_resetting_momentum_under_overlapped_partial_reduce_warns_and_trains(tmp_path, capsys):
+    options = {"preduce": True, "overlap_sync": True, "sync_momentum": "reset"}
+    train_here(tmp_path, pipelines=2, task={}, epochs=1, **options)
+    assert capsys.readouterr().out.count("warning: --sync-momentum reset has no effect with --overlap-sync") == 1
+    assert np.isfinite(losses(tmp_path)).all() and losses(tmp_path)

@@ -1,0 +1,47 @@
+"""What a worker frees it has again at the next step, without a fault for every page."""
+
+from __future__ import annotations
+
+import platform
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+STEPS = """
+    import resource, sys
+    import numpy as np
+    from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory
+    if "keep" in sys.argv[1]:
+        assert keep_freed_memory()
+    if "give back" in sys.argv[1]:
+        assert give_back_freed_memory()
+    for step in range(12):
+        if step == 2:
+            before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        activations = [np.ones(2 << 20) for _ in range(4)]  # 64 MB
+        del activations
+    print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+def faults(what: str, **environment: str) -> int:
+    program = "\n".join(line[4:] for line in STEPS.splitlines())
+    command = [sys.executable, "-c", program, what]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment, timeout=60)
+    assert done.returncode == 0, done.stderr
+    return int(done.stdout)
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc alone has these settings")
+def test_memory_of_a_step_is_that_of_the_next() -> None:
+    assert faults("keep") < min(faults("as usual"), faults("keep, then give back")) / 10
+
+
+def test_the_environment_has_the_last_word() -> None:
+    program = "from pipeline.cluster.malloc_tuning import keep_freed_memory; print(keep_freed_memory())"
+    environment = {"MALLOC_TRIM_THRESHOLD_": "65536"}
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=ROOT, env=environment)
+    assert done.stdout == "False\n"

@@ -1,0 +1,122 @@
+"""Messages as typed values: what is written is read back, and what is not of its type is no message."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from pipeline.coordination.rpc.codec import Malformed, Message, parse, read, write
+from pipeline.coordination.rpc.messages import (
+    NEWS,
+    QUESTIONS,
+    Gathered,
+    Hello,
+    JobRules,
+    NextTicket,
+    Noted,
+    Refusal,
+    Welcomed,
+)
+from pipeline.coordination.rpc.serializer import AS_TEXT
+from pipeline.coordination.state.handlers import HANDLERS
+from pipeline.coordination.state.membership import TURNS, Phase, after
+
+RULES = JobRules(stages=2, pipelines=3, hosts=(("a",) * 3, ("b",) * 3))
+values = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=5),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
+    max_leaves=5,
+)
+
+
+def of_type(hint: Any) -> st.SearchStrategy[Any]:
+    """Values that a field of this type may have."""
+    origin, inner = get_origin(hint), get_args(hint)
+    if hint is Any:
+        return values
+    if hint is JobRules:
+        return st.just(RULES)
+    if hint is float:
+        return st.floats(allow_nan=False, allow_infinity=False)
+    if origin is Literal:
+        return st.sampled_from(inner)
+    if origin is tuple:
+        row = inner[1:] == (...,)
+        return st.lists(of_type(inner[0]), max_size=3).map(tuple) if row else st.tuples(*map(of_type, inner))
+    return st.one_of(*map(of_type, inner)) if inner else st.from_type(hint)
+
+
+CLASSES = {*(kind.asks for kind in QUESTIONS.values()), *(kind.answer for kind in QUESTIONS.values()), Refusal}
+MESSAGES = sorted({*CLASSES, *NEWS.values()}, key=lambda cls: cls.__name__)
+
+
+@pytest.mark.parametrize("cls", MESSAGES, ids=lambda cls: cls.__name__)
+@settings(max_examples=20, deadline=None)
+@given(data=st.data())
+def test_every_message_that_is_written_is_read_back(cls: type[Message], data: st.DataObject) -> None:
+    hints = get_type_hints(cls)
+    message = cls(*[data.draw(of_type(hint)) for hint in hints.values()])
+    assert read(cls, parse(write(message)), "it") == message
+
+
+def test_every_question_has_a_handler() -> None:
+    assert {kind.asks for kind in QUESTIONS.values()} == {*HANDLERS, Hello}  # the first one makes the job
+
+
+@pytest.mark.parametrize(
+    ("raw", "complaint"),
+    [
+        ({"segment": 0}, "ticket with k missing"),
+        ({"segment": 0, "k": "7"}, "ticket with k = '7'"),
+        ({"segment": True, "k": 7}, "ticket with segment = True"),
+        ({"segment": None, "k": 7}, "ticket with segment = None"),
+    ],
+)
+def test_a_field_that_is_missing_or_of_another_type_is_named(raw: dict[str, Any], complaint: str) -> None:
+    with pytest.raises(Malformed, match=complaint):
+        read(NextTicket, raw, "ticket")
+
+
+def test_what_a_field_is_made_of_is_checked_as_well() -> None:
+    known = parse(write(Welcomed(0, False, 0, 0, (0, 1), (0, 0), ((0, "a"), (1, "b")))))
+    assert read(Welcomed, known, "it").peers == ((0, "a"), (1, "b"))
+    for change in ({"live": [0, "1"]}, {"live": 0}, {"peers": [[0, "a", 1]]}, {"peers": [["a", 0]]}, {"peers": [0]}):
+        with pytest.raises(Malformed, match=f"it with {next(iter(change))} = "):
+            read(Welcomed, {**known, **change}, "it")
+
+
+def test_values_that_do_not_fit_together_are_malformed() -> None:
+    hello = parse(write(Hello(0, 0, 0, "", 9.0, RULES)))
+    with pytest.raises(Malformed, match="hello with rules: JobRules with hosts of another shape"):
+        read(Hello, {**hello, "rules": {**hello["rules"], "stages": 1}}, "hello")
+    with pytest.raises(ValueError, match="expected some seconds"):
+        JobRules(**{**asdict(RULES), "heartbeat_timeout_s": 0.0})
+
+
+def test_the_same_answer_goes_to_many_questions() -> None:
+    assert AS_TEXT.answers(Gathered(0.5), 3, 12) == [
+        b'{"n":3,"value":0.5,"rows":null}',
+        b'{"n":12,"value":0.5,"rows":null}',
+    ]
+    assert AS_TEXT.answers(Noted(), 3) == [b'{"n":3}']
+
+
+# --- the phases of a pipeline
+
+
+def test_a_turn_that_a_phase_does_not_know_names_both() -> None:
+    with pytest.raises(ValueError, match="a pipeline that is finished cannot lose"):
+        after("finished", "lose")
+    for turn, known in TURNS.items():
+        for phase in set(get_args(Phase)) - known.keys():
+            with pytest.raises(ValueError, match=f"{phase} cannot {turn}"):
+                after(phase, turn)
+
+
+def test_every_phase_can_be_reached_and_left() -> None:
+    steps = {(phase, then) for known in TURNS.values() for phase, then in known.items() if phase != then}
+    assert {phase for phase, _ in steps} == {then for _, then in steps} | {"coming"} == set(get_args(Phase))

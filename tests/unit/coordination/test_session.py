@@ -1,0 +1,100 @@
+"""Sessions against a real Director, with messages delivered by hand: what a worker believes after a cut connection."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from pipeline.coordination.rpc.codec import Message
+from pipeline.coordination.rpc.messages import (
+    AwaitClock,
+    BeginSegment,
+    GatherValue,
+    Hello,
+    JobRules,
+    JoinGroup,
+    Refreshed,
+)
+from pipeline.coordination.rpc.session import Session, Settled
+from pipeline.coordination.state.machine import Director
+from pipeline.coordination.state.reply_cache import Outgoing
+
+
+class Network:
+    """One-stage pipelines in their first segment. Messages to the pipelines in `cut` are lost."""
+
+    def __init__(self, pipelines: int) -> None:
+        rules = JobRules(stages=1, pipelines=pipelines, policy="all")
+        self.director = Director(0.0)
+        self.sessions = [Session(Hello(0, pipeline, 0, f"host{pipeline}", 9.0, rules)) for pipeline in range(pipelines)]
+        self.cut: set[int] = set()
+        self.answers: dict[tuple[int, int], tuple[Any, tuple[int, ...]]] = {}  # with who seemed live on arrival
+        for pipeline, session in enumerate(self.sessions):
+            session.connected(0.0)
+            self.ask(pipeline, session.hello)
+        for pipeline in range(pipelines):
+            self.ask(pipeline, BeginSegment(0, 0, 100))
+
+    def ask(self, pipeline: int, question: Message) -> tuple[int, int]:
+        number = self.sessions[pipeline].ask(question)
+        self.send(pipeline, self.sessions[pipeline].payloads())
+        return pipeline, number
+
+    def send(self, pipeline: int, payloads: list[bytes]) -> None:
+        for payload in payloads:
+            self.deliver(self.director.handle(self.sessions[pipeline].identity, payload, 0.0))
+
+    def deliver(self, outgoing: Outgoing) -> None:
+        for name, payload in outgoing:
+            (session,) = (session for session in self.sessions if session.identity == name)
+            pipeline = session.hello.pipeline
+            if pipeline not in self.cut:
+                session.take(payload, 0.0)
+                for event in session.events():
+                    if isinstance(event, Settled):
+                        self.answers[pipeline, event.number] = event.value, session.live
+
+    def lose(self, pipeline: int) -> None:
+        self.deliver(self.director.lost(pipeline, "killed", 0.0))
+
+    def rejoin(self, pipeline: int) -> None:
+        self.ask(pipeline, Refreshed())
+        assert pipeline in self.director.live
+
+    def reconnect(self, pipeline: int) -> None:
+        """As with ZeroMQ, what was queued during the outage is sent before anything else."""
+        session = self.sessions[pipeline]
+        queued = session.payloads()
+        self.cut.remove(pipeline)
+        session.connected(0.0)
+        self.send(pipeline, [*queued, *session.payloads()])
+
+
+@pytest.mark.parametrize("rejoins", [False, True])
+def test_a_late_group_has_the_generations_that_it_was_formed_with(rejoins: bool) -> None:
+    network = Network(3)
+    network.lose(1)
+    network.rejoin(1)
+    network.cut.add(0)
+    asked = [network.ask(pipeline, JoinGroup(1, "")) for pipeline in range(3)]
+    network.lose(2)
+    if rejoins:
+        network.rejoin(2)
+    network.reconnect(0)
+    assert network.sessions[0].generations == {0: 0, 1: 1, 2: 1}
+    assert [network.answers[one][0].generations for one in asked] == [{0: 0, 1: 1, 2: 0}] * 3
+
+
+@pytest.mark.parametrize("question", [JoinGroup(1, ""), AwaitClock(0), GatherValue("key", True, "all", "all")])
+def test_answers_on_a_new_connection_wait_for_the_membership_changes_that_were_missed(question: Message) -> None:
+    network = Network(3)
+    network.lose(1)
+    network.cut.add(0)
+    network.rejoin(1)
+    network.lose(2)
+    network.ask(1, question)
+    number = network.sessions[0].ask(question)
+    network.reconnect(0)
+    _, live = network.answers[0, number]
+    assert live == (0, 1)

@@ -1,0 +1,126 @@
+"""Models by their name on Hugging Face's hub: real ones where it can be reached, and one line where it cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+import torch
+from torchvision.models import resnet18
+
+from datasets.prepare_wiki import Job, prepare
+from pipeline import datasets
+from pipeline.core.io.hf_hub import fetch, names_a_model
+from pipeline.datasets.nlp.bert_samples import Recipe
+from pipeline.datasets.nlp.wordpiece import read_vocabulary
+from pipeline.errors import UserError
+from pipeline.models import make_model
+from pipeline.models.criterion import BertPretraining
+from pipeline.train.checkpointing.pretrained import open_source
+from tests.conftest import shared_data, thorough
+from tests.unit.train.test_pretrained import logits, start
+
+RESNET, BERT = "timm/resnet18.a1_in1k", "google-bert/bert-base-uncased"
+
+
+def here(name: str, files: Sequence[str]) -> Path:
+    """The folder of a model of the hub, where this machine can have it."""
+    try:
+        return fetch(name, files, option="--init")
+    except UserError as error:
+        pytest.skip(f"no model to be had: {error}")
+
+
+def test_a_path_that_is_there_is_no_name_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert names_a_model(RESNET) and names_a_model(Path(BERT))
+    Path(RESNET).mkdir(parents=True)
+    assert not names_a_model(RESNET)
+
+
+@pytest.mark.parametrize(
+    "given", ["weights.pth", "out/model.safetensors", "/data/bert", "a/b/c", "../bert", "", "bert"]
+)
+def test_what_can_only_be_a_path_is_not_looked_for_on_the_hub(given: str) -> None:
+    assert not names_a_model(given)
+
+
+def test_without_a_hub_there_is_one_line_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://127.0.0.1:9")
+    with pytest.raises(UserError, match=r"^--init some/model: no such path here, .* give its folder$"):
+        open_source("some/model")
+    with pytest.raises(UserError, match=r"^--vocab some/model: .* give its folder$"):
+        read_vocabulary(Path("some/model"))
+
+
+def test_a_model_without_safetensors_is_read_as_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "config.json").write_text("{}")
+    asked = []
+
+    def hub(name: str, *, allow_patterns: list[str]) -> str:
+        asked.append(allow_patterns[-1])
+        if allow_patterns[-1].startswith("pytorch_model"):
+            torch.save({"weight": torch.ones(3)}, tmp_path / "pytorch_model.bin")
+        return str(tmp_path)
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", hub)
+    source = open_source("some/model")
+    assert (source.where, dict(source.shapes)) == ("some/model", {"weight": torch.Size([3])})
+    assert len(asked) == 2
+
+
+def test_a_trained_resnet_of_the_hub_gives_its_logits_in_two_stages() -> None:
+    folder = here(RESNET, ["config.json", "model*.safetensors*"])
+    source = resnet18()
+    weights = open_source(folder)
+    source.load_state_dict({name: weights.read(name) for name in weights.shapes})
+    stages, line = start(
+        make_model("resnet18", num_classes=1000, stem="imagenet", image_size=224), (4, 6), Path(RESNET)
+    )
+    assert line.startswith(f"initial weights from {RESNET}: ")
+    images = torch.randn(2, 3, 224, 224, generator=torch.Generator().manual_seed(1))
+    with torch.no_grad():
+        torch.testing.assert_close(logits(stages, images)[0], source.eval()(images), rtol=1e-5, atol=1e-5)
+
+
+def test_googles_vocabulary_has_its_words_where_its_bert_looks_for_them() -> None:
+    here(BERT, ["vocab.txt"])
+    vocabulary = read_vocabulary(Path(BERT))
+    assert len(vocabulary) == 30522
+    assert [vocabulary[token] for token in ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the")] == [
+        0, 100, 101, 102, 103, 1996,
+    ]  # fmt: skip
+
+
+@thorough  # a download of 440 MB
+def test_googles_bert_knows_what_our_shards_ask_it(tmp_path: Path) -> None:
+    """Masked words, and whether sentences follow each other: a fresh model has losses of 10.4 and 0.69."""
+    here(BERT, ["config.json", "vocab.txt", "model*.safetensors*"])
+    prepare(
+        [shared_data("wiki/wiki.test.raw")], tmp_path, Job(recipe=Recipe(), shards=1, dup_factor=1), vocab=Path(BERT)
+    )
+    split = datasets.load("wiki", kind="tokens", data_dir=tmp_path, validation=False).train
+    samples = range(0, split.size, split.size // 32)
+    inputs, targets = (
+        [torch.stack(column) for column in zip(*(part[index] for index in samples), strict=True)]
+        for part in (split.inputs, split.targets)
+    )
+    stages, _ = start(make_model("bert-base", seq_length=128), (7, 7), Path(BERT))
+    criterion = BertPretraining()
+    with torch.no_grad():
+        _, sums = criterion(logits(stages, *inputs), tuple(targets), criterion.count(tuple(targets)))
+    means = criterion.means({name: float(value) for name, value in sums.items()})
+    assert means["lm"] < 3.5 and means["ns_acc"] > 0.9, means
+
+
+@thorough  # a download of 100 MB
+def test_microsofts_resnet_gives_the_logits_that_transformers_computes() -> None:
+    from transformers import ResNetForImageClassification
+
+    name = "microsoft/resnet-50"
+    source = ResNetForImageClassification.from_pretrained(here(name, ["config.json", "model*.safetensors*"])).eval()
+    stages, _ = start(make_model("resnet50", num_classes=1000, stem="imagenet"), (9, 9), Path(name))
+    images = torch.randn(2, 3, 224, 224, generator=torch.Generator().manual_seed(1))
+    with torch.no_grad():
+        torch.testing.assert_close(logits(stages, images)[0], source(images).logits, rtol=1e-4, atol=1e-4)

@@ -1,0 +1,120 @@
+"""What is past a limit is refused in one short line, before anything large is built."""
+
+from pathlib import Path
+
+import pytest
+
+from heturun.__main__ import main
+from heturun.launch.cluster_config import load_cluster
+from pipeline.cli import parse_resnet
+from pipeline.compat.chocosgd.hostfile import read_hostfile
+from pipeline.compat.cifar_zoo.hosts import hosts_of
+from pipeline.compat.mxnet.hostfile import read_hosts
+from pipeline.core import limits
+from pipeline.core.topologies.topology import read_edges
+from pipeline.errors import UserError
+from pipeline.hetero.load import read_profile
+from pipeline.models.profile_file import read_costs
+
+HUGE = "9" * 5000
+LISTS = "- &a0 [x]\n" + "".join(f"- &a{n + 1} [{', '.join([f'*a{n}'] * 9)}]\n" for n in range(12))
+MERGES = "- &a0 {x: 1}\n" + "".join(f"- &a{n + 1} {{<<: [{', '.join([f'*a{n}'] * 9)}]}}\n" for n in range(12))
+MANY_HOSTS = "nodes:\n- {host: a, chief: true}\n" + "".join(f"- {{host: w{n}, workers: 1024}}\n" for n in range(99))
+READERS = {
+    "cluster.yml": load_cluster,
+    "hetero.yml": lambda path: read_profile(str(path)),
+    "trace.csv": lambda path: read_profile(f"trace:{path}"),
+    "edges": lambda path: read_edges(str(path)),
+    "mpi": lambda path: read_hostfile(path.read_text()),
+    "pbs": lambda path: read_hosts(path.read_text()),
+    "profile.json": read_costs,
+}
+FILES = {
+    "aliases": ("cluster.yml", LISTS, "limit of 100,000 values"),
+    "merges": ("hetero.yml", MERGES, "limit of 100,000 values"),
+    "long aliases": ("hetero.yml", f"- &a {'x' * 500_000}\n- [{'*a, ' * 99}]", "limit of 16 MB"),
+    "a circle": ("cluster.yml", "nodes: &a [*a]", "contains itself"),
+    "depth": ("cluster.yml", "[" * 51 + "]" * 51, "limit of 50 levels"),
+    "endless depth": ("cluster.yml", "[" * 900_000, "not YAML.*nest"),
+    "large YAML": ("cluster.yml", "#" * 1_000_001, "limit of 1 MB"),
+    "large hetero": ("hetero.yml", "#" * 1_000_001, "limit of 1 MB"),
+    "large profile": ("profile.json", " " * 16_000_001, "limit of 16 MB"),
+    "many workers": ("cluster.yml", MANY_HOSTS, "limit of 65,536"),
+    "long number": ("cluster.yml", f"nodes: [{{host: a, workers: {HUGE}}}]", "from 0 to 1024"),
+    "long host": ("cluster.yml", f"nodes: [{{host: {'a b ' * 9999}}}]", "is no name"),
+    "long variable": ("cluster.yml", f"nodes: [{{host: a}}]\nenv: {{A: {'x' * 200_000}}}", "at most 100,000"),
+    "long entry": ("hetero.yml", f"- slow:factor=2,stage={HUGE}", "not a whole number"),
+    "long cell": ("trace.csv", f"time_s,speed\n0,{'x ' * 9999}", "are not numbers"),
+    "many lines": ("trace.csv", "\n" * 1_000_001, "limit of 1,000,000 lines"),
+    "far pipeline": ("edges", "0 1\n1 4000000000", "pipeline 2 has no edge"),
+    "long pipeline": ("edges", f"0 {HUGE}", "expected two pipelines"),
+    "mpi slots": ("mpi", "a slots=4000000000", "limit of 200,000 slots"),
+    "pbs slots": ("pbs", "a slots=150000\nb slots=150000", "line 2: .* limit of 200,000 slots"),
+    "long slots": ("pbs", f"a slots={HUGE}", "is no host"),
+}
+
+
+@pytest.mark.parametrize("case", FILES)
+def test_a_file_past_a_limit_is_one_short_line(tmp_path, case):
+    name, text, expected = FILES[case]
+    (tmp_path / name).write_text(text)
+    with pytest.raises(UserError, match=expected) as told:
+        READERS[name](tmp_path / name)
+    assert "\n" not in str(told.value) and len(str(told.value).replace(str(tmp_path), "")) < 400
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "-w 1000000 true",
+        "-w 1 --timeout 1e300 true",
+        "-w 1 -s 1000000 true",
+        "-w 4 true --placement 1000x1000",
+        "-w 4 true --placement HUGExHUGE",
+        "plan -w 1000000 -- python3 train_resnet.py",
+        "simulate -w 1000000 -- python3 train_resnet.py",
+        "simulate -- python3 train_resnet.py --placement 1x1 --emulate 1,1 --max-steps 1000000000",
+        "compare -w 2 --run preduce --rounds 1000000000 -- python3 train_resnet.py",
+        "tune-consensus -n 1000000",
+    ],
+)
+def test_a_command_past_a_limit_is_one_short_line(capsys, words):
+    assert main(words.replace("HUGE", HUGE).split()) == 2
+    line = capsys.readouterr().err
+    assert "past the limit of" in line and line.count("\n") == 1 and len(line) < 200
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["--workers 1000000", "--batch-size 1000000000000", "--image-size 1000000", "--accumulate 1000000000",
+     "--pipeline gpipe --batch-size 1000000 --microbatches 1000000", "--pipeline interleaved --stages-per-worker 99999",
+     "--model resnet600000002", "--emulate 1,1,1e12", "--seed LONG", "--timeout 1e300", "--epochs LONG"],
+)  # fmt: skip
+def test_a_training_option_past_its_limit_is_one_short_line(capsys, words):
+    with pytest.raises(SystemExit, match="2"):
+        parse_resnet(words.replace("LONG", "9" * 400).split())
+    line = capsys.readouterr().err
+    assert "past the limit of" in line and line.count("\n") == 1 and len(line) < 250
+
+
+def test_horovodrun_takes_only_the_slots_that_it_needs():
+    assert hosts_of("a:1,b:4000000000000", 3) == ["a", "b", "b"]
+    with pytest.raises(UserError, match="past the limit"):
+        hosts_of(None, 4_000_000_000)
+
+
+def test_a_huge_value_is_not_repeated_in_full(capsys):
+    assert str(UserError(f"--data {'x' * 10**6}: no such folder")) == f"--data {'x' * 38}...{'x' * 18}: no such folder"
+    assert len(str(UserError("x " * 10**6))) == 1200
+    with pytest.raises(SystemExit):
+        parse_resnet(["--epochs", "x" * 100_000])
+    assert len(capsys.readouterr().err) < 200
+
+
+def test_the_docs_state_every_limit():
+    page = (Path(__file__).parents[3] / "docs" / "limits.md").read_text()
+    for field, limit in limits.OPTION_LIMITS.items():
+        assert f"| `--{field.replace('_', '-')}` | {limit:,} |" in page
+    for name, limit in vars(limits).items():
+        if name.startswith("MAX_") and name != "MAX_INTEGER":
+            assert (f" {limit // 10**6} MB" if name.endswith("BYTES") else f" {limit:,} ") in page, name

@@ -1,0 +1,69 @@
+"""Data that differ between pipelines: everybody has its own, always, and of some classes more than of others."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from pipeline.data.non_iid import InTurn, read_partition, shares, whole_batches
+from pipeline.data.sampler import Plan
+from pipeline.errors import UserError
+
+LABELS = torch.arange(1003) % 10
+
+
+def largest_class(how: str, *, seed: int = 0) -> float:
+    """The part of a share that is of its most frequent class, in the mean of the shares."""
+    own = shares(LABELS, 5, how=how, seed=seed)
+    return sum(float(torch.bincount(LABELS[share]).max()) / len(share) for share in own) / len(own)
+
+
+@settings(max_examples=20, deadline=None)
+@given(
+    size=st.integers(20, 200),
+    count=st.integers(1, 6),
+    how=st.sampled_from(["fixed", "sorted", "dirichlet:0.001", "dirichlet:0.3", "dirichlet:100"]),
+    seed=st.integers(0, 5),
+)
+def test_shares_are_equally_large_and_no_sample_is_in_two(size: int, count: int, how: str, seed: int) -> None:
+    own = shares(LABELS[:size], count, how=how, seed=seed)
+    assert [len(share) for share in own] == [size // count] * count
+    assert len(set(torch.cat(own).tolist())) == size // count * count
+    again = shares(LABELS[:size], count, how=how, seed=seed)
+    assert all(torch.equal(one, other) for one, other in zip(own, again, strict=True)), "the seed decides"
+
+
+def test_the_smaller_alpha_is_the_fewer_classes_a_share_has() -> None:
+    parts = [largest_class(f"dirichlet:{alpha}") for alpha in (1000, 1, 0.1)]
+    assert 0.1 < parts[0] < 0.2 < parts[1] < parts[2], "there are ten classes"
+    assert largest_class("fixed") < 0.2
+    assert largest_class("sorted") == pytest.approx(0.5, abs=0.01), "two for each of five"
+
+
+@pytest.mark.parametrize("team", [1, 2])
+def test_every_pipeline_reads_its_own_and_nothing_else(team: int) -> None:
+    """Whether batches are numbered beforehand, or tickets are handed out to everybody, or teams, in turn."""
+    count, batch = 3, 4 * team
+    own = shares(LABELS, count, how="dirichlet:0.1", seed=1)
+    order, size = InTurn(own, batch_size=batch), whole_batches(len(LABELS), together=count * batch)
+    rounds = size // (count * batch)
+    for place, share in enumerate(own):
+        beforehand = Plan(size=size, batch_size=batch, pipelines=count, pipeline=place, order=order)
+        read = [index for k in range(2 * rounds) for index in beforehand.indices(k)]
+        mates = [
+            Plan(size=size, batch_size=batch // team, pipelines=team, pipeline=mate, order=order)
+            for mate in range(team)
+        ]
+        tickets = range(place, 2 * count * rounds, count)
+        assert read == [index for ticket in tickets for plan in mates for index in plan.indices(ticket)]
+        assert set(read) <= set(share.tolist())
+        first, second = read[: len(read) // 2], read[len(read) // 2 :]
+        assert len(set(first)) == len(first) and first != second, "once an epoch, in another order in each"
+
+
+@pytest.mark.parametrize("given", ["by-hand", "dirichlet:0", "dirichlet:x", "sorted:3"])
+def test_what_is_no_way_to_divide_data_is_refused(given: str) -> None:
+    with pytest.raises(UserError, match=f"--partition-data {given}: expected random, fixed, sorted or dirichlet:ALPHA"):
+        read_partition(given)

@@ -1,0 +1,310 @@
+"""Comparisons as values: what a --run stands for, which trial is next, what logs tell, what the table says."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from heturun.compare.metrics import IDLE, Figures, figures_of, loss_at
+from heturun.compare.results import Comparison, Result, Trial, go_on, next_trial, trials_of
+from heturun.compare.storage import alone_in
+from heturun.compare.table import conclusions, markdown, scores_of
+from heturun.compare.variants import Contender, check_contenders, read_contender
+from pipeline.errors import UserError
+from pipeline.hetero.load import read_profile
+from pipeline.placement import Place
+from pipeline.train.run import say_if_idle
+
+A, B = Contender("a", ()), Contender("b", ("--sync", "preduce"))
+SLOW = "slow:pipeline=1,factor=5"
+
+
+# --- what runs
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        ("allreduce", "--sync allreduce"),
+        ("preduce:overlap-sync", "--sync preduce --overlap-sync"),
+        ("hetpipe:staleness=1,wave=2", "--sync hetpipe --staleness 1 --wave 2"),
+        ("choco:comm-op=sign", "--sync parallel_choco --comm-op sign"),
+        ("ef-sgd:compressor=top-k:0.01", "--sync ef_sgd --compressor top-k:0.01"),
+        ("adpsgd:partition=4,4,adam-betas=0.9,0.99", "--sync adpsgd --partition 4,4 --adam-betas 0.9,0.99"),
+    ],
+)
+def test_a_run_is_a_synchroniser_with_its_options(text: str, options: str) -> None:
+    assert read_contender(text) == Contender(text, tuple(options.split()))
+
+
+def test_any_flags_may_have_a_label() -> None:
+    assert read_contender("big steps: --local-sgd --data 'my data'") == Contender(
+        "big steps", ("--local-sgd", "--data", "my data")
+    )
+    assert read_contender("as it is: ") == Contender("as it is", ())
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("preduse", "did you mean preduce"),
+        ("ring.py:Ring", "or write 'LABEL: --any --flags'"),
+        ("a: --data 'my", "No closing quotation"),
+    ],
+)
+def test_a_run_that_means_nothing_is_refused(text: str, said: str) -> None:
+    with pytest.raises(UserError, match=said) as refused:
+        read_contender(text)
+    assert "\n" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("runs", "heteros", "command", "said"),
+    [
+        (["hetpipe:staleness=1"], [], "--staleness 2", "--staleness behind --: --run hetpipe:staleness=1 gives it"),
+        (["allreduce"], [], "--preduce", "--preduce behind --: --run allreduce gives it"),
+        (["x: --local-sgd"], [], "--kvstore=dist_sync", "--kvstore behind --"),
+        (["allreduce"], ["0"], "--hetero 0.1", "--hetero behind --: it stands before --"),
+        (["x: --hetero 0.1"], ["0"], "", "--hetero in --run x: it stands before --"),
+        (["allreduce"], [], "--metrics=m.jsonl", "--metrics behind --: heturun compare sets it"),
+        (["allreduce"], [], "--max-steps 9", "give --warmup and --steps before --"),
+        (["allreduce", "allreduce"], [], "", "given twice"),
+    ],
+)
+def test_an_option_is_given_by_one_side_only(runs: list[str], heteros: list[str], command: str, said: str) -> None:
+    with pytest.raises(UserError) as refused:
+        check_contenders([read_contender(run) for run in runs], heteros, ["train.py", *command.split()])
+    assert said in str(refused.value) and "\n" not in str(refused.value)
+
+
+def test_options_that_differ_may_stand_on_both_sides() -> None:
+    contenders = [read_contender("hetpipe:staleness=1"), read_contender("plain: --amp bf16")]
+    check_contenders(contenders, [SLOW], ["train.py", "--pipeline", "pipedream", "--batch-size", "8"])
+
+
+# --- in which order
+
+
+def picture(trials: Sequence[Trial]) -> str:
+    return " ".join(f"{trial.contender.label}{trial.hetero}{trial.round}" for trial in trials)
+
+
+def test_all_take_turns_in_every_round() -> None:
+    assert picture(trials_of([A, B], ["-", "+"], 2)) == "a-1 b-1 a+1 b+1 a-2 b-2 a+2 b+2"
+    assert picture(trials_of([A, B], [], 1)) == "a1 b1"
+
+
+def result(trial: Trial, speed: float = 1.0, *, why: str = "", **figures: Any) -> Result:
+    return Result(trial=trial, figures=Figures() if why else Figures(samples_per_s=speed, **figures), why=why)
+
+
+def carried_out(trials: Sequence[Trial], comparison: Comparison, failing: str = "") -> tuple[str, Comparison]:
+    """What is tried, in order, until nothing is left."""
+    failed: list[Trial] = []
+    tried: list[Trial] = []
+    while (trial := next_trial(trials, comparison, failed)) is not None:
+        fails = trial.contender.label == failing
+        comparison = comparison.having(result(trial, why="no" if fails else ""))
+        failed += [trial] if fails else []
+        tried.append(trial)
+    return picture(tried), comparison
+
+
+def test_an_interrupted_comparison_goes_on_and_may_grow() -> None:
+    first, done = carried_out(trials_of([A, B], ["-"], 2), Comparison())
+    assert first == "a-1 b-1 a-2 b-2"
+    assert carried_out(trials_of([A, B], ["-"], 2), done)[0] == ""
+    assert carried_out(trials_of([A, Contender("c", ()), B], ["-"], 3), done)[0] == "c-1 c-2 a-3 c-3 b-3"
+
+
+def test_two_comparisons_do_not_write_over_each_other(tmp_path: Path) -> None:
+    with alone_in(tmp_path / "out"), pytest.raises(UserError, match="another heturun compare writes there"):
+        alone_in(tmp_path / "out").__enter__()
+    with alone_in(tmp_path / "out"):
+        pass
+
+
+@pytest.mark.parametrize("words", [("--launcher", "threads"), ("--launcher=threads",)])
+def test_threads_share_their_memory_however_they_were_asked_for(words: tuple[str, ...]) -> None:
+    assert Comparison(launcher=("-w", "4", *words)).as_threads
+    assert not Comparison(launcher=("-w", "4")).as_threads
+
+
+def test_what_fails_is_tried_once_and_again_at_the_next_start() -> None:
+    trials = trials_of([A, B], ["-", "+"], 2)
+    tried, done = carried_out(trials, Comparison(), failing="a")
+    assert tried == "a-1 b-1 a+1 b+1 b-2 b+2"
+    assert [each.why for each in done.results if each.trial.contender == A] == ["no", "no"]
+    assert carried_out(trials, done)[0] == "a-1 a+1 a-2 a+2"
+    assert scores_of(carried_out(trials, done)[1].results)[0].label == "a", "it keeps its place"
+
+
+def test_a_comparison_survives_its_file() -> None:
+    done = Comparison(command=("x", "--y"), launcher=("-w", "4"), warmup=3, steps=9).having(
+        result(Trial(B, SLOW, 2), curve=((0.5, 2.0), (1.0, 1.5)))
+    )
+    assert Comparison.from_values(json.loads(json.dumps(done.to_values()))) == done
+
+
+def test_another_comparison_does_not_go_on_with_this_one() -> None:
+    begun = Comparison(command=("x",), warmup=3, steps=9).having(result(Trial(B, "", 1)))
+    assert go_on(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") is begun
+    with pytest.raises(UserError, match="--out d has a comparison with another --steps"):
+        go_on(begun, Comparison(command=("x",), warmup=3, steps=10), [A, B], where="d")
+    with pytest.raises(UserError, match="--run b: in d it stands for other options"):
+        go_on(begun, Comparison(command=("x",), warmup=3, steps=9), [Contender("b", ())], where="d")
+
+
+def test_a_trial_is_a_heturun_that_leaves_everything_in_one_folder() -> None:
+    asked = Comparison(command=("python3", "t.py"), launcher=("-w", "4"), warmup=20, steps=80)
+    said = " ".join(asked.words(Trial(B, SLOW, 1), "d"))
+    assert said == (
+        f"run -w 4 -- python3 t.py --sync preduce --hetero {SLOW} --max-steps 100 --disp-batches 4 "
+        "--out d --runs d/tensorboard --metrics d/metrics.jsonl"
+    )
+    assert "--hetero" not in asked.words(Trial(B, "0", 1), "d")
+
+
+def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path: Path) -> None:
+    """What the trainer prints is what a comparison finds, and keeps, and says on top."""
+    places = [Place(pipeline, 0, "w0") for pipeline in range(2)]
+    said: list[str] = []
+    for lasted_s in (9.0, 11.0):
+        late = read_profile("bad_worker:scale=60").on(places, seed=0)
+        say_if_idle(late, places, lasted_s, "--hetero bad_worker:scale=60", said.append)
+    (idle,) = IDLE.findall(f"[w0/0/0] {said[0]}\n[w0/0/0] Summary\n")
+    assert said == [idle]
+    kept = Comparison().having(result(Trial(A, SLOW, 1))).having(replace(result(Trial(B, SLOW, 1)), idle=idle))
+    assert Comparison.from_values(json.loads(json.dumps(kept.to_values()))) == kept
+    assert conclusions(scores_of(kept.results))[-1] == f"b: {idle}."
+
+
+# --- what logs tell
+
+
+def window(update: int, *, seconds: float, steps: int, samples: float, loss: float | None = 1.0) -> dict[str, Any]:
+    """A line of --metrics about so many updates."""
+    speeds = {"samples_per_s": samples / seconds, "step_s": seconds / steps}
+    return {"event": "window", "update": update, "loss": loss, **speeds}
+
+
+WINDOWS = [
+    window(10, seconds=50.0, steps=10, samples=80, loss=3.0),  # compiling
+    window(20, seconds=2.0, steps=10, samples=80, loss=2.0),
+    window(30, seconds=6.0, steps=10, samples=80, loss=None),
+]
+
+
+def test_the_speed_is_that_of_all_windows_after_the_warm_up() -> None:
+    figures = figures_of(events=WINDOWS, warmup=10)
+    assert figures.samples_per_s == pytest.approx(160 / 8)
+    assert figures.step_s == pytest.approx(8 / 20)
+    assert figures_of(events=WINDOWS, warmup=0).samples_per_s == pytest.approx(240 / 58)
+    assert figures_of(events=WINDOWS, warmup=30).samples_per_s is None
+
+
+def test_what_a_crash_has_undone_counts_once() -> None:
+    """A resumed run writes the same updates again, into the same file."""
+    again = [window(update, seconds=2.0, steps=20, samples=80) for update in (20, 40, 60, 80, 100, 80, 100, 120)]
+    assert figures_of(events=again, warmup=0).step_s == pytest.approx(0.1)
+
+
+def test_losses_stand_at_the_time_of_training_that_was_needed() -> None:
+    curve = figures_of(events=WINDOWS, warmup=10).curve
+    assert [at for at, _ in curve] == pytest.approx([50, 52, 58]) and [loss for _, loss in curve][:2] == [3.0, 2.0]
+    assert math.isnan(curve[-1][1])
+
+
+def test_emulated_computing_has_no_loss() -> None:
+    assert figures_of(events=[{"event": "settings", "emulate": "2,3"}, *WINDOWS], warmup=10).curve == ()
+
+
+SUMMARY = {
+    "totals": {"samples_per_s": 5.0, "seconds": 20.0, "bubble": 0.25, "bytes_sent": 4e6},
+    "ranks": [
+        {"seconds": 20.0, "peak_bytes": 1.5e9, "mixing": {"replicas_s": 2.0, "groups_of_1": 1, "groups_of_4": 2}},
+        {"seconds": 20.0, "peak_bytes": 0.5e9, "mixing": {"replicas_s": 4.0, "groups_of_4": 2}},
+    ],
+    "curve": [[1, 4.0], [2, 3.0]],
+    "validations": [[2, 2.5]],
+}
+
+
+def test_the_summary_tells_what_all_ranks_did() -> None:
+    figures = figures_of(summary=SUMMARY, warmup=1)
+    assert (figures.bubble, figures.sent_bytes, figures.peak_bytes) == (0.25, 4e6, 2e9)
+    assert figures_of(summary=SUMMARY, warmup=1, peaks=max).peak_bytes == 1.5e9, "threads share one memory"
+    assert figures.waited == pytest.approx(0.15) and figures.group == pytest.approx(17 / 5)
+    assert figures.curve == ((10.0, 4.0), (20.0, 3.0)) and figures.validation == 2.5
+
+
+def test_what_metrics_know_better_than_the_summary_is_theirs() -> None:
+    both = figures_of(summary=SUMMARY, events=WINDOWS, warmup=10)
+    assert both.samples_per_s == pytest.approx(20.0) and both.bubble == 0.25 and len(both.curve) == 3
+
+
+def test_printed_lines_are_enough() -> None:
+    log = """
+[w1/1/0] Epoch[0] Batch [20]\tSpeed: 1.00 samples/sec\taccuracy=0.1
+[w1/1/0] Epoch[0] Batch [40]\tSpeed: 60.00 samples/sec\taccuracy=0.2
+[w1/1/0] Epoch[0] Batch [60]\tSpeed: 30.00 samples/sec\taccuracy=0.3
+[w1/1/0] 0 TRAIN loss 2.5000 acc 0.1000 lr 1.00e-02, time 10.5000
+[w1/1/0] 0 EVAL  loss 2.0000 acc 0.3000
+[w1/1/0] 1 TRAIN loss 1.5000 acc 0.2000 lr 1.00e-02, time 9.5000
+"""
+    figures = figures_of(log=log, warmup=1)
+    assert figures.samples_per_s == pytest.approx(40.0), "as many samples at 60 as at 30 per second"
+    assert figures.curve == ((10.5, 2.5), (20.0, 1.5)) and figures.validation == 2.0
+    assert figures_of(log="nothing of interest", warmup=1) == Figures()
+
+
+# --- what the table says
+
+
+def test_the_loss_at_a_time_is_the_mean_of_the_last_tenth_until_then() -> None:
+    curve = [(10 * step, float(100 - step)) for step in range(1, 101)]
+    assert loss_at(curve, 1000) == pytest.approx(sum(range(10)) / 10)
+    assert loss_at(curve, 500) == pytest.approx(52)
+    assert loss_at(curve, 15) == 99.0 and loss_at(curve, 5) is None
+
+
+def line(contender: Contender, number: int, speed: float, seconds: float, loss: float) -> Result:
+    """A run whose loss falls from 10 in a straight line."""
+    curve = tuple((seconds * step / 100, 10 + (loss - 10) * step / 100) for step in range(1, 101))
+    return result(Trial(contender, SLOW, number), speed, curve=curve)
+
+
+def test_a_ratio_is_taken_within_a_round_and_then_the_median() -> None:
+    """The machine was ten times slower in the second round, for both."""
+    runs = [line(A, 1, 100, 9, 1), line(B, 1, 200, 9, 1), line(A, 2, 10, 9, 1), line(B, 2, 20, 9, 1)]
+    first, second = scores_of(runs)
+    assert (first.speed_up, second.speed_up) == (1.0, 2.0)
+    assert second.figures.samples_per_s == 110 and second.speeds == (200, 20)
+
+
+def test_at_equal_time_a_slow_run_has_not_learnt_all_that_it_will() -> None:
+    slow, quick = scores_of([line(A, 1, 100, 50, 0.0), line(B, 1, 500, 10, 1.0)])
+    assert slow.loss is not None and slow.loss < 1 and slow.equal_loss == pytest.approx(8.1, abs=0.2)
+    assert quick.loss == quick.equal_loss, "it was the first to be through"
+    assert conclusions([slow, quick]) == [f"{SLOW}: b trains 5.00x as fast as a; b has the lowest loss at equal time."]
+
+
+def test_a_run_that_failed_is_a_row_that_says_why() -> None:
+    text = markdown(scores_of([result(Trial(A, "0", 1), 12.345), result(Trial(B, "0", 1), why="status 2: a|b")]))
+    assert text == (
+        "| run | machines | samples/s | speed-up | failed |\n"
+        "| --- | --- | ---: | ---: | --- |\n"
+        "| a | even machines | 12.3 | 1.00x |  |\n"
+        "| b | even machines |  |  | status 2: a\\|b |"
+    )
+
+
+def test_rounds_show_their_range() -> None:
+    runs = [result(Trial(A, "", number), speed) for number, speed in enumerate((10, 12, 1234), 1)]
+    assert markdown(scores_of(runs)).splitlines()[-1] == "| a | 12 (10 to 1,234) | 1.00x |"

@@ -1,0 +1,98 @@
+"""The page of a comparison: it says what the table says, needs nothing but itself, and a browser shows it."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from heturun.compare.charts import COLOURS, DARK, LIGHT, pictures_of
+from heturun.compare.results import Comparison, Trial
+from heturun.compare.storage import keep, read_comparison, show
+from heturun.compare.table import scores_of
+from heturun.compare.variants import Contender
+from tests.unit.heturun.test_compare import SLOW, A, B, line, result
+from tests.unit.report.test_summary import colours
+
+BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "chrome"))), None)
+ODD = Contender("<b>odd</b> & $x_1$", ("--a", "b c"))
+
+
+def comparison() -> Comparison:
+    runs = [line(A, 1, 100, 50, 0.5), line(B, 1, 500, 10, 1.0), line(A, 2, 90, 55, 0.5), line(B, 2, 450, 11, 1.0)]
+    failed = result(Trial(ODD, SLOW, 1), why="status 1: MemoryError")
+    return Comparison(command=("python3", "train.py"), warmup=5, steps=50, results=(*runs, failed))
+
+
+def text_of(html: str) -> str:
+    """What is read on a page."""
+    return re.sub(r"\s+", " ", re.sub(r"<style>.*?</style>|<[^>]*>", " ", html, flags=re.DOTALL))
+
+
+def test_the_page_says_what_the_table_says_and_needs_nothing_else(tmp_path: Path) -> None:
+    page = show(tmp_path, {"": comparison()}).read_text()
+    said = text_of(page)
+    assert f"{SLOW}: b trains 5.00x as fast as a" in said
+    for words in ("95 (90 to 100)", "475 (450 to 500)", "status 1: MemoryError", "&lt;b&gt;odd&lt;/b&gt; &amp; $x_1$"):
+        assert words in said, words
+    assert "2 round(s) of 50 updates after 5 of warm-up" in said and "--a &#x27;b c&#x27;" in said
+    assert not re.search(r"<script|<link|@import|https?:", page), "it asks for nothing from elsewhere"
+    sources = re.findall(r'(?:src|srcset)="(.{22})', page)
+    assert sources == ["data:image/png;base64,"] * 4, "speeds and losses, for light and for dark pages"
+    assert "b | " in (tmp_path / "table.md").read_text()
+
+
+def test_pictures_have_every_run_in_its_colour_on_both_papers(tmp_path: Path) -> None:
+    scores = scores_of(comparison().results)
+    for paper in (LIGHT, DARK):
+        for name, png in pictures_of(scores, paper).items():
+            (tmp_path / name).write_bytes(png)
+            shown = colours(tmp_path / name)
+            for colour in (paper.ground, *COLOURS[:2]):
+                assert tuple(bytes.fromhex(colour[1:])) in shown, (name, colour)
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["losses", "speed"], "nobody knows what it cost"
+
+
+def test_losses_are_drawn_against_megabytes_where_those_were_counted() -> None:
+    first = comparison().results[0]
+    counted = dataclasses.replace(first, figures=dataclasses.replace(first.figures, sent_bytes=4e6))
+    (score,) = scores_of([counted])
+    assert score.costs[0][-1][0] == 4.0
+    assert pictures_of([score], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
+
+
+def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
+    keep(tmp_path / "a", comparison())
+    again = read_comparison(tmp_path / "a")
+    assert again == comparison()
+    said = text_of(show(tmp_path, {"speeds": comparison(), "losses": comparison()}).read_text())
+    assert said.index(" speeds ") < said.index(" losses ")
+    assert {file.name for file in tmp_path.glob("*.png")} == {
+        "speed-1.png",
+        "speed-2.png",
+        "losses-1.png",
+        "losses-2.png",
+    }
+
+
+@pytest.mark.skipif(BROWSER is None, reason="no browser here (apt-get install chromium)")
+def test_a_browser_shows_the_page_with_its_pictures(tmp_path: Path) -> None:
+    """A script, in this copy only, writes down how many pictures there are, and how wide the browser found them."""
+    page = show(tmp_path, {"": comparison()})
+    count = "document.title = [...document.images].map(image => image.naturalWidth).join(' ')"
+    page.write_text(page.read_text().replace("</body>", f"<script>onload = () => {{ {count} }}</script></body>"))
+    command = [str(BROWSER), "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}/profile"]
+    done = subprocess.run(
+        [*command, "--virtual-time-budget=5000", "--dump-dom", page.as_uri()],
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    widths = re.search(r"<title>([\d ]+)</title>", done.stdout)
+    assert widths is not None, done.stderr[-2000:]
+    assert [int(width) > 500 for width in widths[1].split()] == [True, True]
+    assert "475 (450 to 500)" in text_of(done.stdout)

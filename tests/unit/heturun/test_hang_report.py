@@ -1,0 +1,127 @@
+"""When a deadline passes, one table says where every worker stood."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+from heturun.launch.process_plan import Process
+from heturun.launch.supervisor.hang_report import Inquiry, where_all_stood
+from heturun.launch.supervisor.root_cause import Stood
+from heturun.launch.supervisor.status_poll import Looks
+from pipeline.core.actions import parse
+from pipeline.core.worker_status import LAST, Whereabouts
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.stage.flight_recorder import Logbook
+from tests.conftest import ROOT, thorough
+from tests.helpers.heturun_jobs import job
+from tests.helpers.tiny_task import even_cut
+
+
+def logbook(text: str, worker: int = 0) -> Logbook:
+    """Of the first of two workers that has begun these actions, one a second."""
+    book = Logbook(worker, Shape(stages=2))
+    book.begun.extend((action, float(second)) for second, action in enumerate(parse(text)))
+    return book
+
+
+def test_a_worker_stands_in_the_last_action_that_it_began_and_knows_ten_before() -> None:
+    assert logbook("F0 SA0 RG0").standing(32.0) == Whereabouts("RG0", 30.0, "stage 1", ("F0", "SA0"))
+    many = " ".join(f"F{i}" for i in range(40))
+    assert logbook(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - LAST, 39))
+    assert Logbook(0, Shape(stages=2)).standing(5.0).doing == "getting ready"
+
+
+def test_whom_an_action_waits_for_follows_from_the_shape() -> None:
+    whom = {text: logbook(text, worker=1).standing(0.0).waits_for for text in ("RA3", "SG3", "F3", "N3", "R3", "W3")}
+    assert whom == {
+        "RA3": "stage 0", "SG3": "stage 0", "F3": "", "N3": "the other stages", "R3": "other pipelines",
+        "W3": "other pipelines",
+    }  # fmt: skip
+
+
+def process(rank: int) -> Process:
+    return Process(rank=rank, pipeline=0, stage=rank, host="w0", device="cpu0", local_rank=rank, env={})
+
+
+def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> None:
+    stood = Stood(1, {0: Whereabouts("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
+    assert where_all_stood(stood, [process(0), process(1), process(2)]) == [
+        "a deadline has passed at rank 1; where everybody stood:",
+        "rank  where   does                                 for     waits for  did before",
+        "0     w0/0/0  RG0                                  30.0 s  stage 1    F0 SA0",
+        "1     w0/1/0  no answer: frozen, ended or cut off  -       -          -",
+        "2     w0/2/0  not yet training                     -       -          -",
+    ]
+
+
+def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all_is_said() -> None:
+    told: list[Stood] = []
+    looks, asked = Looks(), list[int]()
+    inquiry = Inquiry(looks, told.append)
+
+    class Line:
+        def __init__(self, rank: int) -> None:
+            self.rank = rank
+
+        def send(self, message: Any) -> None:
+            asked.append(self.rank)
+            looks.told(self.rank, [{"rank": self.rank, "standing": ["F0", 1.0, "", []]}])
+
+    for rank in (0, 1):
+        looks.connected(rank, Line(rank))  # type: ignore[arg-type]
+    noted = [Event(), Event()]
+    for rank, event in enumerate(noted):
+        inquiry.begin(rank, then=event.set)
+    assert all(event.wait(60) for event in noted)
+    assert asked == [0, 1] and len(told) == 1 and told[0].told == dict.fromkeys((0, 1), Whereabouts("F0", 1.0, "", ()))
+
+
+STUCK = """
+from pipeline.cluster.launcher_client import Control
+from pipeline.core.worker_status import Whereabouts
+control = Control.from_environment()
+control.when_looked_at(lambda: {"rank": rank, "standing": Whereabouts("RG7", 3.0, "stage 1", ("F7", "SA7"))})
+control.publish(str(rank), "here")
+control.lookup(str(1 - rank), timeout_s=60)
+if rank == 0:
+    control.overdue()
+    control.failed("PeerLost: stage 1 does not answer", secondary=True)
+    sys.exit(1)
+time.sleep(600)
+"""
+
+
+def test_the_table_is_printed_before_the_job_ends() -> None:
+    with job("-w", "2", "--launcher", "local", code=STUCK) as running:
+        assert running.finish(within_s=60) == 1
+        text = "\n".join(running.lines)
+    assert text.index("where everybody stood") < text.index("stage 1 does not answer")
+    rows = [line for line in running.lines if "RG7" in line]
+    assert [row.split()[1] for row in rows] == ["0", "1"] and all(row.endswith("stage 1    F7 SA7") for row in rows)
+
+
+@thorough
+def test_a_stage_that_freezes_is_the_one_that_does_not_answer(tmp_path: Path) -> None:
+    """The one before it waits for its gradient, and says so."""
+    values = f'{{"placement": "2x1", "epochs": 500, "timeout": 3.0, "partition": "{even_cut(2)}"}}'
+    code = f"""
+import threading
+sys.path.insert(0, {str(ROOT)!r})
+from tests.helpers import tiny_task as tiny
+from pipeline.train.trainer import Trainer
+if rank == 1:
+    updated = Trainer._updated
+    def freeze(self, microbatch):
+        updated(self, microbatch)
+        if microbatch > 20:
+            os.kill(os.getpid(), signal.SIGSTOP)
+    Trainer._updated = freeze
+sys.argv = ["tiny.py", {str(tmp_path)!r}, {values!r}, "{{}}"]
+tiny.main()
+"""
+    with job("-w", "2", "--launcher", "local", code=code, more=("--placement", "2x1")) as running:
+        assert running.finish(within_s=120) != 0
+    rows = {line.split()[1]: line for line in running.lines if line.startswith("heturun: ") and "localhost/" in line}
+    assert "stage 1" in rows["0"] and "no answer" in rows["1"], running.lines

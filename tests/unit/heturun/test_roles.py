@@ -1,0 +1,239 @@
+"""Helpers: processes beside the workers, of which a new kind is one line in a table."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from heturun.launch.cluster_config import this_machine
+from heturun.launch.process_plan import plan_job
+from heturun.launch.roles import ROLES, Helper, Role
+from heturun.launch.supervisor.elastic_policy import Fleet, FleetOrder, HelpAgain, Tolerance, Without
+from heturun.launch.supervisor.root_cause import (
+    SETTLE_S,
+    Closed,
+    Elastic,
+    Exited,
+    Failed,
+    JobEvent,
+    Lost,
+    Published,
+    Started,
+    Verdict,
+)
+from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED
+from pipeline.errors import UserError
+from tests.helpers.heturun_jobs import MARKER, clean_environment, job, program, with_roles
+from tests.helpers.netns import two_hosts
+
+
+def fleet_of(*helpers: Role, elastic: bool = False) -> Fleet:
+    """Two workers, and these helpers from rank 2 on; all have started."""
+    made = [Helper(name=f"toy{i}", role=role, rank=2 + i, host="h", workers=2) for i, role in enumerate(helpers)]
+    fleet = Fleet.of([[0], [1]], helpers=made, rules=Tolerance())
+    return after(fleet, *map(Started, range(2 + len(helpers))), *([Elastic(0, 1)] if elastic else []), now=0.0)
+
+
+def after(fleet: Fleet, *events: JobEvent, now: float) -> Fleet:
+    for event in events:
+        fleet = fleet.after(event, now)
+    return fleet
+
+
+def ends(rank: int, status: int, incarnation: int = 0) -> tuple[JobEvent, JobEvent]:
+    return Exited(rank, status, False, incarnation), Closed(rank, incarnation)
+
+
+def test_a_helper_that_fails_ends_the_job_at_once_or_after_its_roles_patience() -> None:
+    hasty, patient = Role(command=("x",)), Role(command=("x",), patience_s=9.0)
+    fleet = after(fleet_of(hasty, patient), *ends(2, 3), now=1.0)
+    assert fleet.verdict(1.0) == Verdict(2, 3, None)
+    fleet = after(fleet_of(hasty, patient), Published(3, "toy1", "here"), *ends(3, 3), now=1.0)
+    assert (fleet.verdict(9.9), fleet.look_again_at(1.0)) == (None, 10.0)
+    assert fleet.verdict(10.0) == Verdict(3, 3, None)
+
+
+@pytest.mark.parametrize("elastic", [False, True])
+def test_workers_that_fail_because_they_lost_a_helper_are_not_the_reason(elastic: bool) -> None:
+    fleet = after(fleet_of(Role(command=("x",)), elastic=elastic), Published(2, "toy0", "here"), now=0.0)
+    lost = [Failed(rank, "toy0 went away", secondary=True) for rank in (0, 1)]
+    fleet = after(fleet, *lost, now=1.0)
+    assert fleet.verdict(1.1) is None
+    assert after(fleet, *ends(2, 137), now=1.2).verdict(1.2) == Verdict(2, 137, None)
+
+
+def test_the_first_failure_is_the_reason_be_it_a_workers() -> None:
+    fleet = after(fleet_of(Role(command=("x",))), *ends(1, 5), now=1.0)
+    assert after(fleet, *ends(2, 1), now=1.1).verdict(1.1) == Verdict(1, 5, None)
+
+
+def orders(fleet: Fleet, now: float) -> tuple[Fleet, list[FleetOrder]]:
+    return fleet.orders(now)
+
+
+def test_a_helper_starts_again_as_often_as_its_role_allows() -> None:
+    fleet = fleet_of(Role(command=("x",), restarts=1))
+    fleet, given = orders(after(fleet, Exited(2, 137, False), now=1.0), 1.0)
+    assert given == [] and fleet.verdict(1.0) is None
+    fleet, given = orders(after(fleet, Closed(2), now=1.1), 1.1)
+    assert given == [HelpAgain(2, 1, Verdict(2, 137, None))]
+    assert orders(after(fleet, *ends(2, 1), now=1.2), 1.2)[1] == []  # late words of the first
+    fleet = after(fleet, Started(2, 1), *ends(2, 137, 1), now=2.0)
+    assert orders(fleet, 2.0)[1] == []
+    assert fleet.verdict(2.0) == Verdict(2, 137, None)
+
+
+def test_a_helper_that_fails_by_the_users_mistake_does_not_start_again() -> None:
+    fleet = after(fleet_of(Role(command=("x",), restarts=9)), *ends(2, 2), now=1.0)
+    assert fleet.verdict(1.0) == Verdict(2, 2, None)
+
+
+def test_why_a_helper_went_away_is_awaited_before_it_starts_again() -> None:
+    gone = Lost((2,), "the agent went away", explained=False)
+    fleet = after(fleet_of(Role(command=("x",), restarts=1)), gone, now=1.0)
+    assert orders(fleet, 1.0)[1] == []
+    assert fleet.look_again_at(1.0) == 1.0 + SETTLE_S
+    assert orders(fleet, 1.0 + SETTLE_S)[1] == [HelpAgain(2, 1, Verdict(2, None, "the agent went away"))]
+
+
+def with_servers(*, copies: int) -> Fleet:
+    """Two workers, and three servers from rank 2 on, which are in use."""
+    made = [Helper(name=f"server{n}", role=ROLES["server"], rank=2 + n, host="h", workers=2) for n in range(3)]
+    fleet = Fleet.of([[0], [1]], helpers=made, rules=Tolerance(), server_copies=copies)
+    published = [Published(2 + n, f"server{n}", "here") for n in range(3)]
+    return after(fleet, *map(Started, range(5)), *published, Elastic(0, 1), now=0.0)
+
+
+def test_a_job_goes_on_without_servers_as_long_as_others_have_copies() -> None:
+    fleet, given = orders(after(with_servers(copies=2), *ends(3, 137), now=1.0), 1.0)
+    assert given == [Without(3, Verdict(3, 137, None))] and fleet.verdict(1.0) is None
+    assert orders(fleet, 2.0) == (fleet, [])
+    assert after(fleet, *ends(0, 0), *ends(1, 0), now=2.0).over
+    fleet, given = orders(after(fleet, *ends(4, 1), now=2.0), 2.0)
+    assert given == [] and fleet.verdict(2.0) == Verdict(4, 1, None)
+    fleet, given = orders(after(with_servers(copies=3), *ends(2, 9), *ends(4, 9), now=1.0), 1.0)
+    assert [order.rank for order in given if isinstance(order, Without)] == [2, 4] and fleet.verdict(1.0) is None
+
+
+def test_a_server_that_the_workers_have_given_up_counts_as_lost() -> None:
+    """It is frozen, say, and its process still there; the next one has the last copy of something."""
+    fleet = after(with_servers(copies=2), Published(9, SERVER_LOST, "server0"), now=0.5)
+    assert fleet.verdict(0.5) is None
+    fleet, given = orders(after(fleet, *ends(3, 137), now=1.0), 1.0)
+    assert given == [] and fleet.verdict(1.0) == Verdict(3, 137, None)
+
+
+def test_a_server_starts_again_as_often_as_a_pipeline_may_once_nobody_asks_it_any_more() -> None:
+    fleet = replace(with_servers(copies=2), rules=Tolerance(max_restarts=1))
+    fleet, given = orders(after(fleet, *ends(3, 137), now=1.0), 1.0)
+    assert given == [Without(3, Verdict(3, 137, None))]
+    fleet, given = orders(after(fleet, Published(9, SERVER_LOST, "server1"), now=1.2), 1.2)
+    assert given == [HelpAgain(3, 1, Verdict(3, 137, None))]
+    fleet = after(fleet, Started(3, 1), Published(3, "server1", "there"), now=2.0)
+    assert after(fleet, *ends(4, 1), now=2.1).orders(2.1)[0].verdict(2.1) == Verdict(4, 1, None), "it has nothing yet"
+    fleet = after(fleet, Published(9, SERVER_RETURNED, "server1"), now=3.0)
+    fleet, given = orders(after(fleet, *ends(4, 1), now=3.1), 3.1)
+    assert given == [Without(4, Verdict(4, 1, None))] and fleet.verdict(3.1) is None
+
+
+def test_more_copies_than_servers_are_refused_before_anything_starts() -> None:
+    words = ["run", "--kvstore", "dist_async", "--server-replicas", "3"]
+    plan = plan_job(this_machine(workers=2, servers=3), None, words, directory="/", env={})
+    assert plan.server_copies == 3
+    with pytest.raises(UserError, match=r"--server-replicas 3 with 2 servers: .* give heturun -s 3"):
+        plan_job(this_machine(workers=2, servers=2), None, words, directory="/", env={})
+
+
+def test_helpers_of_all_roles_have_names_and_ranks_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ROLES, "toy", Role(command=("x",), places=lambda cluster, here: [here, "w9"]))
+    plan = plan_job(this_machine(workers=3, servers=0), None, ["run"], directory="/", env={})
+    assert [(helper.rank, str(helper), helper.where) for helper in plan.helpers] == [
+        (3, "the coordinator (localhost)", "localhost/coordinator"),
+        (4, "toy0 (localhost)", "localhost/toy0"),
+        (5, "toy1 (w9)", "w9/toy1"),
+    ]
+    assert [node.host for node in plan.all_nodes] == ["localhost", "w9"]
+
+
+# --- real processes
+
+TOY = """
+from pipeline.cluster.launcher_client import Control
+control, name = Control.from_environment(), os.environ['HETURUN_HELPER']
+print('HELPS', os.environ['HETURUN_INCARNATION'], flush=True)
+control.publish(name, 'here')
+"""
+WAIT = "time.sleep(100)"
+WORK = """
+from pipeline.cluster.launcher_client import Control
+control = Control.from_environment()
+for name in ('toy0', 'toy1'): control.lookup(name, timeout_s=30)
+print('WORKS', flush=True)
+"""
+
+
+def toys(code: str, *, places: str = "[here, here]", **rules: object) -> list[str]:
+    """heturun with a role of two helpers."""
+    said = "".join(f", {name}={value!r}" for name, value in rules.items())
+    places = f"lambda cluster, here: {places}"
+    return with_roles(f"ROLES['toy'] = Role(command={(*program(TOY + code), MARKER)}, places={places}{said})")
+
+
+@pytest.mark.parametrize("asked", [False, True])
+def test_two_helpers_start_with_a_job_are_heard_under_their_names_and_end_with_it(asked: bool) -> None:
+    with job("-w", "2", "--launcher", "local", code=WORK, starter=toys(WAIT, asked=asked)) as running:
+        assert running.finish(within_s=30) == 0, running.lines
+        assert running.left(within_s=5) == []
+    assert sorted(running.lines) == sorted(
+        ["[localhost/0/0] WORKS", "[localhost/0/1] WORKS", "[localhost/toy0] HELPS 0", "[localhost/toy1] HELPS 0"]
+    )
+
+
+def test_a_helper_that_fails_ends_the_job_with_one_line() -> None:
+    code = f"if name == 'toy1': sys.exit(3)\n{WAIT}"
+    with job("-w", "2", "--launcher", "local", code="time.sleep(100)", starter=toys(code)) as running:
+        assert running.finish(within_s=30) == 1, running.lines
+        assert running.left(within_s=5) == []
+    assert [line for line in running.lines if "HELPS" not in line] == ["heturun: toy1 (localhost) exited with status 3"]
+
+
+def test_a_helper_that_may_is_started_again_and_the_job_goes_on() -> None:
+    code = (
+        "if name == 'toy1' and os.environ['HETURUN_INCARNATION'] == '0': os.kill(os.getpid(), signal.SIGKILL)\n"
+        f"control.publish(name + ' stays', 'yes'); {WAIT}"
+    )
+    work = f"{WORK}\ncontrol.lookup('toy1 stays', timeout_s=30)"
+    with job("-w", "1", "--launcher", "local", code=work, starter=toys(code, restarts=2)) as running:
+        assert running.finish(within_s=30) == 0, running.lines
+        assert running.left(within_s=5) == []
+    assert "[localhost/toy1] HELPS 1" in running.lines
+    killed = f"was ended by signal {int(signal.SIGKILL)} (SIGKILL)"
+    assert f"heturun: toy1 (localhost) {killed}; it starts again (1 of 2 restarts)" in running.lines
+
+
+def test_helpers_run_on_several_hosts_and_end_there(tmp_path: Path) -> None:
+    (tmp_path / "two.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]")
+    starter = toys(WAIT, places="[node.host for node in cluster.nodes]")
+    with two_hosts() as hosts:
+        command = [*starter, "-c", "two.yml", "-i", str(hosts.key), "--launcher", "ssh", *program(WORK)]
+        process = hosts.run_in(
+            "w0",
+            command,
+            cwd=tmp_path,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env=clean_environment(),
+        )
+        try:
+            said, _ = process.communicate(timeout=40)
+        finally:
+            process.kill()
+        assert process.returncode == 0, said
+        assert {"[w0/toy0] HELPS 0", "[w1/toy1] HELPS 0"} <= set(said.splitlines())
+        assert hosts.wait_until_empty(within_s=10.0) == {}

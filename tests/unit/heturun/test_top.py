@@ -1,0 +1,471 @@
+"""`heturun top`: what workers say of their pace, what the launcher makes of it, and how it is shown."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from heturun.launch.process_plan import Process
+from heturun.launch.supervisor.elastic_policy import Fleet, Tolerance
+from heturun.launch.supervisor.root_cause import Closed, Elastic, Exited, Published, Started
+from heturun.launch.supervisor.status_poll import Account, Looks
+from heturun.launch.supervisor.status_server import JobWindow
+from heturun.top.discovery import Viewer, attach, found_jobs
+from heturun.top.html_view import middle, page
+from heturun.top.server import PageServer
+from heturun.top.snapshot import JobSight, PipelineSight, WorkerSight, seen
+from heturun.top.table import as_lines, rows_of
+from heturun.top.terminal import COLOURS, coloured
+from pipeline.cluster import channel
+from pipeline.cluster.world import join_world
+from pipeline.errors import UserError
+from pipeline.report.live_stats import Pulse
+from pipeline.train.run import train
+from tests.conftest import thorough
+from tests.helpers.heturun_jobs import HETURUN, clean_environment, program
+from tests.helpers.tiny_task import even_cut, tiny_settings, tiny_task
+
+ROOT = Path(__file__).resolve().parents[3]
+CHROMIUM = shutil.which("chromium")
+
+
+# --- what a worker says
+
+
+class Machine:
+    """A worker on a clock of its own."""
+
+    def __init__(self) -> None:
+        self.time = self.busy_s = self.waited_s = 0.0
+        self.samples = 0
+        self.pulse = Pulse(lambda: (self.busy_s, self.waited_s), now=lambda: self.time)
+
+    def train(self, updates: int, *, own_s: float, waits_s: float) -> None:
+        for _ in range(updates):
+            self.time += own_s + waits_s
+            self.busy_s += own_s
+            self.waited_s += waits_s
+            self.samples += 8
+            self.pulse.updated(self.samples)
+
+
+def test_the_pace_is_that_of_late_and_stops_are_no_part_of_it() -> None:
+    machine = Machine()
+    assert machine.pulse.pace() is None
+    machine.time = 100.0  # loading
+    machine.pulse.begin(0)
+    machine.train(1000, own_s=0.1, waits_s=0.0)
+    machine.train(100, own_s=0.3, waits_s=0.1)
+    machine.pulse.stop()
+    machine.time += 1000.0  # a validation
+    while_it_stops = machine.pulse.pace()
+    machine.pulse.begin(machine.samples)
+    machine.train(2, own_s=0.3, waits_s=0.1)
+    for pace in (while_it_stops, machine.pulse.pace()):
+        assert pace is not None
+        assert pace == pytest.approx((8 / 0.4, 0.3, 0.75, 0.25))
+
+
+def test_who_makes_no_update_any_more_becomes_slower_at_once() -> None:
+    machine = Machine()
+    machine.pulse.begin(0)
+    machine.train(50, own_s=0.4, waits_s=0.1)
+    before = machine.pulse.pace()
+    machine.time += 90.0
+    after = machine.pulse.pace()
+    assert before is not None and after is not None
+    assert after.samples_per_s < before.samples_per_s / 5
+
+
+# --- what the launcher makes of it
+
+
+def process(rank: int) -> Process:
+    """Two pipelines of two stages."""
+    pipeline, stage = divmod(rank, 2)
+    return Process(
+        rank=rank, pipeline=pipeline, stage=stage, host="w0", device=f"w0:gpu{rank}", local_rank=rank, env={}
+    )
+
+
+def row(rank: int, **values: Any) -> dict[str, Any]:
+    pipeline, stage = divmod(rank, 2)
+    pace = {"samples_per_s": 40.0 + rank, "own_s": 0.1, "busy": 0.7, "waits": 0.1}
+    known = {
+        "pipeline": pipeline, "stage": stage, "device": f"cuda:{rank}", "trains": True, "updates": 9, "pace": pace,
+        "together": [0, 1], "live": [0, 1], "lost": [], "loss": 0.5 if stage else None, "memory_bytes": 2_000_000_000,
+    }  # fmt: skip
+    return {**known, **values}
+
+
+def fleet(*events: Any) -> Fleet:
+    """Started, elastic, after these events."""
+    made = Fleet.of([(0, 1), (2, 3)], helpers=(), rules=Tolerance(max_restarts=1), least=1)
+    for event in (*map(Started, range(4)), Elastic(0, 1), *events):
+        made = made.after(event, 1.0)
+    return made
+
+
+def look(made: Fleet, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0) -> JobSight:
+    told = {rank: Account(heard, [row]) for rank, row in rows.items()}
+    return seen(tuple(map(process, range(4))), made, told, now=now, command="train.py", seconds=61.0)
+
+
+def states(sight: JobSight) -> list[str]:
+    return [pipeline.state for pipeline in sight.pipelines]
+
+
+def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
+    everybody = {rank: row(rank) for rank in range(4)}
+    assert states(look(fleet(), everybody)) == ["trains", "trains"]
+    assert states(look(fleet(), {})) == ["runs", "runs"]  # a program that says nothing
+    assert states(look(fleet(), everybody, now=9.0)) == ["silent", "silent"]
+    at_a_stop = {rank: row(rank, trains=False, updates=9 * (rank < 2)) for rank in range(4)}
+    assert states(look(fleet(), at_a_stop)) == ["pauses", "begins"]
+    assert states(look(Fleet.of([(0, 1), (2, 3)], helpers=(), rules=Tolerance()), {})) == ["starts", "starts"]
+
+
+def test_losses_are_counted_until_a_pipeline_is_back() -> None:
+    """One that was frozen was never started again: the others have seen its loss."""
+    frozen = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)} | {rank: row(rank) for rank in (2, 3)}
+    assert look(fleet(), frozen).pipelines[1] == PipelineSight(number=1, state="joins", lost=1, joined=0)
+    back = {rank: row(rank, lost=[1] * (rank < 2)) for rank in range(4)}
+    assert look(fleet(), back).pipelines[1] == PipelineSight(number=1, state="trains", lost=1, joined=1)
+
+
+def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
+    killed = fleet(Exited(2, 137, False), Closed(2), Exited(3, 1, False))
+    left = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)}
+    killed, _ = killed.orders(9.0)
+    assert look(killed, left).pipelines[1] == PipelineSight(number=1, state="lost", lost=1)
+    killed, _ = killed.after(Closed(3), 9.0).orders(9.0)
+    again = PipelineSight(number=1, state="starts", lost=1, restarts=1)
+    assert look(killed, left).pipelines[1] == again
+    assert look(killed.after(Published(0, "x", "y"), 9.0), left).pipelines[1] == again
+
+
+def test_threads_of_one_process_are_workers_all_the_same() -> None:
+    made = Fleet.of([(0,)], helpers=(), rules=Tolerance()).after(Started(0), 1.0)
+    told = {0: Account(1.0, [row(rank) for rank in range(4)])}
+    sight = seen((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
+    assert [(each.pipeline, each.stage) for each in sight.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
+    assert states(sight) == ["trains", "trains"]
+
+
+def test_a_sight_is_the_same_after_its_journey() -> None:
+    sight = replace(look(fleet(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
+    assert JobSight.from_values(json.loads(json.dumps(sight.to_values()))) == sight
+
+
+# --- how it is shown
+
+
+def test_the_table_of_a_small_job() -> None:
+    sight = look(fleet(), {rank: row(rank) for rank in range(4)})
+    assert as_lines(sight)[:7] == [
+        "heturun top  train.py",
+        "0:01:01  84.0 samples/s  2 of 2 pipelines train",
+        "",
+        "pipeline  stage  device     samples/s     own  idle  waits  with    loss  memory",
+        "0 trains      0  w0:cuda:0       40.0  100 ms   30%    10%  1               2 GB",
+        "              1  w0:cuda:1       41.0  100 ms   30%    10%  1     0.5000    2 GB",
+        "1 trains      0  w0:cuda:2       42.0  100 ms   30%    10%  0               2 GB",
+    ]
+
+
+def large(pipelines: int, stages: int, *, lost: int) -> JobSight:
+    """Of which all pipelines train but one, the higher their number the faster."""
+    return JobSight(
+        command="python3 train_resnet.py " + "--and-so-on " * 20,
+        seconds=1e6,
+        pipelines=tuple(
+            PipelineSight(number=n, state="lost" if n == lost else "trains", lost=int(n == lost))
+            for n in range(pipelines)
+        ),
+        workers=tuple(
+            WorkerSight(
+                pipeline=n, stage=stage, device=f"a-host-with-a-long-name-{n}.example.org:cuda:{stage}",
+                samples_per_s=None if n == lost else 1000.0 + n, own_s=0.1234, busy=0.5, waits=0.25,
+                together=tuple(range(n, n + 9)), loss=12345.678, memory_bytes=123_000_000_000,
+            )
+            for n in range(pipelines)
+            for stage in range(stages)
+        ),
+        progress="epoch 11/90 loss 1.2345, 12345 of 1234567 batches",
+        notes=tuple((float(n), f"note {n} " + "of many words " * 9) for n in range(20)),
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("pipelines", [1, 4, 16, 256])
+@pytest.mark.parametrize("stages", [1, 4])
+def test_every_job_fits_a_terminal_of_80_by_24(pipelines: int, stages: int) -> None:
+    sight = large(pipelines, stages, lost=pipelines - 1)
+    lines = as_lines(sight, width=80, height=24)
+    assert len(lines) <= 24 and max(map(len, lines)) <= 80
+    assert any(line.startswith(f"{pipelines - 1} lost") for line in lines), "the one that needs a look is there"
+    rows = [line for line in lines if re.match(r"\d+ (trains|lost)|  +\d", line)]
+    assert all(line.endswith(" GB") for line in rows), "no column falls off the edge"
+
+
+def test_colours_change_no_letter_and_mark_who_was_lost() -> None:
+    sight = large(16, 1, lost=11)
+    text = coloured(sight, width=80, height=24)
+    assert text.plain.splitlines() == as_lines(sight, width=80, height=24)
+    assert [text.plain[span.start : span.end] for span in text.spans if span.style == COLOURS["lost"]] == ["11 lost"]
+
+
+def test_what_is_left_out_is_no_slower_than_what_is_shown() -> None:
+    sight = large(256, 4, lost=200)
+    rows, more = rows_of(sight, 10)
+    assert [row.pipeline.number for row in rows] == [*range(8), 200]
+    assert more == "and 247 more (trains), none slower than these"
+
+
+def test_nothing_that_a_job_says_becomes_part_of_the_page() -> None:
+    sight = replace(large(2, 1, lost=1), command="<script>x</script>", notes=((1.0, "<b>"),), progress="<i>")
+    assert not re.search(r"<script>x|<b>|<i>", middle(sight))
+    assert middle(sight) in page(sight)
+
+
+# --- the way there
+
+
+@contextmanager
+def window(folder: Path, sight: JobSight) -> Iterator[Viewer]:
+    """A launcher whose job always looks like this."""
+    private = folder / "heturun-x"
+    private.mkdir(mode=0o700)
+    opened = JobWindow(private, {"pid": os.getpid(), "command": "train.py"}, sight.to_values)
+    viewer = attach(None, found_jobs([str(folder)]))
+    try:
+        yield viewer
+    finally:
+        viewer.close()
+        opened.close()
+
+
+def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path) -> None:
+    sight = look(fleet(), {})
+    with window(tmp_path, sight) as viewer:
+        assert viewer.look() == sight
+        assert (tmp_path / "heturun-x" / "window.json").stat().st_mode & 0o077 == 0
+        (job,) = found_jobs([str(tmp_path)])
+        dead = tmp_path / "heturun-dead"
+        dead.mkdir()
+        values = {"pid": 1, "command": "", "address": "127.0.0.1:1", "key": "00"}
+        (dead / "window.json").write_text(json.dumps(values))
+        assert len(found_jobs([str(tmp_path)])) == 2
+        attach(None, found_jobs([str(tmp_path)])).close()
+        with pytest.raises(UserError, match=r"2 jobs run here.*\n    heturun top \d+    train.py"):
+            attach(None, [job, job])
+        with pytest.raises(UserError, match="no job of yours with process 1 runs"):
+            attach(1, found_jobs([str(tmp_path)]))
+        with pytest.raises(PermissionError):
+            Viewer(job._replace(key=bytes(32)))
+
+
+def test_who_does_not_answer_is_not_asked_again() -> None:
+    """A frozen process holds up one look, and finds one question when it wakes up."""
+
+    class Line:
+        def __init__(self) -> None:
+            self.asked = 0
+
+        def send(self, message: channel.ControlMessage) -> None:
+            self.asked += 1
+            if self is awake:
+                threading.Thread(target=looks.told, args=(0, [{"asked": self.asked}])).start()
+
+    looks, awake, frozen = Looks(), Line(), Line()
+    looks.connected(0, awake)  # type: ignore[arg-type]
+    assert looks.look(within_s=60.0)[0].rows == [{"asked": 1}]
+    looks.connected(1, frozen)  # type: ignore[arg-type]
+    looks.look(within_s=0.01)
+    looks.look(within_s=60.0)
+    assert (awake.asked, frozen.asked) == (3, 1)
+    looks.gone(0, awake)  # type: ignore[arg-type]
+    assert looks.look(within_s=60.0) == {}
+
+
+# --- the page
+
+
+def get(url: str) -> tuple[int, str]:
+    try:
+        with urllib.request.urlopen(url, timeout=20) as answer:
+            return answer.status, answer.read().decode()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode()
+
+
+@contextmanager
+def served(viewer: Viewer, host: str = "127.0.0.1") -> Iterator[PageServer]:
+    server = PageServer(viewer, host, 0)
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    try:
+        yield server
+    finally:
+        server.shutdown()
+        server.server_close()
+
+
+def test_the_page_is_for_those_who_know_its_token(tmp_path: Path) -> None:
+    with window(tmp_path, large(2, 2, lost=1)) as viewer, served(viewer) as server:
+        status, text = get(server.url)
+        assert status == 200 and "<main>" in text
+        status, text = get(server.url.replace("/?", "/now?"))
+        assert status == 200 and "<main>" not in text and "0 trains" in text
+        for wrong in (server.url[:-1], server.url.partition("?")[0]):
+            assert get(wrong)[0] == 403
+        assert viewer.job.key.hex() not in server.url
+
+
+def test_a_page_that_is_served_at_all_addresses_is_at_one_that_browsers_can_open(tmp_path: Path) -> None:
+    with window(tmp_path, large(2, 2, lost=1)) as viewer, served(viewer, "0.0.0.0") as server:
+        here = f"http://{socket.gethostname()}:"
+        assert server.url.startswith(here) and get(server.url.replace(here, "http://127.0.0.1:"))[0] == 200
+
+
+def test_the_page_ends_with_the_job(tmp_path: Path) -> None:
+    with window(tmp_path, large(2, 2, lost=1)) as viewer, served(viewer) as server:
+        viewer.close()  # as the launcher's end would
+        assert get(server.url)[0] == 410
+        assert server.shared.over.is_set()
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="no chromium here (Debian's package chromium)")
+def test_a_browser_shows_the_page_and_keeps_it_up_to_date(tmp_path: Path) -> None:
+    """The middle is asked for again: what the browser has in the end is newer than what the page came with."""
+    sight = large(4, 2, lost=2)
+    with window(tmp_path, sight) as viewer, served(viewer) as server:
+        looked = iter(range(1000))
+        server.shared.look = lambda: replace(sight, command=f"look {next(looked)}")  # type: ignore[method-assign]
+        picture = Path(os.environ.get("HETURUN_SCREENSHOT", tmp_path / "page.png"))
+        text = browse(server.url, tmp_path, "--dump-dom", f"--screenshot={picture}")
+    found = re.search(r"<h1>look (\d+)</h1>", text)
+    assert found is not None and int(found[1]) >= 1, text[-2000:]
+    assert "2 lost" in text
+
+
+def browse(url: str, folder: Path, *options: str) -> str:
+    """What a page has become after 2.5 s, of the browser's own time."""
+    assert CHROMIUM is not None
+    command = [CHROMIUM, "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={folder / 'profile'}"]
+    command += ["--window-size=1200,700", "--virtual-time-budget=2500", *options, url]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
+
+
+# --- a whole job
+
+
+class Launcher:
+    """A launcher that looks whenever the bar moves."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, str] = {}
+        self.rows: list[dict[str, Any]] = []
+
+    def publish(self, key: str, value: str) -> None:
+        self.values[key] = value
+
+    def lookup(self, key: str, *, timeout_s: float) -> str:
+        return self.values[key]
+
+    def progress(self, done: int, total: int, text: str) -> None:
+        self.rows.append(json.loads(json.dumps(self.tell())))
+
+    def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None:
+        raise AssertionError(message)
+
+    def elastic(self, min_replicas: int) -> None:
+        return None
+
+    def when_looked_at(self, tell: Callable[[], dict[str, Any]]) -> None:
+        self.tell = tell
+
+
+def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
+    launcher = Launcher()
+    train(tiny_settings(tmp_path), tiny_task(), join_world(None, timeout_s=60, directory=ROOT, control=launcher))
+    launcher.rows.append(launcher.tell())
+    made = Fleet.of([(0,)], helpers=(), rules=Tolerance()).after(Started(0), 1.0)
+    sights = [
+        seen((process(0),), made, {0: Account(1.0, [row])}, now=1.0, command="", seconds=1.0) for row in launcher.rows
+    ]
+    assert [states(sight) for sight in sights] == [*[["trains"]] * (len(sights) - 1), ["pauses"]]
+    assert [row["updates"] for row in launcher.rows[:-1]] == list(range(1, len(sights)))
+    (worker,) = sights[-1].workers
+    assert worker.loss is not None and (worker.memory_bytes or 0) > 1e6
+
+
+def test_top_finds_a_job_and_prints_what_its_processes_say(tmp_path: Path) -> None:
+    words = row(0, device="cpu", together=[0], live=[0])
+    code = f"""from pipeline.cluster.launcher_client import Control
+control = Control.from_environment()
+control.when_looked_at(lambda: {words})
+print('ready', flush=True)
+time.sleep(100)"""
+    environment = clean_environment(TMPDIR=str(tmp_path))
+    command = [*HETURUN, "-w", "1", "--launcher", "local", *program(code)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as job:
+        try:
+            assert job.stdout is not None and "ready" in job.stdout.readline()
+            top = [*HETURUN, "top", str(job.pid), "--once"]  # there may be others on this machine
+            done = subprocess.run(top, capture_output=True, text=True, env=environment, timeout=60)
+        finally:
+            job.terminate()
+    assert re.search(r"(?m)^0 trains +0  localhost:cpu +40.0  100 ms   30%    10% ", done.stdout), done
+    assert list(tmp_path.iterdir()) == []
+
+
+@thorough
+def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
+    """Speeds, partners and losses of real workers."""
+    folder = tmp_path / "tmp"
+    folder.mkdir()
+    values = {"placement": "1x2", "partition": even_cut(1), "sync": "preduce", "epochs": 100}
+    command = [*HETURUN, "-w", "2", "--launcher", "local", sys.executable, str(ROOT / "tests/helpers/tiny_task.py")]
+    command += [str(tmp_path), json.dumps(values), '{"train_size": 200000}', "--placement", "1x2", "--preduce"]
+    environment = clean_environment(TMPDIR=str(folder))
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment) as job:
+        try:
+            sight = in_full_swing(folder, job)
+            top = [*HETURUN, "top", str(job.pid), "--once"]  # there may be others on this machine
+            shown = subprocess.run(top, capture_output=True, text=True, env=environment, timeout=60).stdout
+        finally:
+            job.terminate()
+    assert states(sight) == ["trains", "trains"]
+    assert all(0 < (worker.busy or 0) <= 1 and worker.memory_bytes for worker in sight.workers)
+    assert re.search(r"(?m)^1 trains +0  localhost:cpu .* ms .* [MG]B$", shown), shown
+
+
+def in_full_swing(folder: Path, job: subprocess.Popen[bytes]) -> JobSight:
+    """The job when all its workers have a speed, a partner and a loss."""
+    deadline, sight = time.monotonic() + 120, None
+    while time.monotonic() < deadline:
+        assert job.poll() is None, "it ended"
+        found = found_jobs([str(folder)])
+        viewer = attach(None, found) if found else None
+        while viewer is not None and (sight := viewer.look()) is not None:
+            if all(w.samples_per_s and len(w.together) == 2 and w.loss for w in sight.workers):
+                viewer.close()
+                return sight
+            time.sleep(0.1)
+        time.sleep(0.1)
+    raise AssertionError(f"still not all of them train: {sight}")

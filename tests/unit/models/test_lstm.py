@@ -1,0 +1,307 @@
+"""A language model that reads on: plain torch's numbers, the same however it is cut, and ChocoSGD's perplexity."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from torch import Tensor, nn
+
+import train_bert
+from pipeline import datasets
+from pipeline.data.sampler import Plan, ValidationPlan, order_of_text
+from pipeline.datasets.nlp.language_modeling import (
+    IGNORE,
+    PieceInputs,
+    Pieces,
+    PieceTargets,
+    in_columns,
+    numbered,
+    vocabulary_of,
+    words,
+)
+from pipeline.errors import UserError
+from pipeline.models import build_whole, full_state, make_model
+from pipeline.models.criterion import NextWord
+from pipeline.models.lstm import LstmLayer
+from pipeline.models.registry import check_reading
+from pipeline.settings import Settings
+from pipeline.stage.stage import StageOptions
+from tests.conftest import shared_data, thorough
+from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts
+from tests.project.test_bench import run
+from tests.unit.stage.test_equivalence import trained
+
+# ---------------------------------------------------------------- the text
+
+
+def write_text(folder: Path, *, lines: int = 24) -> Path:
+    """WikiText of a few words, of which some follow others more often."""
+    chance = torch.Generator().manual_seed(1)
+    folder.mkdir(parents=True, exist_ok=True)
+    for part, number in (("train", lines), ("valid", lines // 3)):
+        starts = torch.randint(9, (number,), generator=chance).tolist()
+        text = "".join(f" {' '.join('abcdefghij'[(start + i * i) % 9] for i in range(8))} \n" for start in starts)
+        (folder / f"wiki.{part}.tokens").write_text(f" \n = Title = \n{text}")
+    return folder
+
+
+def test_words_are_small_and_lines_end(tmp_path: Path) -> None:
+    (tmp_path / "text").write_text(" \n = A Title = \nNo <unk> here\n")
+    read = "|".join(words(tmp_path / "text"))
+    assert read == " |<eos>| |=|a|title|=|<eos>|no|<unk>|here|<eos>"
+
+
+def test_the_vocabulary_is_that_of_the_training_text(tmp_path: Path) -> None:
+    vocabulary = vocabulary_of(["b", "<unk>", "a", "c", "b", "<eos>"])
+    assert list(vocabulary) == ["<unk>", "<pad>", "b", "<eos>", "a", "c"]
+    assert numbered(["c", "new", "<unk>"], vocabulary).tolist() == [5, 0, 0]
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    size=st.integers(30, 200),
+    batch_size=st.integers(1, 4),
+    pipelines=st.integers(1, 3),
+    length=st.integers(1, 9),
+)
+def test_every_pipeline_reads_its_columns_on(size: int, batch_size: int, pipelines: int, length: int) -> None:
+    """As ChocoSGD: ceil((size / places - 1) / length) steps, worker r has columns r B to (r + 1) B."""
+    columns = in_columns(torch.arange(size), batch_size * pipelines, padding=-7)
+    pieces = Pieces(columns, length)
+    for pipeline in range(pipelines):
+        plan = Plan(
+            size=len(pieces), batch_size=batch_size, pipelines=pipelines, pipeline=pipeline, order=order_of_text
+        )
+        assert plan.batches_per_epoch == math.ceil((columns.shape[1] - 1) / length)
+        read = [PieceInputs(pieces).together(plan.keys(batch)) for batch in range(plan.batches_per_epoch)]
+        own = columns[pipeline * batch_size : (pipeline + 1) * batch_size]
+        assert torch.equal(torch.cat([piece for piece, _ in read], 1), own[:, :-1])
+        places = list(range(pipeline * batch_size, (pipeline + 1) * batch_size))
+        assert all(place.tolist() == places for _, place in read)
+        told = torch.cat([PieceTargets(pieces).together(plan.keys(b))[0] for b in range(plan.batches_per_epoch)], 1)
+        assert torch.equal(told[:, : own.shape[1] - 1], own[:, 1:]) and (told[:, own.shape[1] - 1 :] == IGNORE).all()
+
+
+def test_in_a_validation_too() -> None:
+    pieces = Pieces(in_columns(torch.arange(42), 6, padding=0), 4, apart=3)
+    for pipeline in range(3):
+        plan = ValidationPlan(size=len(pieces), batch_size=2, pipelines=3, pipeline=pipeline)
+        read = torch.cat([PieceInputs(pieces).together(plan.keys(batch))[0] for batch in range(plan.count)], 1)
+        assert torch.equal(read, pieces.columns[2 * pipeline : 2 * pipeline + 2, :-1])
+
+
+def test_samples_alone_are_those_of_a_batch() -> None:
+    pieces = Pieces(in_columns(torch.arange(14), 2, padding=0), 4)
+    assert [piece.tolist() for piece, _ in map(PieceInputs(pieces).__getitem__, range(4))] == [
+        [0, 1, 2, 3], [7, 8, 9, 10], [4, 5], [11, 12]
+    ]  # fmt: skip
+    assert PieceTargets(pieces)[2][0].tolist() == [5, 6, IGNORE, IGNORE]
+
+
+@pytest.mark.parametrize(
+    ("name", "files", "expected"),
+    [
+        ("wikitext2", (), "wikitext2: no wiki.train.tokens in .*; give --data DIR with wiki.train.tokens and"),
+        ("ptb", ("ptb.train.txt",), "a text of 2 words cannot be read at 2 places at once; give fewer"),
+    ],
+)
+def test_a_text_that_cannot_be_read_is_refused(tmp_path: Path, name: str, files: Sequence[str], expected: str) -> None:
+    for file in files:
+        (tmp_path / file).write_text("one\n")
+    with pytest.raises(UserError, match=expected):
+        datasets.load(name, kind="tokens", data_dir=tmp_path, batch_size=2)
+
+
+def test_bytes_that_are_no_text_are_refused_and_a_missing_validation_is_said(tmp_path: Path) -> None:
+    said: list[str] = []
+    (tmp_path / "wiki.train.tokens").write_bytes(b"one two three four\n" * 9)
+    splits = datasets.load("wikitext2", kind="tokens", data_dir=tmp_path, batch_size=2, warn=said.append)
+    assert splits.val is None and "no wiki.valid.tokens" in said[0]
+    (tmp_path / "wiki.train.tokens").write_bytes(b"caf\xe9\n")
+    with pytest.raises(UserError, match="is not UTF-8 text"):
+        datasets.load("wikitext2", kind="tokens", data_dir=tmp_path, batch_size=2)
+
+
+def test_a_text_can_be_read_for_its_speed(tmp_path: Path) -> None:
+    """Its last pieces are shorter than the others, and come together."""
+    (tmp_path / "wiki.train.tokens").write_text("a b c d e f g\n" * 40)
+    train = datasets.load(
+        "wikitext2", kind="tokens", data_dir=tmp_path, batch_size=4, sequence_length=7, validation=False
+    ).train
+    clock = count().__next__
+    assert datasets.test_io(train, batch_size=4, seconds=40.0, now=clock, say=lambda line: None) > 0
+
+
+# ---------------------------------------------------------------- perplexity
+
+
+def measured(scores: Sequence[Tensor], targets: Sequence[Tensor]) -> dict[str, float]:
+    criterion, sums = NextWord(), Counter[str]()
+    for outputs, labels in zip(scores, targets, strict=True):
+        _, parts = criterion((outputs,), (labels,), criterion.count((labels,)))
+        sums.update({name: float(part) for name, part in parts.items()})
+    return criterion.means(sums)
+
+
+def test_who_knows_nothing_is_as_perplexed_as_there_are_words() -> None:
+    targets = torch.randint(7, (3, 5), generator=torch.Generator().manual_seed(0))
+    assert measured([torch.zeros(3, 5, 7)], [targets])["ppl"] == pytest.approx(7)
+
+
+def test_perplexity_is_the_mean_of_pieces_by_their_words() -> None:
+    """4 words of which each has a chance of 1/2, and 2 words of 1/8: (4 * 2 + 2 * 8) / 6 = 4, and not 2^(5/3)."""
+    half, eighth = torch.tensor([1 / 2, 1 / 2, 0]), torch.tensor([1 / 8, 0, 7 / 8])
+    scores = [half.log().expand(2, 2, 3), eighth.log().expand(2, 1, 3)]
+    means = measured(scores, [torch.tensor([[0, 1], [1, 0]]), torch.tensor([[0, IGNORE], [0, IGNORE]])])
+    assert means["ppl"] == pytest.approx(4) and means["loss"] == pytest.approx(math.log(2) * 10 / 6)
+
+
+# ---------------------------------------------------------------- the model
+
+
+def job(stages: int, schedule: str, *, microbatches: int = 1) -> Job:
+    """Three places in each micro-batch, whose texts go on in the next batch; the last piece is short."""
+    model = make_model("lstm-2-8", vocab_size=20, places=3 * microbatches, seq_length=5, dropout=0.2)
+
+    def batch(microbatch: int) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
+        text = torch.randint(20, (3, 6), generator=torch.Generator().manual_seed(microbatch))
+        time = 5 if microbatch // microbatches < 3 else 2
+        labels = text[:, 1:].clone()
+        labels[:, time:] = IGNORE
+        return (text[:, :time], 3 * (microbatch % microbatches) + torch.arange(3)), (labels,)
+
+    return Job(
+        model=model,
+        counts=cuts(len(model.blocks), stages),
+        schedule=schedule,
+        microbatches=microbatches,
+        batches=4,
+        criterion=NextWord(),
+        batch=batch,
+        options=StageOptions(max_norm=0.25),
+    )
+
+
+@pytest.mark.parametrize("stages", [1, 2, 4])
+@pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
+def test_states_stay_with_their_stage_and_the_cut_model_equals_the_whole(stages: int, schedule: str) -> None:
+    cut = job(stages, schedule, microbatches=2)
+    assert_equal(trained(cut)[1], Unsplit(cut).train(), tolerance=1e-6)
+
+
+def test_half_precision_finds_a_kernel_on_every_processor() -> None:
+    layer = LstmLayer(8, number=0, places=2, dropout=0.0)
+    with torch.autocast("cpu", torch.bfloat16):
+        read, _ = layer(torch.randn(2, 3, 8), torch.arange(2))
+    read.float().sum().backward()
+    assert all(parameter.grad is not None for parameter in layer.parameters())
+
+
+def test_they_go_on_as_forwards_do_where_backwards_are_late() -> None:
+    cut = replace(job(3, "pipedream"), options=StageOptions())  # a norm would make the stages wait
+    assert_equal(trained(cut)[1], Unsplit(cut).train_with_delays(), tolerance=1e-6)
+
+
+def test_an_evaluation_begins_anew_and_disturbs_no_training() -> None:
+    model = make_model("lstm-2-8", vocab_size=20, places=3, seq_length=5)
+    whole, alone = build_whole(model, 0), build_whole(model, 0)
+    batch = model.sample(3)
+    first, second = whole(*batch), whole(*batch)
+    assert not torch.equal(first, second), "it remembers what it has read"
+    assert torch.equal(alone.eval()(*batch), first)
+    assert torch.equal(alone(*batch), second)
+    assert torch.equal(alone.eval()(*batch), first), "each one begins anew"
+    alone.train()
+    assert torch.equal(alone(*batch), first) and torch.equal(alone(*batch), second)
+
+
+class Plain(nn.Module):
+    """The same model as torch's own modules."""
+
+    def __init__(self, vocab_size: int, width: int) -> None:
+        super().__init__()
+        self.encoder = nn.Embedding(vocab_size, width)
+        self.rnn = nn.LSTM(width, width, num_layers=2, batch_first=True)
+        self.decoder = nn.Linear(width, vocab_size)
+        self.decoder.weight = self.encoder.weight
+
+    def loss(self, text: Tensor, states: tuple[Tensor, Tensor] | None) -> tuple[Tensor, tuple[Tensor, Tensor]]:
+        read, states = self.rnn(self.encoder(text[:, :-1]), states)
+        loss = nn.functional.cross_entropy(self.decoder(read).flatten(0, 1), text[:, 1:].flatten())
+        return loss, (states[0].detach(), states[1].detach())
+
+
+def pieces_of(text: Tensor, *, places: int, length: int) -> list[Tensor]:
+    """(places, up to length + 1) each, the last word of one being the first of the next."""
+    padded = torch.cat((text, torch.ones(-len(text) % places, dtype=torch.int64))).view(places, -1)
+    return [padded[:, start : start + length + 1] for start in range(0, padded.shape[1] - 1, length)]
+
+
+def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Over the end of an epoch, where the states are kept and a piece is short."""
+    folder = write_text(tmp_path / "text")
+    monkeypatch.chdir(tmp_path)
+    flags = (
+        "--model lstm-2-8 --dataset wikitext2 --data text --sequence-length 7 --batch-size 4 --placement 1x1 --seed 3 "
+        "--optimizer sgd --momentum 0 --weight-decay 0 --learning-rate 2 --warmup-steps 0 --clip-grad-norm 0.25 "
+        "--epochs 2 --max-steps 12 --pipeline dp --out out --runs runs --metrics metrics.jsonl"
+    )
+    monkeypatch.setattr(sys, "argv", ["train_bert.py", *flags.split()])
+    train_bert.main()
+    ours = [loss for _, loss in json.loads(Path("out/summary.json").read_text())["curve"]]
+    events = [json.loads(line) for line in Path("metrics.jsonl").read_text().splitlines()]
+
+    text = list(words(folder / "wiki.train.tokens"))
+    vocabulary = vocabulary_of(text)
+    plain = Plain(len(vocabulary), 8)
+    model = make_model("lstm-2-8", vocab_size=len(vocabulary))
+    plain.load_state_dict(full_state(model, list(build_whole(model, 3).links)), strict=True)
+    optimizer = torch.optim.SGD(plain.parameters(), lr=2.0)
+    epoch = pieces_of(numbered(text, vocabulary), places=4, length=7)
+    assert len(epoch) < 12 and epoch[-1].shape[1] < 8
+    states, theirs = None, []
+    for piece in (epoch * 2)[:12]:
+        loss, states = plain.loss(piece, states)
+        optimizer.zero_grad()
+        loss.backward()
+        nn.utils.clip_grad_norm_(plain.parameters(), 0.25)
+        optimizer.step()
+        theirs.append(float(loss.detach()))
+    assert ours == pytest.approx(theirs, rel=1e-4)
+
+    states, total, count = None, 0.0, 0
+    for piece in pieces_of(numbered(words(folder / "wiki.valid.tokens"), vocabulary), places=4, length=7):
+        loss, states = plain.loss(piece, states)
+        total, count = total + float(loss.detach().exp()) * (piece.shape[1] - 1), count + piece.shape[1] - 1
+    assert [each["ppl"] for each in events if each["event"] == "validation"][-1] == pytest.approx(total / count, 1e-4)
+
+
+@pytest.mark.parametrize(
+    ("flags", "places", "expected"),
+    [
+        ({}, 0, "--dataset wiki with --model lstm-2-200: give --dataset wikitext2 or ptb"),
+        ({"model": "bert-base", "dataset": "ptb"}, 4, "--dataset ptb with --model bert-base: give --dataset wiki"),
+        ({"recompute": True}, 4, "--recompute with --model lstm-2-200, which cannot do with it; leave it out"),
+    ],
+)
+def test_what_does_not_go_with_reading_on_is_refused(flags: dict[str, object], places: int, expected: str) -> None:
+    with pytest.raises(UserError, match=expected):
+        check_reading(Settings(task="bert", **{"model": "lstm-2-200", "dataset": "wiki", **flags}), places=places)  # type: ignore[arg-type]
+
+
+@thorough
+def test_it_learns_more_of_wikipedia_than_how_often_words_come() -> None:
+    text = str(shared_data("wiki") / "wiki.test.raw")
+    printed = run("reading.py", "--text", text, "--num_epochs", "2")
+    assert float(printed.split()[-3]) <= 0.6, printed

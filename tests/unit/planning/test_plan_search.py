@@ -1,0 +1,325 @@
+"""heturun plan: nobody finds a faster way by trying everything, and what cannot be better is left out."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import combinations, permutations
+from math import inf
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from heturun.__main__ import main
+from pipeline.analysis.plan import simulated
+from pipeline.analysis.simulate import settings_of
+from pipeline.core.memory_footprint import Footprint
+from pipeline.models import make_model
+from pipeline.models.profile_file import (
+    BlockCost,
+    Conditions,
+    DeviceCosts,
+    Profile,
+    SharedCores,
+    TiedSize,
+    save_profile,
+)
+from pipeline.placement import Offer, load_placement, rcpu, rgpu
+from pipeline.planning.cost_tables import WayTables
+from pipeline.planning.device_types import kinds_of
+from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question, Seats
+from pipeline.planning.search import best_cut, search
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.simulation.perf.network import LinkPace
+from pipeline.stage.memory_estimate import memory_of
+
+FAIR = Manner("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
+FREE = Manner("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
+FLUSHED = Manner("1f1b", 4, "allreduce", True, Footprint(1, 1, 1))
+
+
+def blocks_of(seconds: Sequence[float], *, speed: float = 1.0, parts: int = 1) -> tuple[BlockCost, ...]:
+    """Blocks that take so long with a whole batch on a device of speed 1, and keep more where they take longer."""
+    return tuple(
+        BlockCost(
+            f"b{number}", each / 3 / speed / parts, each * 2 / 3 / speed / parts, 100 // parts, 40, 200 // parts, 60
+        )
+        for number, each in enumerate(seconds)
+    )
+
+
+def question(
+    seconds: Sequence[float],
+    speeds: Sequence[float],
+    ways: Sequence[Manner],
+    *,
+    memory: Sequence[float] = (),
+    hosts: int = 1,
+) -> Question:
+    """A device for every speed, in turn on so many hosts; devices of equal speed and memory are of one kind."""
+    room = memory or [inf] * len(speeds)
+    kinds = list(dict.fromkeys(zip(speeds, room, strict=True)))
+    parts = {way.microbatches for way in ways}
+    return Question(
+        kinds=tuple(
+            DeviceKind(
+                name=f"{speed:g}",
+                costs={each: blocks_of(seconds, speed=speed, parts=each) for each in parts},
+                memory_bytes=there,
+            )
+            for speed, there in kinds
+        ),
+        devices=tuple(
+            (rgpu(f"w{number * hosts // len(speeds)}", number), kinds.index(kind))
+            for number, kind in enumerate(zip(speeds, room, strict=True))
+        ),
+        ways=tuple(ways),
+    )
+
+
+# --- the search
+
+
+def all_seats(devices: int) -> Iterator[Seats]:
+    """Every layout of some of these devices; pipelines have no order."""
+    for stages in range(1, devices + 1):
+        for pipelines in range(1, devices // stages + 1):
+            for numbers in permutations(range(devices), stages * pipelines):
+                columns = [numbers[first : first + stages] for first in range(0, len(numbers), stages)]
+                if columns == sorted(columns):
+                    yield tuple(zip(*columns, strict=True))
+
+
+def by_trying_everything(asked: Question) -> float:
+    """Batches a second of the fastest plan there is; a pipeline takes as long as its slowest stage, step by step."""
+    fastest, blocks = 0.0, asked.num_blocks
+    tables = {way: WayTables(asked, way) for way in asked.ways}
+    seen = set()
+    for seats in all_seats(len(asked.devices)):
+        kinds = tuple(sorted(zip(*([asked.devices[number][1] for number in row] for row in seats), strict=True)))
+        if kinds in seen:
+            continue
+        seen.add(kinds)
+        stages = len(seats)
+        for way in asked.ways:
+            needs = tables[way].needs(stages, replicas=len(kinds)).tolist()
+            seconds, room = tables[way].seconds.tolist(), tables[way].room.tolist()
+            for inner in combinations(range(1, blocks), stages - 1):
+                cut = list(zip((0, *inner), (*inner, blocks), strict=True))
+                slowest = [
+                    max(
+                        seconds[kind][i][j] if needs[stage][i][j] <= room[kind] else inf
+                        for stage, (kind, (i, j)) in enumerate(zip(column, cut, strict=True))
+                    )
+                    * (way.microbatches + (stages - 1 if way.schedule == "1f1b" else 0))
+                    for column in kinds
+                ]
+                speed = len(slowest) / max(slowest) if way.shared else sum(1 / each for each in slowest)
+                fastest = max(fastest, speed)
+    return fastest
+
+
+@settings(max_examples=25, deadline=None)
+@given(
+    st.lists(st.integers(1, 9), min_size=1, max_size=6),
+    st.lists(st.sampled_from([1.0, 1.5, 2.0, 3.5]), min_size=1, max_size=4),
+    st.sampled_from([(FAIR,), (FREE,), (FLUSHED,), (FLUSHED, FREE)]),
+    st.sampled_from([inf, 900.0, 1500.0]),
+)
+def test_nobody_finds_a_faster_plan_by_trying_everything(
+    seconds: list[int], speeds: list[float], ways: tuple[Manner, ...], room: float
+) -> None:
+    asked = question(seconds, speeds, ways, memory=[room * speed for speed in speeds])
+    found = search(asked)
+    assert (found[0].batches_per_s if found else 0.0) == pytest.approx(by_trying_everything(asked))
+
+
+@pytest.mark.parametrize("way", [FAIR, FREE])
+def test_six_devices_and_eight_blocks_are_searched_exactly(way: Manner) -> None:
+    """Too small for the whole model, or for half of it: devices have to work together."""
+    asked = question([5, 1, 4, 2, 2, 7, 3, 3], [1, 1, 1.5, 2, 2, 2], [way], memory=[1400] * 3 + [2100] * 3)
+    assert search(asked)[0].batches_per_s == pytest.approx(by_trying_everything(asked))
+
+
+def hand_made(policy: str) -> Seats:
+    """HetPipe's policies for four hosts A to D of four devices, A the fastest: what each pipeline is made of."""
+    a, b, c, d = (range(first, first + 4) for first in (0, 4, 8, 12))
+    pipelines = {
+        "node": [a, b, c, d],
+        "equal": list(zip(a, b, c, d, strict=True)),
+        "hybrid": [[*a[:2], *d[:2]], [*a[2:], *d[2:]], [*b[:2], *c[:2]], [*b[2:], *c[2:]]],
+    }
+    return tuple(zip(*pipelines[policy], strict=True))
+
+
+@pytest.mark.parametrize("between_hosts_s", [0.0, 3.0])
+def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
+    """HetPipe's policies with the best cut of each, where no device holds the model alone."""
+
+    def message_s(source: str, to: str, num_bytes: float) -> float:
+        return between_hosts_s * (source != to) + 1e-9 * num_bytes
+
+    speeds = [speed for speed in (4.0, 3.0, 2.0, 1.0) for _ in range(4)]
+    asked = question([3, 1, 2, 4, 2, 2, 1, 3, 2, 2, 4, 1], speeds, [FREE], memory=[4500] * 16, hosts=4)
+    asked = replace(asked, message_s=message_s)
+    best = search(asked)[0].batches_per_s
+    drawn = {policy: best_cut(asked, FREE, hand_made(policy)) for policy in ("node", "equal", "hybrid")}
+    assert all(cut is not None and 0 < cut.batches_per_s <= best * (1 + 1e-9) for cut in drawn.values()), (best, drawn)
+
+
+@pytest.mark.parametrize(
+    "way",
+    [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
+)
+@pytest.mark.parametrize("recompute", [False, True])
+def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner, recompute: bool) -> None:
+    asked = replace(question([3, 1, 2, 4, 2, 2], [1.0], [way]), recompute=recompute)
+    counts, blocks = (2, 1, 3), asked.kinds[0].costs[way.microbatches]
+    needs = WayTables(asked, way).needs(3, replicas=2)
+    shape = Shape(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
+    for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
+        exact = memory_of(
+            blocks, counts, SCHEDULES[way.schedule], shape, worker, footprint=way.footprint, recompute=recompute
+        ).total
+        assert exact <= needs[worker, start, end] <= 1.3 * exact
+
+
+def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_update() -> None:
+    """Its gradient one way, its new value the other: `simulate` knew that, and `plan` did not."""
+    asked = question([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
+    two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
+    slow = LinkPace(0.0, 1e6)
+    found = simulated(given, replace(asked, tied=(TiedSize("b0", "b1", 10**6),)), lambda *hosts: slow, two_stages)
+    assert given.batch_size / found.samples_per_s == pytest.approx(2.0, rel=0.02)
+
+
+def test_a_plan_knows_what_cores_lose_side_by_side_and_takes_no_card_for_them() -> None:
+    costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 100),)
+    measured = [DeviceCosts(Conditions("m", 32, "3x32x32", "cpu", "float32"), costs, "w0", None, SharedCores(0.0, 4e5))]
+    given = settings_of("train_resnet.py", ["--batch-size", "32"])
+
+    def batch_s(offers: list[Offer]) -> float:
+        kinds, devices = kinds_of(offers, measured, batch=32, parts=[FLUSHED.microbatches])
+        asked = Question(kinds=kinds, devices=devices, ways=(FLUSHED,), moments=1)
+        both = Proposal(FLUSHED, ((0, 1),), (1,), 0.0)
+        return 64 / simulated(given, asked, lambda *hosts: LinkPace(0.0, 1e12), both).samples_per_s
+
+    assert batch_s([Offer(rcpu("w0", number)) for number in range(2)]) == pytest.approx(0.03 + 0.01, rel=0.01)
+    assert batch_s([Offer(rgpu("w0", number), "A card", speed=1.0) for number in range(2)]) == pytest.approx(
+        0.03, rel=0.01
+    )
+
+
+# --- the command
+
+CLUSTER = """
+nodes:
+  - {host: w0, workers: 2, chief: true, gpus: [{name: big, speed: 2}, {name: big, speed: 2}]}
+  - {host: w1, workers: 2, gpus: [{name: old, memory_gb: 8, speed: 1}, {name: snail, memory_gb: 8, speed: 0.05}]}
+"""
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A cluster of four GPUs, and a profile of resnet18 by hand: 10 ms forward and 20 ms backward a block."""
+    model = make_model("resnet18", num_classes=10, stem="cifar", image_size=32)
+    costs = tuple(BlockCost(block.name, 0.01, 0.02, 1000, 4000, 5000, 100) for block in model.blocks)
+    save_profile(tmp_path / "p.json", Profile(Conditions(model.name, 32, "3x32x32", "cpu", "float32"), costs))
+    (tmp_path / "c.yml").write_text(CLUSTER)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_a_plan_is_a_table_a_device_list_and_a_command_that_runs(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """All-reduce goes at the pace of the slowest, so that one of four GPUs is better left out."""
+    train = ["python3", "train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--sync", "allreduce"]
+    assert main(["plan", "-c", "c.yml", "--", *train]) == 0
+    said = capsys.readouterr().out
+    assert "left out, since it is faster without: w1:gpu1" in said and "its devices compute" in said
+    command = shlex.split(said.splitlines()[-1])
+    layout = load_placement(command[command.index("--placement") + 1], directory=folder)
+    assert {str(device) for row in layout.rows for device in row} == {"w0:gpu0", "w0:gpu1", "w1:gpu0"}
+    assert "--profile" not in command and command.count("--sync") == 1
+    assert main([*command[1:3], "--dry-run", "true", *command[5:]]) == 0, "heturun takes it"
+    assert capsys.readouterr().out.count(" worker ") == 3
+
+
+def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json"]
+    assert main(["plan", "-c", "c.yml", "--", *train, "--pipeline", "hetpipe"]) == 0
+    assert "--pipeline hetpipe --sync hetpipe" in capsys.readouterr().out
+    assert main(["plan", "-c", "c.yml", "--", *train, "--team", "2"]) == 2
+    assert capsys.readouterr().err == "heturun: plan knows no teams; plan without --team 2\n"
+
+
+def test_ways_that_the_command_rules_out_are_left_out(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Replicas that average weights would scale their losses differently; and one micro-batch is not the usual four."""
+    train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--pipeline", "1f1b"]
+    assert main(["plan", "-c", "c.yml", "--", *train, "--amp", "fp16", "--microbatches", "1"]) == 0
+    said = capsys.readouterr().out
+    assert "preduce" not in said and said.endswith(" --microbatches 1\n")
+
+
+@pytest.mark.parametrize("command", ["plan", "simulate"])
+def test_a_profile_of_another_model_with_blocks_of_the_same_names_is_refused(
+    command: str, folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    train = ["train_resnet.py", "--model", "resnet34", "--batch-size", "32", "--placement", "device_list.py:pair"]
+    (folder / "device_list.py").write_text(
+        'from pipeline.placement import rgpu\npair = [[rgpu("w0", 0), rgpu("w0", 1)]]\n'
+    )
+    text = (folder / "p.json").read_text()
+    (folder / "p.json").write_text(text.replace("resnet18", "resnet50"))
+    assert main([command, "-c", "c.yml", "--profile", "p.json", "--", *train]) == 2
+    assert "the profile is of resnet50, and --model is resnet34: measure that" in capsys.readouterr().err
+
+
+def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--preduce", "--placement", "auto"]
+    assert main(["-c", "c.yml", "--dry-run", "true", *train]) == 0
+    said = capsys.readouterr().out
+    assert "layouts: out/plan.py" in said and "--sync preduce" in said and said.count(" worker ") >= 3
+
+
+def test_a_device_that_nobody_knows_needs_a_speed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (folder / "c.yml").write_text(CLUSTER.replace(", speed: 1}", "}"))
+    assert main(["plan", "-c", "c.yml", "--profile", "p.json", "--", "train_resnet.py", "--batch-size", "32"]) == 2
+    assert "w1:gpu0 is a old, and the profile knows cpu; give it a speed" in capsys.readouterr().err
+
+
+def test_where_a_gpu_was_measured_a_plan_has_gpus_though_the_cluster_file_does_not_name_any() -> None:
+    costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 100),)
+    measured = [
+        DeviceCosts(Conditions("m", 32, "3x32x32", device, "float32"), costs, host)
+        for host, device in (("w0", "NVIDIA H200"), ("w1", "cpu"))
+    ]
+    offers = [Offer(rcpu(host, number)) for host in ("w0", "w1") for number in range(2)]
+    _, devices = kinds_of(offers, measured, batch=32, parts=[1])
+    assert [str(device) for device, _ in devices] == ["w0:gpu0", "w0:gpu1", "w1:cpu0", "w1:cpu1"]
+
+
+def test_memory_is_what_its_owner_says_or_what_was_measured_and_workers_on_cores_share_it() -> None:
+    costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 100),)
+    measured = [
+        DeviceCosts(Conditions("m", 32, "3x32x32", device, "float32"), costs, host, memory)
+        for host, device, memory in (("w0", "A card", 80), ("w1", "cpu", 64))
+    ]
+    offers = [Offer(rgpu("w0", 0), "A card", 16.0), Offer(rgpu("w0", 1), "A card"), Offer(rgpu("w2", 0), "A card")]
+    offers += [Offer(rcpu("w1", 0)), Offer(rcpu("w1", 1)), Offer(rcpu("w3", 0), speed=2.0)]
+    kinds, devices = kinds_of(offers, measured, batch=32, parts=[1])
+    assert [kinds[number].memory_bytes for _, number in devices][:5] == [16e9, 80, 80, 32, 32]
+
+
+def test_gradients_and_updates_do_not_shrink_with_the_micro_batch() -> None:
+    costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 4000 + 800, update_s=0.5),)
+    measured = [DeviceCosts(Conditions("m", 32, "3x32x32", "cpu", "float32"), costs, "w0")]
+    (kind,), _ = kinds_of([Offer(rcpu("w0", 0), speed=2.0)], measured, batch=32, parts=[4])
+    assert [(cost.workspace_bytes, cost.update_s) for cost in kind.costs[4]] == [(4000 + 200, 0.25)]

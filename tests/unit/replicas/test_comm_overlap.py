@@ -1,0 +1,355 @@
+"""Gradients that are still on their way when the next forward begins: it waits for what it needs, and that is all."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from pipeline.cli import parse_resnet
+from pipeline.core.actions import Action, Handlers, Op, parse
+from pipeline.core.peers import Group, server
+from pipeline.errors import PeerLost
+from pipeline.replicas.background import AtOnce, OwnThread
+from pipeline.replicas.comm_overlap import Arriving, EarlyGradients
+from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.mixers import Mixer, ReceivingMixer
+from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.replicas.reducer import DialogueReducer
+from pipeline.replicas.sync_driver import Contacts, MixStats
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.stage.build import make_stage
+from pipeline.stage.executor import Executor, Hooks, NoMixer, NoReducer
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.optim.gradient_stash import KeptGradients
+from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
+from pipeline.stage.weights import Weights
+from pipeline.sync import make_synchroniser
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.protocol import Synchroniser
+from pipeline.transport.local import local_transports
+from tests.helpers.pipeline_harness import Job, assert_equal, classification_batch, run_threads, small_mlp
+from tests.unit.replicas.test_p2p import KEY, PATIENCE_S, meshes
+from tests.unit.stage.test_equivalence import bert_job, mlp_job
+
+
+class LastMoment(NoReducer):
+    """Gradients that come when somebody waits for them; until then there is nonsense in their place."""
+
+    def __init__(self, weights: Weights) -> None:
+        self._weights = weights
+        self.asked: list[int] = []
+
+    def finish(self) -> None:
+        here = list(self._weights.gradients)
+        there = [None if gradient is None else torch.full_like(gradient, torch.nan) for gradient in here]
+
+        def wait(count: int) -> None:
+            self.asked.append(count)
+            for slot, own, place in zip(self._weights.slots, here, there, strict=True):
+                if place is not None and slot.offset + slot.size <= count:
+                    place.copy_(own)
+
+        self._weights.gradients[:] = there
+        self._weights.coming = wait
+
+
+JOBS = {
+    "one stage": mlp_job(1, "gpipe", microbatches=4),
+    "gpipe": mlp_job(2, "gpipe", microbatches=4, optimizer="adamw", batchnorm=True),
+    "1f1b": mlp_job(3, "1f1b", microbatches=4),
+    "pipedream": mlp_job(3, "pipedream", batches=7),
+    "pipedream, recomputed": mlp_job(3, "pipedream", batches=7, options=StageOptions(recompute=True)),
+    "several stages a worker": mlp_job(4, "interleaved", stages_per_worker=2, microbatches=4),
+    "tied": bert_job(2, "1f1b", microbatches=2, optimizer="adamw"),
+    "clipped": mlp_job(2, "1f1b", microbatches=2, options=StageOptions(max_norm=0.1)),
+    "bf16": mlp_job(2, "1f1b", microbatches=2, optimizer="adamw", options=StageOptions(amp=torch.bfloat16)),
+}
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_gradients_that_come_late_change_nothing(name: str) -> None:
+    """Bit for bit; also what the optimiser remembers."""
+
+    def trained(job: Job) -> dict[str, Tensor]:
+        return run_threads(job, local_transports(job.workers, laps=job.stages_per_worker, timeout_s=60))[1]
+
+    job = JOBS[name]
+    assert_equal(trained(replace(job, reducer=LastMoment)), trained(job), tolerance=0)
+
+
+def stage_of(optimizer: OptimizerFactory | str = "sgd") -> Stage:
+    model = small_mlp()
+    rule = make_optimizer(optimizer, learning_rate=0.1, weight_decay=0.01) if isinstance(optimizer, str) else optimizer
+    return make_stage(model, (len(model.blocks),), 0, rule, seed=7, criterion=JOBS["1f1b"].criterion)
+
+
+def step(stage: Stage, number: int) -> None:
+    inputs, targets = classification_batch(number)
+    stage.forward(number, inputs, targets, JOBS["1f1b"].criterion.count(targets))
+    stage.backward(number)
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lars", "lamb", "adam", "rmsprop", "adagrad", "signum"])
+def test_every_rule_can_move_parameters_one_after_another(optimizer: str) -> None:
+    states = []
+    for late in (False, True):
+        stage = stage_of(optimizer)
+        reducer = LastMoment(stage.weights) if late else NoReducer()
+        for number in range(4):
+            step(stage, number)
+            reducer.finish()
+            stage.update(0.1 / (1 + number))
+        states.append([tensor.clone() for tensor in (*stage.model_state().values(), *stage.optimizer_tensors())])
+    assert all(torch.equal(one, other) for one, other in zip(*states, strict=True))
+
+
+def test_a_forward_asks_for_each_blocks_gradients_when_it_comes_to_it() -> None:
+    stage = stage_of()
+    reducer = LastMoment(stage.weights)
+    step(stage, 0)
+    reducer.finish()
+    stage.update(0.1)
+    assert reducer.asked == [], "nobody needs the weights yet"
+    step(stage, 1)
+    last = stage.weights.slots[-1]
+    assert len(reducer.asked) > 4 and reducer.asked == sorted(set(reducer.asked))
+    assert reducer.asked[-1] == last.offset + last.size
+
+
+def test_a_forward_that_waits_for_weights_is_a_wait_and_a_forward() -> None:
+    """In what is recorded, and in how long the worker was busy."""
+    stage, spans = stage_of(), []
+    inputs, targets = classification_batch(0)
+    hooks = Hooks(
+        inputs=lambda microbatch: inputs,
+        targets=lambda microbatch: (targets, JOBS["1f1b"].criterion.count(targets)),
+        record=lambda action, start, end: spans.append((str(action), start, end)),
+    )
+
+    def waiting(handlers: Handlers) -> Handlers:
+        def forward(action: Action) -> None:
+            handlers[Op.FORWARD](action)
+            stage.waited_s = 100.0
+
+        return handlers | {Op.FORWARD: forward}
+
+    (transport,) = local_transports(1, timeout_s=PATIENCE_S)
+    executor = Executor(stage, transport, position=0, shape=Shape(stages=1), hooks=hooks, wrap=waiting)
+    executor.run(iter(parse("L0 F0 B0 U0 L1 F1 B1 U1")))
+    assert [name for name, *_ in spans] == ["L0", "C0", "F0", "B0", "U0", "L1", "C1", "F1", "B1", "U1"]
+    assert all(end - start == pytest.approx(100.0) for name, start, end in spans if name.startswith("C"))
+    assert executor.busy_s == pytest.approx(sum(end - start for name, start, end in spans if name[0] in "FBU"))
+
+
+def test_who_copies_the_weights_meanwhile_gets_all_of_the_update() -> None:
+    """On a thread of its own, while the forward is in the middle of the model."""
+    stage, plain = stage_of(), stage_of()
+    reducer = LastMoment(stage.weights)
+    for each in (stage, plain):
+        step(each, 0)
+    reducer.finish()
+    for each in (stage, plain):
+        each.update(0.1)
+    copies: list[dict[str, Tensor]] = []
+
+    def copy(*_: object) -> None:
+        def take() -> None:
+            copies.append({name: tensor.detach().clone() for name, tensor in stage.model_state().items()})
+
+        thread = threading.Thread(target=take, daemon=True)
+        thread.start()
+        thread.join(PATIENCE_S)
+
+    middle = stage.chunks[0].blocks[3].module
+    assert isinstance(middle, nn.Module)
+    middle.register_forward_pre_hook(copy)
+    step(stage, 1)
+    step(plain, 1)  # autograd would notice weights that were written to since the forward
+    assert_equal(copies[0], plain.model_state(), tolerance=0)
+    gradients = zip(stage.weights.gradients, plain.weights.gradients, strict=True)
+    assert all(torch.equal(one, other) for one, other in gradients if one is not None and other is not None)
+
+
+# --- from servers
+
+
+class Alone:
+    """The groups of a replica that has no others."""
+
+    live, fenced, generations, lost_servers = (0,), False, {}, frozenset[int]()
+
+    def ready(self, step: int, scope: str = "") -> Future[Group]:
+        future: Future[Group] = Future()
+        future.set_result(Group(step, (0,)))
+        return future
+
+    def nobody(self, *_: Any) -> Any:
+        raise AssertionError("there are no waves")
+
+    clock = pushed = nobody
+
+
+class Reluctant(Store):
+    """A server that gives two slices of what it is asked for, and the rest when a model's first block has been run."""
+
+    def __init__(self, stage: Stage, stream: str) -> None:
+        super().__init__()
+        self._stream, self._left, self._go_on = stream, 2, threading.Event()
+        stage.chunks[0].blocks[0].module.register_forward_hook(lambda *_: self._go_on.set())
+
+    def ask(self) -> None:
+        """From now on."""
+        self._left = 2
+        self._go_on.clear()
+
+    def answer(self, stream: str, peer: int, payload: Payload) -> Payload | None:
+        if stream == self._stream:
+            self._left -= 1
+            assert self._left >= 0 or self._go_on.wait(PATIENCE_S), "the forward has not begun"
+        return super().answer(stream, peer, payload)
+
+
+@contextmanager
+def contacts_to(store: Store) -> Iterator[tuple[Contacts, OwnThread]]:
+    """Those of a replica without others, and a thread beside it."""
+    with meshes(1) as (mesh,):
+        there, beside = Mesh(server(0), KEY, timeout_s=PATIENCE_S), OwnThread("exchanging", longest_s=PATIENCE_S)
+        serve(there, store)
+        mesh.set_peers({server(0): there.address}, {}, 0)
+        yield Contacts(Alone(), mesh, MixStats(), 0, 0, shares=(1.0,)), beside
+        beside.close()
+        there.close()
+
+
+def sync_with(stage: Stage, kind: str) -> Synchroniser:
+    sync = make_synchroniser(parse_resnet(["--kvstore", kind, "--slice-bytes", "512"]))
+    vector = StageVector(stage)
+    sync.begin(vector.read(), vector.parts)
+    return sync
+
+
+def test_a_forward_begins_when_the_first_slices_of_the_mean_gradient_are_there() -> None:
+    stage, plain = stage_of(), stage_of()
+    store = Reluctant(stage, "mean")
+    with contacts_to(store) as (contacts, beside):
+        sync = sync_with(stage, "dist_sync")
+        mixer = NoMixer()
+        reducer = DialogueReducer(stage.weights, StageVector(stage), sync, contacts, mixer, beside=beside)
+        for number in range(3):
+            step(stage, number)
+            store.ask()
+            reducer.finish()
+            stage.update(0.1)
+            mixer.updated()
+        stage.chunks[0].blocks[0].module(torch.zeros(1, 12))
+        found = stage.model_state()
+    for number in range(3):
+        step(plain, number)
+        plain.update(0.1)
+    assert_equal(found, plain.model_state(), tolerance=0)
+
+
+def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> None:
+    """As if it had waited for all of them."""
+    states = []
+    for kind in (ReceivingMixer, Mixer):
+        stage = stage_of(KeptGradients)
+        store = Reluctant(stage, "step") if kind is ReceivingMixer else Store()
+        with contacts_to(store) as (contacts, beside):
+            vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
+            background = beside if kind is ReceivingMixer else AtOnce()
+            mixer = kind(vector, sync, contacts, guard=nullcontext(), background=background)
+            for number in range(3):
+                mixer.request(0.1)
+                step(stage, number)
+                stage.update(0.1)
+                mixer.updated()
+                if isinstance(store, Reluctant):
+                    store.ask()
+                mixer.mix()
+            stage.chunks[0].blocks[0].module(torch.zeros(1, 12))
+            states.append({name: tensor.clone() for name, tensor in stage.model_state().items()})
+    assert_equal(*states, tolerance=0)
+    assert all(not torch.equal(states[0][name], begun) for name, begun in stage_of().model_state().items())
+
+
+class Counting(Store):
+    """A server that counts the slices with which it has made updates."""
+
+    steps = 0
+
+    def answer(self, stream: str, peer: int, payload: Payload) -> Payload | None:
+        self.steps += stream == "step"
+        return super().answer(stream, peer, payload)
+
+
+def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[dict[str, Tensor], list[float]]:
+    """Weights after three updates, and the part of each that was made before its U; `late` None: nothing is early."""
+    stage, store, parts = stage_of(KeptGradients), Counting(), []
+    with contacts_to(store) as (contacts, beside):
+        vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
+
+        def early(send: Any) -> EarlyGradients:
+            return EarlyGradients(stage.weights, vector, late=late, send=send, background=beside)
+
+        mixer = kind(
+            vector, sync, contacts, guard=nullcontext(), background=beside, early=None if late is None else early
+        )
+        for number in range(3):
+            mixer.request(0.1 / (1 + number))
+            step(stage, number)
+            beside.start(lambda: None).result()
+            parts.append(store.steps / max(1, len(sync.slices)) - number)
+            stage.update(0.0)
+            mixer.updated()
+            mixer.wait()
+            mixer.mix()
+        state = {name: tensor.clone() for name, tensor in stage.model_state().items()}
+        beside.start(lambda: None).result()
+    assert {changes for *_, changes in store.ledger()} == {3}
+    return state, parts
+
+
+@pytest.mark.parametrize("kind", [Mixer, ReceivingMixer])
+@pytest.mark.parametrize("tied", [False, True])
+def test_servers_update_the_last_layers_while_the_backward_runs(
+    kind: type[Mixer], tied: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With the same bits as after it. Not at the first update, which brings them the weights."""
+    monkeypatch.setattr("pipeline.replicas.comm_overlap.LEAST", 1)
+    late = frozenset({stage_of().weights.slots[0].name} if tied else ())
+    found, (first, *others) = trained_on_servers(kind, late)
+    assert first == 0 and all(0.5 < part < 1 if tied else part == 1 for part in others)
+    assert_equal(found, trained_on_servers(Mixer, None)[0], tolerance=0)
+
+
+def test_what_never_comes_stays_as_it_was_and_errors_are_raised() -> None:
+    beside = OwnThread("bringing", longest_s=PATIENCE_S)
+    some = Arriving(torch.zeros(4))
+    some.bring(lambda: some.put(torch.ones(2)), beside)
+    some.wait(4)
+    assert some.x.tolist() == [1, 1, 0, 0]
+
+    def bring() -> None:
+        for _ in range(2):  # the second time as after a connection that broke
+            other.begin()
+            other.put(torch.full((2,), 5.0))
+        other.put(torch.full((1,), 6.0))
+        raise PeerLost("gone")
+
+    other = Arriving(torch.zeros(4))
+    other.bring(bring, beside)
+    other.wait(3)
+    assert other.x.tolist() == [5, 5, 6, 0]
+    with pytest.raises(PeerLost, match="gone"):
+        other.wait(4)
+    beside.close()

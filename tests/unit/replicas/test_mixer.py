@@ -1,0 +1,348 @@
+"""Mixers: the same dialogue at once, during the next step, or at any time; replicas are threads, wires are dicts."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import nullcontext
+from functools import partial
+from time import monotonic
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from pipeline.core.peers import Group, Peer
+from pipeline.errors import Fenced, GroupBroken
+from pipeline.replicas.background import AtOnce, OwnThread
+from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.mixers import Mixer
+from pipeline.replicas.sync_driver import Contacts, MixStats, mean_of
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import program
+from pipeline.stage.build import make_stage
+from pipeline.stage.executor import Executor, Hooks
+from pipeline.stage.stage import Stage
+from pipeline.sync import Synchroniser
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.model_averaging.adpsgd import AdPsgd
+from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
+from pipeline.sync.model_averaging.outer_optimizers import Outer, SlowMo
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.sync.timing import Timing
+from pipeline.train.lr.schedules import cosine, warm_up
+from pipeline.transport.local import local_transports
+from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, small_mlp
+
+WAIT_S = 20.0
+
+
+class Room:
+    """Everybody of a job: groups are of all, averages and swaps go through memory."""
+
+    def __init__(self, size: int) -> None:
+        self.live = tuple(range(size))
+        self.lock = threading.Condition()
+        self.given: dict[int, dict[int, Tensor]] = {}
+        self.servers: dict[tuple[int, str], Callable[[Peer, Payload], Payload | None]] = {}
+
+
+class Wires:
+    """Client and mesh of one replica."""
+
+    def __init__(self, room: Room, pipeline: int, error: Exception | None = None) -> None:
+        self.room, self.pipeline, self.error = room, pipeline, error
+        self.live, self.fenced, self.generations = room.live, False, dict.fromkeys(room.live, 0)
+
+    def ready(self, step: int, scope: str = "") -> Future[Group]:
+        answer: Future[Group] = Future()
+        if isinstance(self.error, Fenced):
+            answer.set_exception(self.error)
+        else:
+            answer.set_result(Group(step, self.live, "everybody"))
+        return answer
+
+    def average(
+        self, x: Tensor, members: tuple[int, ...], round: int, *, part: int = 0, generations: Any = None
+    ) -> Tensor:
+        if self.error is not None:
+            raise self.error
+        with self.room.lock:
+            given = self.room.given.setdefault(round, {})
+            given[self.pipeline] = x.clone()
+            self.room.lock.notify_all()
+            assert self.room.lock.wait_for(lambda: len(given) == len(members), WAIT_S)
+        return torch.stack([given[member] for member in members]).mean(0)
+
+    def exchange(
+        self, payloads: dict[Peer, Payload], stream: str, number: int | None = None, *, generations: Any = None
+    ) -> dict[Peer, Payload | None]:
+        return {
+            peer: self.room.servers[peer, stream](self.pipeline, tuple(x.clone() for x in payload))
+            for peer, payload in payloads.items()
+        }
+
+    def serve(self, stream: str, answer: Callable[[Peer, Payload], Payload | None]) -> None:
+        self.room.servers[self.pipeline, stream] = answer
+
+
+class Weights:
+    """A vector without a stage."""
+
+    def __init__(self, x: Tensor) -> None:
+        self.x, self.size = x, x.numel()
+
+    def read(self) -> Tensor:
+        return self.x.clone()
+
+    def read_into(self, x: Tensor) -> None:
+        x.copy_(self.x)
+
+    def write(self, x: Tensor) -> None:
+        self.x.copy_(x)
+
+    def add(self, delta: Tensor) -> None:
+        self.x.add_(delta)
+
+
+def contacts(room: Room, pipeline: int, error: Exception | None = None) -> Contacts:
+    wires: Any = Wires(room, pipeline, error)
+    return Contacts(wires, wires, MixStats(), 0, pipeline)
+
+
+def mixer_of(weights: Any, sync: Synchroniser, ways: Contacts) -> Mixer:
+    background = AtOnce() if sync.timing == "blocking" else OwnThread("mixing", longest_s=WAIT_S)
+    return Mixer(weights, sync, ways, guard=nullcontext(), background=background)
+
+
+def step(mixer: Any, weights: Weights, change: float = 0.0) -> None:
+    mixer.request(0.1)
+    weights.add(torch.full_like(weights.x, change))
+    mixer.updated()
+    mixer.wait()
+    mixer.mix()
+
+
+def together(*acts: Callable[[], object]) -> None:
+    threads = [threading.Thread(target=act) for act in acts]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(WAIT_S)
+        assert not thread.is_alive()
+
+
+def replicas(size: int) -> list[Weights]:
+    return [Weights(torch.randn(7, generator=torch.Generator().manual_seed(n))) for n in range(size)]
+
+
+def mean(all_weights: list[Weights]) -> Tensor:
+    return torch.stack([weights.x for weights in all_weights]).mean(0)
+
+
+def test_blocking_replicas_are_equal_after_a_group_of_all() -> None:
+    room, models = Room(3), replicas(3)
+    before = mean(models)
+    mixers = [
+        mixer_of(weights, PartialReduce(timing="blocking"), contacts(room, n)) for n, weights in enumerate(models)
+    ]
+    together(*(lambda m=m, w=w: step(m, w, 1.0) for m, w in zip(mixers, models, strict=True)))  # type: ignore[misc]
+    for weights in models:
+        torch.testing.assert_close(weights.x, before + 1.0)
+
+
+def test_a_step_without_an_average_leaves_everything_alone() -> None:
+    (weights,) = replicas(1)
+    before = weights.read()
+    sync = LocalSgd(LocalSteps(local_steps=2))
+    mixer = mixer_of(weights, sync, contacts(Room(1), 0))
+    step(mixer, weights)
+    assert torch.equal(weights.x, before)
+
+
+@pytest.mark.parametrize("error", [GroupBroken(1), Fenced("away")])
+def test_a_group_that_breaks_leaves_the_weights_as_they_are(error: Exception) -> None:
+    (weights,) = replicas(1)
+    before, broken = weights.read(), contacts(Room(2), 0, error)
+    mixer = mixer_of(weights, PartialReduce(timing="blocking"), broken)
+    step(mixer, weights)
+    assert torch.equal(weights.x, before)
+    assert broken.stats.now().broken == isinstance(error, GroupBroken)
+
+
+def test_overlapped_corrections_come_later_and_preserve_the_mean() -> None:
+    room, models = Room(2), replicas(2)
+    before = mean(models)
+    mixers = [
+        mixer_of(weights, PartialReduce(timing="background"), contacts(room, n)) for n, weights in enumerate(models)
+    ]
+    step(mixers[0], models[0])
+    only_own = models[0].read()
+    step(mixers[1], models[1])
+    for mixer in mixers:  # whatever is trained meanwhile stays
+        mixer.request(0.1)
+        mixer.updated()
+    models[0].add(torch.ones(7))
+    assert torch.equal(models[0].x, only_own + 1)
+    together(*(mixer.drain for mixer in mixers))
+    torch.testing.assert_close(mean(models), before + 0.5)
+    torch.testing.assert_close(models[0].x - 1, models[1].x)
+    for mixer in mixers:
+        mixer.close()
+
+
+class Way:
+    """A momentum policy that only writes down from where to where a replica has gone."""
+
+    def __init__(self, weights: Weights) -> None:
+        self._weights, self.ways = weights, list[list[Tensor]]()
+
+    def before(self) -> None:
+        self.ways.append([self._weights.read()])
+
+    def mixed(self, learning_rate: float) -> None:
+        self.ways[-1].append(self._weights.read())
+
+
+def test_momentum_hears_of_corrections_that_come_beside_the_next_update() -> None:
+    """So quasi-global momentum also leads replicas that gossip meanwhile, as CHOCO-SGD's do."""
+    room, models = Room(2), replicas(2)
+    apart, ways = models[1].read() - models[0].read(), [Way(weights) for weights in models]
+    mixers = [
+        Mixer(
+            *(weights, PartialReduce(timing="alongside"), contacts(room, n)),
+            guard=nullcontext(),
+            background=OwnThread("mixing", longest_s=WAIT_S),
+            momentum=ways[n],
+        )
+        for n, weights in enumerate(models)
+    ]
+    for _ in range(2):
+        together(*(lambda m=m, w=w: step(m, w, 1.0) for m, w in zip(mixers, models, strict=True)))  # type: ignore[misc]
+    together(*(mixer.drain for mixer in mixers))
+    before, after, *_ = ways[0].ways[1]
+    torch.testing.assert_close(after - before, 1 + apart / 2)
+    for mixer in mixers:
+        mixer.close()
+
+
+def test_asynchronous_swaps_preserve_the_mean_and_bring_replicas_together() -> None:
+    room, models = Room(3), replicas(3)
+    before, apart = mean(models), max(float((w.x - mean(models)).norm()) for w in models)
+    links = [contacts(room, n) for n in range(3)]
+    mixers = [mixer_of(weights, AdPsgd(seed=1), links[n]) for n, weights in enumerate(models)]
+
+    def met() -> int:
+        return sum(one.stats.now().sizes[2] for one in links)
+
+    def train(n: int) -> None:
+        until = monotonic() + WAIT_S / 2
+        while met() < 12 and monotonic() < until:  # a fast machine has done many steps before a swap comes about
+            step(mixers[n], models[n])
+
+    together(*(lambda n=n: train(n) for n in range(3)))  # type: ignore[misc]
+    for mixer in mixers:
+        mixer.drain()
+    for mixer in mixers:  # a passive one may have been asked after its own drain: it declined
+        mixer.close()
+    torch.testing.assert_close(mean(models), before, atol=1e-5, rtol=1e-5)
+    assert max(float((w.x - before).norm()) for w in models) < apart
+    assert met() >= 12
+
+
+def test_whoever_reads_the_statistics_is_not_disturbed_by_those_who_count() -> None:
+    stats = MixStats()
+    stats.met(2)
+    known = stats.now()
+    for size in known.sizes:  # a journal adds up while a partner's swap is answered on another thread
+        stats.met(size + 1)
+        stats.corrected(size)
+    assert known.sizes == {2: 1} and not known.staleness
+    stats.spent(waiting_s=0.5, mixing_s=0.25)
+    stats.broke()
+    assert stats.now() == (Counter({2: 1, 3: 1}), Counter({2: 1}), 0.5, 0.25, 1)
+    assert stats.now().mixed == 2 and mean_of(stats.now().sizes) == 2.5
+
+
+# --- the learning rate at the time of mixing
+
+RATE = warm_up(0.2, updates=3, then=cosine(0.2, start=3, end=9))
+UPDATES = 8
+
+
+def small_job() -> Job:
+    model = small_mlp()
+    return Job(model=model, counts=(len(model.blocks),), schedule="dp", batches=2 * UPDATES, seed=3)
+
+
+def plain_stage(job: Job) -> Stage:
+    """Plain SGD: without momentum of its own."""
+    make = partial(torch.optim.SGD, lr=1.0)
+    return make_stage(job.model, job.counts, 0, make, seed=job.seed, criterion=job.criterion)
+
+
+def train(job: Job, stage: Stage, mixer: Any, samples: Callable[[int], int]) -> None:
+    """All updates of one replica, which reads the micro-batches that `samples` names."""
+    hooks = Hooks(
+        inputs=lambda m: job.batch(samples(m))[0],
+        targets=lambda m: (job.batch(samples(m))[1], job.criterion.count(job.batch(samples(m))[1])),
+        learning_rate=RATE,
+    )
+    end, shape = local_transports(1)[0], Shape(stages=1, mixing=True)
+    executor = Executor(stage, end, position=0, shape=shape, hooks=hooks, mixer=mixer)
+    executor.run(program(SCHEDULES["dp"], shape, 0, range(UPDATES)))
+    mixer.drain()
+    mixer.close()
+
+
+class Listening(PartialReduce):
+    """Remembers at which rate it was told to mix after which step."""
+
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Any:
+        heard.append((step, learning_rate))
+        return super().mix(x, step, group, learning_rate=learning_rate)
+
+
+heard: list[tuple[int, float]] = []
+
+
+@pytest.mark.parametrize("timing", ["blocking", "background"])
+def test_a_dialogue_hears_the_rate_of_the_update_it_mixes(timing: Timing) -> None:
+    heard.clear()
+    job = small_job()
+    stage = plain_stage(job)
+    sync = Listening(timing=timing)
+    train(job, stage, mixer_of(StageVector(stage), sync, contacts(Room(1), 0)), lambda m: m)
+    assert heard and heard[0] == (1, RATE(0)), "the first update has a rate too"
+    assert all(rate == RATE(step - 1) for step, rate in heard)
+    assert timing == "background" or len(heard) == UPDATES
+
+
+def test_slowmo_after_every_step_equals_its_recurrence() -> None:
+    """x <- a - alpha lr u, u <- beta u + (a - mean of the replicas' steps from a) / lr, with lr of that very step."""
+    alpha, beta, job, room = 0.8, 0.6, small_job(), Room(2)
+    stages = [plain_stage(job) for _ in range(2)]
+    mixers = []
+    for number, stage in enumerate(stages):
+        vector = StageVector(stage)
+        sync = LocalSgd(LocalSteps(local_steps=1), Outer(SlowMo(alpha=alpha, beta=beta)))
+        sync.begin(vector.read())
+        mixers.append(mixer_of(vector, sync, contacts(room, number)))
+    together(*(lambda n=n: train(job, stages[n], mixers[n], lambda m: 2 * m + n) for n in range(2)))  # type: ignore[misc]
+
+    unsplit = Unsplit(job)
+    weights = [p for module in unsplit.modules for p in module.parameters()]
+    slow = [torch.zeros_like(p) for p in weights]
+    for step in range(UPDATES):
+        for number in range(2):  # the mean of the two steps from a is one step along the mean of the gradients
+            (unsplit.loss(unsplit.modules, 2 * step + number) / 2).backward()
+        for p, u in zip(weights, slow, strict=True):
+            u.mul_(beta).add_(p.grad)
+            p.data.sub_(u, alpha=alpha * RATE(step))
+            p.grad = None
+    for stage in stages:
+        assert_equal(stage.model_state(), unsplit.state(), tolerance=2e-5)

@@ -1,0 +1,115 @@
+"""Servers that keep copies for each other: what one of them has been told is not lost with it; without any process."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import combinations
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from pipeline.core.peers import RETURNING, SERVERS, Group, Peer, server
+from pipeline.core.server_ring import ServerRing, check_copies
+from pipeline.errors import UserError
+from pipeline.replicas.parameter_server import sharding
+from pipeline.replicas.parameter_server.recovery import fill
+from pipeline.replicas.parameter_server.shard_store import Store
+from pipeline.sync.comm_ops import AskServers, Payload, Standing
+from pipeline.sync.parameter_server.client import ServedWeights, Slice, to_all
+from tests.unit.replicas.test_parameter_server import COUNT, RULES, Kept, Paused, sync_of, trained, weights
+
+
+@pytest.mark.parametrize(("servers", "copies"), [(1, 1), (2, 1), (2, 2), (5, 2), (5, 3)])
+def test_fewer_losses_than_copies_leave_everything_somewhere(servers: int, copies: int) -> None:
+    for lost in combinations(range(servers), copies - 1):
+        assert ServerRing(servers, copies, frozenset(lost)).whole
+    neighbours = frozenset(number % servers for number in range(servers - 1, servers - 1 + copies))
+    assert not ServerRing(servers, copies, neighbours).whole
+    kept = [number for own in range(servers) for number in ServerRing(servers, copies).keepers(own)]
+    assert {kept.count(number) for number in range(servers)} == {copies}, "all keep as much"
+
+
+def test_every_copy_is_told_and_one_answers() -> None:
+    kept, served = Kept(3, copies=2), ServedWeights(slice_bytes=64)
+    served.begin(())
+    kept.talk(served.start(weights()))
+    talk, answer = served.add(torch.ones(COUNT), factor=1.0), None
+    while not isinstance(request := talk.send(answer), AskServers):
+        answer = Standing(0, 0, (0,), shares=sharding.even(3))
+    questions, first = to_all(request.questions, kept.ring)
+    answers = [kept.stores[peer - SERVERS].answer(request.stream, 0, question) for peer, question in questions]
+    assert len(questions) == 2 * len(request.questions) and {peer for peer, _ in questions} == set(
+        map(server, range(3))
+    )
+    assert [bool(answer) for answer in answers] == [at in first for at in range(len(questions))]
+
+
+@pytest.mark.parametrize("name", RULES)
+@pytest.mark.parametrize("lost", range(3))
+def test_training_goes_on_without_a_server_as_if_it_were_there(name: str, lost: int) -> None:
+    """Weights and what the servers' optimiser remembers; with one pipeline bit for bit."""
+    options = ("--kvstore", "dist_async", "--slice-bytes", "400", *RULES[name])
+    whole = trained(Kept(3), sync=sync_of(*options), steps=6)
+    kept, sync = Kept(3, copies=2, again=True), sync_of(*options)
+    x = trained(kept, sync=sync, steps=3)
+    kept.ring = kept.ring.without(lost)
+    for step in range(4, 7):
+        x = kept.talk(sync.mix(torch.cat([x, weights(step)]), step, None, learning_rate=0.1 / step))[:COUNT]
+    assert torch.equal(x, whole)
+
+
+def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
+    """A server that was lost is there again, empty, and gets what others keep for it."""
+
+    def asked(questions: Sequence[tuple[Peer, Payload]], stream: str) -> list[Payload | None]:
+        (peer, question), *_ = questions
+        return [kept.stores[peer - (RETURNING if peer >= RETURNING else SERVERS)].answer(stream, 0, question)]
+
+    kept.stores[number] = Store()
+    standing = Standing(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
+    contacts: Any = SimpleNamespace(wires=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
+    assert fill(number, slices, contacts)
+    kept.ring = kept.ring.again_with(number)
+
+
+@pytest.mark.parametrize("name", [*RULES, "dc-asgd-adaptive", "staleness-lr"])
+def test_a_server_that_was_filled_does_as_if_it_had_never_been_away(name: str) -> None:
+    """All others are lost one after another, and come back; two pipelines push, the second now and then."""
+    options = RULES.get(name, ("--async-rule", name, "--momentum", "0.9"))
+    found = []
+    for faults in (False, True):
+        kept = Kept(3, pipelines=2, copies=2)
+        syncs = [sync_of("--kvstore", "dist_async", "--slice-bytes", "400", *options) for _ in range(2)]
+        x = weights()
+        for step in range(1, 13):
+            for pipeline in (0, 1) if step % 3 else (0,):
+                x = torch.cat([x, weights(step + 50 * pipeline)])
+                x = kept.talk(syncs[pipeline].mix(x, step, None, learning_rate=0.1 / step), pipeline)[:COUNT]
+            if step % 4 == 0:
+                for pipeline, sync in enumerate(syncs):
+                    kept.talk(sync.settle(x, Group(step, (0, 1))), pipeline)
+                if faults:
+                    refilled(kept, step // 4 - 1, syncs[0].slices)
+            elif step % 4 == 2 and faults:
+                kept.ring = kept.ring.without(step // 4)
+        found.append(x)
+    assert torch.equal(*found)
+
+
+def test_a_slow_pipeline_gets_its_mean_from_the_copy_though_the_others_have_gone_on() -> None:
+    """They have left their next gradients there, in the place of those that it is the mean of."""
+    kept, syncs = Kept(2, pipelines=2, copies=2), [sync_of("--kvstore", "dist_sync") for _ in range(2)]
+    first = [Paused(kept, sync.combine(weights(n), 1, None), n) for n, sync in enumerate(syncs)]
+    mean = (weights(0) + weights(1)) / 2
+    assert torch.equal(first[0].go_on(Group(1, (0, 1))), mean)
+    Paused(kept, syncs[0].combine(weights(7), 2, None), 0)
+    kept.ring = kept.ring.without(0)
+    assert torch.equal(first[1].go_on(Group(1, (0, 1))), mean)
+
+
+def test_more_copies_than_servers_are_refused_with_the_remedy() -> None:
+    check_copies(2, 2)
+    with pytest.raises(UserError, match=r"--server-replicas 2 with 1 server: .* give heturun -s 2"):
+        check_copies(2, 1)

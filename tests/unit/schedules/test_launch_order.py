@@ -1,0 +1,173 @@
+"""Programs for NCCL finish when every send blocks, lose no time by it, and train to the same weights."""
+
+from __future__ import annotations
+
+import runpy
+import threading
+from dataclasses import replace
+from itertools import count, islice
+
+import pytest
+
+from pipeline.core.actions import Op, parse, render
+from pipeline.errors import DeadlockError
+from pipeline.models.profile_file import BlockCost, TiedSize
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import forward_only, program, programs
+from pipeline.schedules.validator import simulate, validate
+from pipeline.stage.memory_estimate import memory_of
+from pipeline.stage.stage import StageOptions
+from pipeline.transport.local import local_transports
+from tests.conftest import ROOT
+from tests.helpers.pipeline_harness import assert_equal, run_threads
+from tests.unit.stage.test_equivalence import bert_job
+
+KINDS = {"pipedream": (1, 1), "gpipe": (4, 1), "1f1b": (8, 1), "interleaved": (8, 2), "deep": (1, 1)}
+ALL_SCHEDULES = SCHEDULES | {"deep": runpy.run_path(str(ROOT / "examples" / "own.py"))["deep"]}
+
+
+def shape_of(name, workers, ties, **more):
+    microbatches, each = KINDS[name]
+    links = {
+        "none": (),
+        "ends": ((0, workers - 1),),
+        "all": tuple((owner, borrower) for borrower in range(workers) for owner in range(borrower)),
+    }[ties]
+    stages = workers * each
+    return Shape(stages=stages, stages_per_worker=each, microbatches=microbatches, ties=links, ordered=True, **more)
+
+
+def nominal(pipeline, worker, action):
+    return {Op.FORWARD: 1.0, Op.BACKWARD: 2.0}.get(action.op, 0.0)
+
+
+def duration(name, shape, feed):
+    written = programs(ALL_SCHEDULES[name], shape, range(feed))
+    spans = simulate(
+        {(0, worker): iter(each) for worker, each in enumerate(written)},
+        cost=nominal,
+        blocking=shape if shape.ordered else None,
+    )
+    return max(span.end for span in spans)
+
+
+@pytest.mark.parametrize("ties", ["none", "ends", "all"])
+@pytest.mark.parametrize("name", KINDS)
+def test_programs_finish_when_sends_block(name, ties):
+    for workers in range(1, 9):
+        more = ({"replicas": 2, "norm": True}, {"mixing": 1, "first_come": True}, {"accumulate": 2})[workers % 3]
+        shape = shape_of(name, workers, ties, **more)
+        validate(
+            ALL_SCHEDULES[name], shape, 2 * workers // shape.microbatches * shape.microbatches + 3 * shape.microbatches
+        )
+
+
+@pytest.mark.parametrize("ties", ["none", "ends"])
+@pytest.mark.parametrize("name", KINDS)
+def test_blocking_sends_cost_at_most_five_percent(name, ties):
+    for workers in (2, 3, 4, 8):
+        shape = shape_of(name, workers, ties)
+        assert duration(name, shape, 48) <= 1.05 * duration(name, replace(shape, ordered=False), 48)
+
+
+def test_crossing_transfers_are_one_batch_and_nothing_else_changes():
+    shape = Shape(stages=2, ordered=True)
+    first, second = programs(SCHEDULES["pipedream"], shape, range(3))
+    assert "F2 SA2 1XB3 RG1 B1" in render(first) and "B1 SG1 0XB3 U1 RA2" in render(second)
+    for worker, ordered in enumerate((first, second)):
+        assert ordered == list(program(SCHEDULES["pipedream"], shape, worker, range(3)))
+        unordered = program(SCHEDULES["pipedream"], replace(shape, ordered=False), worker, range(3))
+        assert [action for action in ordered if not action.op.traits.is_exchange] == list(unordered)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("SA0 1XS0 1XR1 RG0", "SG0 0XS0 0XR1 RA0"),  # both send first
+        ("SA0 1XS0 N0", "N0 0XR0 RA0"),  # a norm between a send and its receive
+        ("SA0", "RA0"),  # never launched
+    ],
+)
+def test_the_validator_finds_what_only_blocking_sends_break(first, second):
+    texts = {(0, 0): first, (0, 1): second}
+    simulate({place: iter(parse(text)) for place, text in texts.items()})
+    with pytest.raises(DeadlockError):
+        simulate({place: iter(parse(text)) for place, text in texts.items()}, blocking=Shape(stages=2, ordered=True))
+
+
+@pytest.mark.parametrize("each", [1, 2])
+def test_validation_is_ordered_too(each):
+    shape = Shape(stages=3 * each, stages_per_worker=each, ordered=True)
+    spans = simulate({(0, worker): forward_only(shape, worker, range(7)) for worker in range(3)}, blocking=shape)
+    assert sum(span.action.op is Op.FORWARD for span in spans) == 7 * shape.stages
+
+
+def test_an_endless_feed_is_read_only_as_far_as_the_first_stage_has_come():
+    class Endless:
+        furthest = 0
+
+        def __iter__(self):
+            for number in count():
+                self.furthest = max(self.furthest, number)
+                yield number
+
+    shape = shape_of("pipedream", 4, "ends")
+    for worker in range(4):
+        feed = Endless()
+        for action in islice(program(SCHEDULES["pipedream"], shape, worker, feed), 400):
+            if action.op is Op.FORWARD:
+                assert feed.furthest <= action.microbatch + 4
+
+
+def test_no_exchange_comes_between_asking_for_a_group_and_mixing():
+    for written in programs(
+        SCHEDULES["pipedream"], shape_of("pipedream", 4, "all", mixing=1, first_come=True), range(9)
+    ):
+        assert all(f"J{number} U{number} W{number} X{number}" in render(written) for number in range(9))
+
+
+def test_the_memory_estimate_counts_tied_gradients_that_are_received_ahead():
+    costs, tied = [BlockCost(f"b{n}", 0.0, 0.0, 0, 1000) for n in range(4)], [TiedSize("b0", "b3", 1000)]
+    shape = shape_of("pipedream", 4, "ends")
+    ordered, unordered = (
+        memory_of(costs, (1,) * 4, SCHEDULES["pipedream"], each, 0, tied=tied).communication
+        for each in (shape, replace(shape, ordered=False))
+    )
+    waiting, most = 0, 0
+    for action in programs(SCHEDULES["pipedream"], shape, range(8))[0]:
+        waiting += (action.op.traits.launches_receives and action.peer == 3) - (action.op is Op.RECV_TIED_GRADIENT)
+        most = max(most, waiting)
+    assert most > 1 and ordered - unordered == (most - 1) * 1000
+
+
+class Blocking:
+    """Hands messages to `inner` only in an exchange, which waits for the peer."""
+
+    def __init__(self, inner, worker, barriers):
+        self.inner, self.worker, self.barriers, self.queued = inner, worker, barriers, {}
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+    def send(self, to, channel, microbatch, tensors):
+        if channel == "N":
+            self.inner.send(to, channel, microbatch, tensors)
+        else:
+            self.queued.setdefault(to, []).append((to, channel, microbatch, tensors))
+
+    def exchange(self, peer, *, sends, receives):
+        self.barriers[frozenset((self.worker, peer))].wait(30)
+        assert sends == (peer in self.queued)
+        for message in self.queued.pop(peer, ()):
+            self.inner.send(*message)
+
+
+@pytest.mark.parametrize(("schedule", "microbatches"), [("pipedream", 1), ("1f1b", 3)])
+def test_a_tied_bert_trains_to_the_same_bits_over_sends_that_block(schedule, microbatches):
+    job = bert_job(3, schedule, microbatches=microbatches, batches=5, options=StageOptions(max_norm=0.5))
+    _, expected = run_threads(job, local_transports(3, timeout_s=30))
+    barriers = {frozenset(pair): threading.Barrier(2) for pair in ((0, 1), (1, 2), (0, 2))}
+    ends = [Blocking(end, worker, barriers) for worker, end in enumerate(local_transports(3, timeout_s=30))]
+    _, state = run_threads(replace(job, ordered=True), ends)
+    assert_equal(state, expected, tolerance=0)

@@ -1,0 +1,310 @@
+"""The command line is a contract: the reference's defaults, one-line errors, no torch."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from pipeline.cli import GROUPS, flags_as_markdown, make_parser, parse_bert, parse_resnet
+from pipeline.core.options.flags import from_values
+from pipeline.errors import UserError
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.settings import Settings, default_settings, option, parse_bandwidth
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def complaint(capsys: pytest.CaptureFixture[str], *argv: str, parse=parse_resnet) -> str:
+    """What a wrong command line prints: exactly one line on stderr, with exit status 2."""
+    with pytest.raises(SystemExit) as ended:
+        parse(list(argv))
+    assert ended.value.code == 2
+    out, err = capsys.readouterr()
+    assert out == "" and err.count("\n") == 1, err
+    return err
+
+
+def test_an_empty_resnet_line_is_the_references() -> None:
+    settings = parse_resnet([])
+    assert settings == Settings()
+    reference = {
+        "epochs": 100,
+        "batch_size": 128,
+        "learning_rate": 0.1,
+        "weight_decay": 5e-4,
+        "name": "",
+        "momentum": 0.9,
+    }
+    reference |= {"dataset": "cifar100", "model": "resnet18", "pipeline": "pipedream", "optimizer": "sgd"}
+    assert {name: getattr(settings, name) for name in reference} == reference
+    assert settings.warmup_updates(390) == 390
+
+
+def test_choco_may_be_asked_for_in_its_own_words() -> None:
+    assert parse_resnet(["--sync", "choco", "--comm-op", "sign"]) == parse_resnet(
+        ["--sync", "parallel_choco", "--compressor", "sign"]
+    )
+
+
+def test_an_empty_bert_line_is_the_references() -> None:
+    settings = parse_bert([])
+    assert settings == default_settings("bert")
+    reference = {
+        "epochs": 100,
+        "batch_size": 64,
+        "learning_rate": 1e-4,
+        "pipeline": "pipedream",
+        "weight_decay": 0.01,
+    }
+    reference |= {
+        "dataset": "wiki",
+        "model": "bert-base",
+        "optimizer": "adamw",
+        "sequence_length": 128,
+        "untied": False,
+    }
+    assert {name: getattr(settings, name) for name in reference} == reference
+    assert settings.warmup_updates(100) == 2000
+
+
+def test_the_papers_command_is_understood() -> None:
+    line = "--batch-size 64 --model resnet50 --dataset imagenet --learning-rate 0.01 --epochs 1"
+    settings = parse_resnet(line.split())
+    assert (settings.batch_size, settings.model, settings.learning_rate) == (64, "resnet50", 0.01)
+
+
+def test_every_field_has_an_option_and_every_option_a_field() -> None:
+    fields = set(Settings.__dataclass_fields__) - {"task"}
+    assert {flag.field for flags in GROUPS.values() for flag in flags} == fields
+
+
+def test_every_option_reaches_its_field() -> None:
+    line = """
+        --pipeline gpipe --microbatches 8 --accumulate 2 --amp bf16 --recompute --channels-last --compile
+        --clip-grad-norm 1.5 --batchnorm deferred --optimizer adamw --lr-schedule step --lr-milestones 3,6
+        --lr-factor .5 --warmup-steps 7 --no-decay-norm-bias --max-steps 9 --seed 4 --checkpoint c
+        --checkpoint-every 5 --keep 2 --resume --export m.safetensors --metrics m.jsonl --runs r --out o
+        --trace-steps 3 --disp-batches 2 --test-io 1 --validate-every 0 --workers 0 --backend gloo
+        --timeout 2.5 --placement x --partition 1,2 --profile p.json --bandwidth 10Gbit --data d
+        --image-size 32
+    """
+    settings = parse_resnet(line.split())
+    assert settings.lr_milestones == (3, 6) and settings.bandwidth == 1.25e9
+    assert settings.resume == "" and settings.resume_directory == "c"
+    assert settings.warmup_updates(100) == 7 and settings.compile and settings.validate_every == 0
+
+
+def test_adamws_numbers_are_options() -> None:
+    assert parse_bert([]).adam_betas == (0.9, 0.999)
+    settings = parse_bert(["--adam-betas", "0.9,0.98", "--adam-eps", "1e-6"])
+    assert (settings.adam_betas, settings.adam_eps) == ((0.9, 0.98), 1e-6)
+    assert "| `--adam-betas` | 0.9,0.999 |" in flags_as_markdown()
+
+
+def test_an_unknown_option_names_the_nearest(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "did you mean --microbatches?" in complaint(capsys, "--microbatch", "4")
+    assert "did you mean --learning-rate?" in complaint(capsys, "--learning_rate=0.1")
+
+
+def test_an_option_that_does_not_exist_is_refused_with_the_nearest_one(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "unknown option --preducee; did you mean --preduce?" in complaint(capsys, "--preducee")
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--local-sgd --preduce", "--local-sgd and --preduce were both given; give one"),
+        ("--overlap-sync", "--overlap-sync needs --preduce"),
+        ("--local-steps 8", "--local-steps needs --local-sgd"),
+        ("--min-replicas 2", "--min-replicas needs --preduce or --adpsgd or --local-sgd"),
+        ("--local-sgd --outer-momentum 0.5", "--outer-momentum needs --outer slowmo or --outer diloco"),
+        ("--local-sgd --outer slowmo --outer-momentum 1.5", "--outer-momentum 1.5: expected 0 or more and below 1"),
+        ("--local-sgd --local-steps 4 --host-steps 3", "give a divisor"),
+        ("--preduce --max-group 1", "--max-group 1: expected 2 or more"),
+        ("--preduce --amp fp16", "--amp fp16 with --preduce"),
+        ("--adpsgd --sync-momentum average", "add --adpsgd-matching sync"),
+        ("--preduce --overlap-sync --sync-momentum quasi-global", "quasi-global with --overlap-sync: averages come"),
+        ("--local-sgd --sync-momentum quasi-global", "with --local-steps 4: it needs an average right after every"),
+        ("--sync osgp --overlap-steps 2 --sync-momentum quasi-global", "with --overlap-steps 2: it needs an average"),
+        ("--hetero lots", "--hetero lots"),
+        ("--emulate fast", "--emulate fast"),
+    ],
+)
+def test_contradictory_options_of_replicas_are_refused(
+    capsys: pytest.CaptureFixture[str], line: str, expected: str
+) -> None:
+    assert expected in complaint(capsys, *line.split())
+
+
+def test_adpsgd_with_preduce_means_adpsgd() -> None:
+    assert parse_resnet(["--preduce", "--adpsgd"]).synchroniser == "adpsgd"
+    assert parse_resnet(["--preduce"]).synchroniser == "preduce"
+    assert parse_resnet([]).synchroniser == "allreduce"
+
+
+def test_options_of_bert_are_no_options_of_resnet(capsys: pytest.CaptureFixture[str]) -> None:
+    assert parse_bert(["--untied"]).untied
+    assert "unknown option --untied" in complaint(capsys, "--untied")
+    assert "unknown option --channels-last" in complaint(capsys, "--channels-last", parse=parse_bert)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--pipeline zbv", "--pipeline zbv: choose from gpipe, 1f1b, interleaved, pipedream, hetpipe, dp"),
+        ("--epochs many", "argument --epochs: 'many' is not a whole number"),
+        ("--epochs 0", "--epochs 0: expected 1 or more"),
+        ("--learning-rate nan", "--learning-rate nan: expected 0 or more"),
+        ("--learning-rate inf", "--learning-rate inf: expected 0 or more"),
+        ("--momentum 1", "--momentum 1: expected a number from 0 to below 1"),
+        ("--test-io 2", "--test-io 2: give 0"),
+        ("--microbatches 4", "choose gpipe or 1f1b"),
+        ("--stages-per-worker 2 --pipeline 1f1b", "a worker holds one stage there; choose interleaved"),
+        ("--stages-per-worker 0 --pipeline interleaved", "--stages-per-worker 0: expected 1 or more"),
+        ("--pipeline gpipe --batch-size 2 --microbatches 3", "give fewer micro-batches"),
+        ("--batchnorm deferred", "choose gpipe or 1f1b"),
+        ("--optimizer adamw --nesterov", "--nesterov needs --optimizer sgd"),
+        ("--optimizer adamw --adam-betas 0.9", "argument --adam-betas: expected two numbers divided by a comma"),
+        ("--optimizer adamw --adam-betas 0.9,1", "--adam-betas 0.9,1: expected two numbers from 0 to below 1"),
+        ("--optimizer adamw --adam-eps 0", "--adam-eps 0: expected a number above 0"),
+        ("--adam-betas 0.9,0.98", "--adam-betas needs --optimizer adamw"),
+        ("--adam-eps 1e-6", "--adam-eps needs --optimizer adamw or lamb"),
+        ("--optimizer lbnag", "--optimizer lbnag: choose from sgd, adamw, lars, lamb, lbsgd"),
+        ("--lr-power 3", "--lr-power with --lr-schedule reference: only poly uses it"),
+        ("--macrobatch-size 512", "--macrobatch-size needs --optimizer lbsgd"),
+        ("--optimizer lars --warmup-strategy sqrt", "--warmup-strategy needs --optimizer lbsgd"),
+        ("--optimizer lbsgd --warmup-strategy cubic", "choose from linear, power2, sqrt, lars"),
+        ("--optimizer lbsgd --macrobatch-size 512 --accumulate 2", "both say how large an update is; give one"),
+        ("--optimizer lbsgd --scale-lr linear", "which multiplies the rate itself; leave it out"),
+        ("--optimizer lbsgd --warmup-strategy lars --warmup-epochs 2", "which has no warm-up; leave it out"),
+        ("--warmup-steps 1 --warmup-epochs 1", "give one"),
+        ("--lr-milestones 3,6", "only step uses it"),
+        ("--lr-schedule step --lr-milestones 6,3", "--lr-milestones 6,3: expected increasing epochs"),
+        (
+            "--lr-schedule step --lr-milestones a",
+            "argument --lr-milestones: expected epochs divided by commas",
+        ),
+        ("--checkpoint-every 3", "--checkpoint-every needs --checkpoint DIR"),
+        ("--resume", "--resume without a folder"),
+        ("--bandwidth fast", "argument --bandwidth: expected bytes per second"),
+        ("--bandwidth 0", "--bandwidth 0: expected a number above 0"),
+        ("--batch-size", "expected one argument"),
+        ("stray", "unknown argument stray; --help lists the options"),
+    ],
+)
+def test_a_wrong_value_is_one_line_with_the_remedy(
+    capsys: pytest.CaptureFixture[str], line: str, expected: str
+) -> None:
+    assert expected in complaint(capsys, *line.split())
+
+
+def test_settings_are_checked_and_frozen_without_the_command_line() -> None:
+    with pytest.raises(UserError, match="--amp int8: choose from off, bf16, fp16"):
+        Settings(amp="int8")
+    with pytest.raises(AttributeError):
+        Settings().epochs = 3  # type: ignore[misc]
+
+
+def test_workers_hold_two_stages_where_they_are_interleaved_and_one_elsewhere() -> None:
+    assert [Settings(pipeline=name).num_stages_per_worker for name in SCHEDULES] == [1, 1, 2, 1, 1, 1]
+    assert Settings(pipeline="interleaved", stages_per_worker=3).num_stages_per_worker == 3
+    assert Settings(pipeline="1f1b", stages_per_worker=1).num_stages_per_worker == 1
+
+
+def test_microbatches_default_to_four_where_a_batch_is_split() -> None:
+    assert [Settings(pipeline=name).num_microbatches for name in SCHEDULES] == [4, 4, 4, 1, 1, 1]
+    assert Settings(pipeline="1f1b", batch_size=3).num_microbatches == 3
+
+
+@pytest.mark.parametrize(
+    ("text", "bytes_per_s"),
+    [
+        ("1e9", 1e9),
+        ("12.3GB", 12.3e9),
+        ("10Gbit", 1.25e9),
+        ("500 MB/s", 5e8),
+        ("1TB", 1e12),
+        ("8kbit/s", 1e3),
+    ],
+)
+def test_a_bandwidth_may_have_a_unit(text: str, bytes_per_s: float) -> None:
+    assert parse_bandwidth(text) == pytest.approx(bytes_per_s)
+
+
+def test_help_shows_every_option_and_default() -> None:
+    text = make_parser("resnet").format_help()
+    assert (
+        "--batch-size N" in text
+        and "(default: 128)" in text
+        and "{gpipe,1f1b,interleaved,pipedream,hetpipe,dp}" in text
+    )
+    markdown = flags_as_markdown()
+    assert all(f"`{option(flag.field)}`" in markdown for flags in GROUPS.values() for flag in flags)
+    assert "| `--batch-size` | 128 / 64 | samples per pipeline and batch |" in markdown
+
+
+def test_parsing_imports_no_torch() -> None:
+    code = "import sys; from pipeline.cli import *; parse_resnet([]); parse_bert([]); "
+    code += "print('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "False\n"
+
+
+def test_no_garbage_is_looked_for_until_arguments_are_read() -> None:
+    script = (
+        "import gc; usual = gc.get_threshold(); from pipeline.cli import parse_resnet; before = gc.get_count()[1:]; "
+        "import asyncio, http.client, xml.dom.minidom; assert gc.get_count()[1:] == before; parse_resnet([]); "
+        "assert gc.get_threshold() == usual and gc.get_freeze_count()"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_a_step_is_not_held_up_by_a_look_through_all_that_was_loaded(tmp_path: Path) -> None:
+    """It took 60 ms, in some step of every worker's, and the others waited."""
+    (tmp_path / "mine.py").write_text(
+        "import gc\nfrom torch import nn\n\nclass Looks(nn.Flatten):\n    def forward(self, x):\n"
+        "        print('looked through:', len(gc.get_objects()))\n        return super().forward(x)\n\n"
+        "def net(num_classes):\n    return [Looks, lambda: nn.Linear(3 * 32 * 32, num_classes)]\n"
+    )
+    words = [
+        "--model",
+        "mine.py:net",
+        "--dataset",
+        "digits",
+        "--placement",
+        "1x1",
+        "--pipeline",
+        "dp",
+        "--max-steps",
+        "2",
+    ]
+    command = [sys.executable, str(ROOT / "train_resnet.py"), *words]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
+    counts = [int(line.split(": ")[1]) for line in done.stdout.splitlines() if line.startswith("looked through")]
+    assert counts and max(counts[-2:]) < 20_000, done.stdout + done.stderr
+
+
+def test_a_process_that_has_trained_ends_without_a_look_through_all_that_is_left(tmp_path: Path) -> None:
+    """Python's last collections find nothing to look at; of 32 workers in one process they took seconds."""
+    words = ["train_resnet.py", "--emulate", "1,1", "--placement", "1x1", "--pipeline", "dp", "--dry-run"]
+    code = (
+        "import atexit, gc, runpy, sys; atexit.register(lambda: print(len(gc.get_objects()) < 1000)); "
+        f"sys.argv = {words}; sys.path.insert(0, {str(ROOT)!r}); "
+        f"runpy.run_path({str(ROOT / words[0])!r}, run_name='__main__')"
+    )
+    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=100)
+    assert done.stdout.splitlines()[-1] == "True", done.stdout + done.stderr
+
+
+def test_settings_are_json_and_come_back_from_it() -> None:
+    """JSON has no number for infinity."""
+    words = "--pipeline hetpipe --staleness inf --lr-schedule step --lr-milestones 3,5"
+    settings = parse_resnet(words.split())
+    text = json.dumps(settings.to_values(), allow_nan=False)
+    assert from_values(Settings, json.loads(text)) == settings and settings.staleness == math.inf
+    with pytest.raises(UserError, match="settings of another version: staleness"):
+        from_values(Settings, {name: value for name, value in json.loads(text).items() if name != "staleness"})

@@ -1,0 +1,278 @@
+"""Whole jobs on a virtual clock: laws that no random job breaks, and what waiting for each other costs uneven ones."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+from torch import Tensor
+
+from pipeline.coordination.groups.wait_policies import BURST
+from pipeline.coordination.rpc.messages import JoinGroup
+from pipeline.hetero.parse import parse_profile
+from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
+from pipeline.simulation.fuzz.jobs import EVERY_SYNC, LONGEST_S, Case, broken, main, random_case, shrunk
+from pipeline.sync.compression.two_bit import TwoBit
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.hetpipe import HetPipe
+from pipeline.sync.timing import Timing
+from tests.conftest import thorough
+
+
+@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in (1, 2))])
+def test_no_random_job_breaks_a_law(part: int) -> None:
+    """Another hundred each; `make search` looks at ten thousand."""
+    for seed in range(part * 100, part * 100 + 100):
+        complaint = broken(random_case(seed))
+        assert not complaint, f"{complaint}\npython -m pipeline.simulation.fuzz.jobs --job '{random_case(seed).text()}'"
+
+
+ONCE_WRONG = {
+    "who came late waited for a meeting that the only one who was to have it did not live to see": (
+        '{"seed": 700, "sync": "choco", "stages": 3, "pipelines": 3, "samples": 45, "delay_s": 0.005, '
+        '"fates": [[0.0645, "killed", 1, 0, 0.0], [0.135, "frozen", 2, 0, 1.2], [0.014, "frozen", 1, 2, 1.2], '
+        '[0.1385, "killed", 0, 1, 0.01]]}'
+    ),
+    "replicas that had done a batch more than others took part in an average, while those waited for one's weights": (
+        '{"seed": 276, "sync": "local-sgd by hosts", "pipelines": 4, "epochs": 2}'
+    ),
+    "a pipeline that had been lost was told late of a group, and waited for members that had left it": (
+        '{"seed": 161, "sync": "local-sgd", "pipelines": 3, "samples": 65, '
+        '"fates": [[0.157, "cut", 1, 0, 0.6], [0.014, "frozen", 2, 0, 1.0], [0.1165, "frozen", 0, 0, 0.6]]}'
+    ),
+    "a pipeline had met nobody but itself at one stage and was lost before the next; who came later was left out": (
+        '{"seed": 504, "sync": "diloco", "stages": 2, "schedule": "gpipe", "microbatches": 2, "epochs": 2, '
+        '"checkpoint_every": 3, "fates": [[0.163, "killed", 1, 1, 0.001], [0.068, "killed", 1, 1, 0.001], '
+        '[0.074, "cut", 1, 0, 1.0]]}'
+    ),
+    "a welcome that had waited for a cut line named as live who had been lost meanwhile": (
+        '{"seed": 2537, "stages": 3, "pipelines": 3, "samples": 16, "delay_s": 0.03, "fates": [[0.069, "cut", 2, 2, '
+        '1.0], [0.0045, "cut", 1, 2, 1.2], [0.1195, "killed", 1, 0, 0.0], [0.1205, "cut", 0, 0, 1.0], [0.1625, '
+        '"cut", 1, 2, 0.1]]}'
+    ),
+    "a pipeline that came back counted its steps from an old copy, and averaged where others met their host": (
+        '{"seed": 3996, "sync": "local-sgd by hosts", "stages": 2, "samples": 90, "delay_s": 0.0005, "fates": '
+        '[[0.014, "killed", 1, 0, 0.001]]}'
+    ),
+    "stages of a pipeline that came back had copied different steps, and were due for an average at different times": (
+        '{"seed": 12700, "sync": "local-sgd by hosts", "stages": 2, "pipelines": 3, "schedule": "gpipe", '
+        '"microbatches": 4, "samples": 90, "hetero": "random:probability=0.1,seconds=0.02", "fates": [[0.0225, '
+        '"frozen", 0, 0, 1.0], [0.0225, "cut", 1, 0, 1.2], [0.182, "killed", 2, 0, 0.6]]}'
+    ),
+    "a pipeline was declared lost before it had heard its neighbours, and used what it knew of them when it was back": (
+        '{"seed": 83, "sync": "beer", "stages": 2, "epochs": 2, "accumulate": 2, "hetero": "slow:factor=2,stage=0", '
+        '"delay_s": 0.005, "fates": [[0.1705, "cut", 1, 0, 1.2], [0.0925, "cut", 0, 1, 0.001], [0.09, "cut", 1, 1, '
+        "1.0]]}"
+    ),
+    "mates counted what they tell each other anew in every life, and one believed a word from the life before": (
+        '{"seed": 3061, "sync": "choco", "stages": 3, "pipelines": 4, "team": 2, "schedule": "1f1b", "samples": 130, '
+        '"accumulate": 2, "delay_s": 0.005, "fates": [[0.0495, "cut", 2, 0, 0.6]]}'
+    ),
+    "two pipelines were taken in and still copied when the only one with the newest weights stood still for a while": (
+        '{"seed": 434, "sync": "preduce, overlapped", "pipelines": 3, "checkpoint_every": 1, "delay_s": 0.005, '
+        '"fates": [[0.1435, "cut", 2, 0, 1.2], [0.098, "killed", 2, 0, 0.01], [0.179, "killed", 1, 0, 0.001], [0.156, '
+        '"frozen", 0, 0, 1.0]]}'
+    ),
+    "a pipeline was taken in, and one of its stages still copied when the only one that had newer weights was killed": (
+        '{"seed": 434, "stages": 2, "samples": 60, "checkpoint_every": 1, "delay_s": 0.005, "fates": [[0.1, "killed", '
+        '1, 0, 0.012], [0.134, "killed", 0, 0, Infinity]]}'
+    ),
+    "stage 0 was fenced between its welcome and its second copy, while stage 1 already waited for a ticket": (
+        '{"seed": 7001122, "stages": 2, "samples": 20, "epochs": 2, "fates": [[0.0855, "cut", 1, 0, 1.2], '
+        '[0.043, "killed", 1, 1, 0.0], [0.0105, "cut", 0, 0, 0.1]]}'
+    ),
+    "two mates got the same group before and after a loss, and saw different generations in it": (
+        '{"seed": 7000639, "sync": "sgp", "stages": 2, "pipelines": 4, "team": 2, "samples": 65, "hetero": '
+        '"slow:pipeline=0,factor=5", "fates": [[0.0675, "cut", 2, 1, 0.1], [0.114, "killed", 0, 0, 1.2]]}'
+    ),
+    "a pipeline got no batch of a segment, and did not tell the servers that it had no work": (
+        '{"seed": 8100486, "sync": "hetpipe", "servers": 3, "server_replicas": 2, "samples": 16, '
+        '"checkpoint_every": 1, "delay_s": 0.005}'
+    ),
+    "the only pipeline that had batches was killed before it gave the servers their first weights": (
+        '{"seed": 12, "sync": "hetpipe, D = 0", "samples": 8, "delay_s": 0.01, '
+        '"fates": [[0.06, "killed", 1, 0, Infinity]]}'
+    ),
+    "stage 1 was fenced between its welcome and its second copy, while stage 0 already trained": (
+        '{"seed": 1002809, "sync": "preduce, overlapped", "stages": 2, "samples": 20, "epochs": 2, "delay_s": 0.005, '
+        '"fates": [[0.0759, "cut", 0, 1, 0.6], [0.5637, "killed", 1, 1, 0.001], [0.5924, "cut", 1, 1, 0.6]]}'
+    ),
+    "a loss at a final average left the stages with different counts of meetings, and a later joiner missed one": (
+        '{"seed": 1003728, "sync": "dcd-psgd", "stages": 2, "samples": 65, "checkpoint_every": 1, "delay_s": 0.03, '
+        '"fates": [[1.2625, "cut", 0, 1, 0.001], [1.3552, "killed", 0, 1, 0.1], [1.0784, "killed", 1, 1, 0.01]]}'
+    ),
+    "the job stopped while one stage was still at the end of a segment and the others were in the next": (
+        '{"seed": 1003989, "sync": "dcd-psgd", "stages": 3, "pipelines": 4, "team": 2, "samples": 20, "epochs": 3, '
+        '"delay_s": 0.0005, "fates": [[0.0321, "killed", 3, 2, Infinity], [0.0469, "cut", 1, 2, 6.0]]}'
+    ),
+    "the simulator killed the second copy of a slice while the first was restarted and still empty": (
+        '{"seed": 1004487, "sync": "hetpipe", "servers": 3, "server_replicas": 2, "samples": 20, '
+        '"fates": [[0.0036, "killed", 2147483650, 0, 0.01], [0.0313, "killed", 2147483649, 0, 0.01]]}'
+    ),
+}
+
+
+@pytest.mark.parametrize("story", ONCE_WRONG)
+def test_what_went_wrong_once_goes_right(story: str) -> None:
+    assert not broken(Case.read(ONCE_WRONG[story]))
+
+
+@pytest.mark.parametrize("seed", [7000639, 7001093, 7001122, 7001265, 31013092])
+def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
+    assert not broken(random_case(seed).but(ordered=False, replica_transport="tcp"))
+
+
+OVER_NCCL = {"stages": 3, "pipelines": 3, "ordered": True, "replica_transport": "nccl", "delay_s": 0.005}
+
+
+@pytest.mark.parametrize("sync", EVERY_SYNC)
+def test_sends_that_block_cannot_deadlock_with_any_synchroniser(sync: str) -> None:
+    assert not broken(Case.of(sync=sync, seed=1, samples=24, **OVER_NCCL))
+
+
+def test_virtual_jobs_mix_through_the_nccl_carrier() -> None:
+    assert JobRun(Case.of(sync="d-psgd", **OVER_NCCL).job).run(LONGEST_S).nccl.transfers > 0
+
+
+def test_asking_for_a_group_with_a_transfer_in_flight_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pipeline.simulation.events.ordered_transport.OrderedPipeEnd.settle", lambda self: None)
+    assert "while a pipeline transfer is in flight" in broken(Case.of(**OVER_NCCL))
+
+
+def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    shape = VirtualJob.shape
+    monkeypatch.setattr(VirtualJob, "shape", lambda job, **more: shape(job, **{**more, "first_come": False}))
+    assert "transfer during a round" in broken(Case.of(sync="d-psgd", **OVER_NCCL))
+
+
+def test_a_job_goes_the_same_way_again() -> None:
+    for seed in range(40):
+        first, second = (JobRun(random_case(seed).job).run(LONGEST_S) for _ in range(2))
+        assert first.footprint() == second.footprint()
+
+
+def test_a_job_is_written_down_and_read_again() -> None:
+    for seed in range(100):
+        case = random_case(seed)
+        assert Case.read(case.text()) == case
+        json.loads(case.text())
+
+
+def test_stages_that_keep_replicas_waiting_never_deadlock() -> None:
+    """Every stage has to hold some until others come, and the news of it is late."""
+    slow = ("slow:pipeline=0,factor=2", "slow:pipeline=1,factor=5", "random:probability=0.3,seconds=0.01")
+    for seed in range(60):
+        rules = {"connect_within": 1 + seed % 2, "max_group": 2}
+        late = {"delay_s": 0.01 * (seed % 4), "hetero": slow[seed % 3]}
+        case = Case.of(seed=seed, stages=2 + seed % 2, pipelines=3, rules=rules, **late)
+        assert not broken(case), case.text()
+
+
+class Weightless(FewNumbers):
+    """The stage in the middle has no weights: it is all activations and pooling."""
+
+    def __init__(self, seed: int, stage: int, pipeline: int) -> None:
+        super().__init__(seed, stage, pipeline)
+        if stage == 1:
+            self.x, self.moved = self.x[:0], self.moved[:0]
+
+    def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
+        return super().joined(parts)[: self.x.numel()]
+
+
+def without_weights(case: Case, **more: Any) -> Case:
+    return replace(case, job=replace(case.job, numbers=Weightless, **more))
+
+
+@pytest.mark.parametrize("sync", EVERY_SYNC)
+def test_a_stage_may_have_no_weights(sync: str) -> None:
+    fates = (Fate(0.03, "killed", 1, 1, 0.01),)
+    assert not broken(
+        without_weights(Case.of(sync=sync, stages=3, pipelines=3, samples=60, checkpoint_every=4, fates=fates))
+    )
+
+
+def test_nothing_can_be_made_small_and_checked() -> None:
+    """What two bits leave out is still to come at the end, so that the weights are not those of all updates."""
+    served = partial(ServedWeights, compressor=TwoBit(0.5), rules={"compressor": "2bit:0.5"})
+    case = without_weights(Case.of(sync="hetpipe", stages=3), sync=lambda: HetPipe(served(), checks=True))
+    assert broken(case).startswith("the mean of stage 0 is")
+
+
+def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> None:
+    """Say that every killed pipeline broke one: stages, late messages and other misfortunes have no part in it."""
+
+    def fails(case: Case) -> bool:
+        return any(fate.kind == "killed" for fate in case.job.fates)
+
+    misfortunes = tuple(Fate(0.01 * n, kind, 0, 0, 0.1) for n, kind in enumerate(("cut", "killed", "frozen", "cut")))  # type: ignore[arg-type]
+    large = Case.of(seed=3, stages=2, pipelines=3, epochs=3, samples=130, delay_s=0.03, fates=misfortunes)
+    small = shrunk(large, fails)
+    assert small == Case.of(seed=3, stages=1, pipelines=1, samples=16, fates=misfortunes[1:2])
+    with pytest.raises(SystemExit) as stopped:
+        main(["--job", small.but(pipelines=2).text()])
+    assert stopped.value.code == 0 and capsys.readouterr().out == "all laws hold\n"
+
+
+# --- what it costs
+
+FORWARD_S, BACKWARD_S = 0.001, 0.002
+STEP_S = FORWARD_S + BACKWARD_S
+
+
+def uneven(hetero: str, timing: Timing = "background", **rules: Any) -> JobRun:
+    """Four replicas with 100 batches each, if they are equal."""
+    job = VirtualJob(
+        sync=lambda: PartialReduce(timing=timing),
+        pipelines=4,
+        samples=800,
+        batch_size=2,
+        epochs=1,
+        forward_s=FORWARD_S,
+        backward_s=BACKWARD_S,
+        hetero=parse_profile(hetero),
+        rules=rules,
+    )
+    return JobRun(job).run()
+
+
+def ideal_s(slowness: Sequence[float]) -> float:
+    """Total work over total speed."""
+    return 400 * STEP_S / sum(1 / factor for factor in slowness)
+
+
+def memberships(run: JobRun) -> tuple[float, float]:
+    """Mean group size, and the part of all requests that were answered by a group of one."""
+    sizes = run.scheduler.sizes
+    total = sum(size * times for size, times in sizes.items())
+    return sum(size * size * times for size, times in sizes.items()) / total, sizes[1] / total
+
+
+@pytest.mark.parametrize("timing", ["blocking", "background"])
+def test_equal_replicas_meet_all_together(timing: Timing) -> None:
+    run = uneven("0", timing)
+    mean, alone = memberships(run)
+    assert alone <= 0.01 and mean > 3.8, run.scheduler.sizes
+    assert run.engine.now < 1.08 * ideal_s([1, 1, 1, 1])
+
+
+@pytest.mark.parametrize("factor", [2, 5])
+def test_a_slow_replica_costs_the_others_little_and_takes_part(factor: int) -> None:
+    run = uneven(f"slow:pipeline=3,factor={factor}")
+    mean, alone = memberships(run)
+    assert run.engine.now < 1.05 * ideal_s([1, 1, 1, factor])
+    assert mean > 3 and alone < 0.04
+    batches = run.workers[3, 0].numbers.updates
+    assert batches == pytest.approx(400 / factor / (3 + 1 / factor), rel=0.1), "each works at its speed"
+
+
+def test_nobody_waits_for_replicas_that_pause_at_random() -> None:
+    """The reference's --hetero: what is usual is judged by the median, which a rare long pause does not move."""
+    run = uneven("random:probability=0.1,seconds=0.1", "blocking", connect_within=1000)
+    assert max(worker.client.waited[JoinGroup] for worker in run.workers.values()) < 1.2 * BURST * STEP_S

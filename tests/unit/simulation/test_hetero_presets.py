@@ -1,0 +1,186 @@
+"""Profiles that --hetero finds by name: what they do to a layout, on a clock that is told."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from statistics import mean
+from threading import Event
+
+import pytest
+
+from heturun.commands import compare
+from heturun.compare.variants import read_contenders, read_heteros
+from pipeline.core.actions import Action, Op
+from pipeline.core.options.hetero_presets import PROFILES
+from pipeline.errors import UserError
+from pipeline.hetero.load import read_profile
+from pipeline.hetero.preemption import Lease
+from pipeline.hetero.slowdowns import Slowdowns, check_places
+from pipeline.placement import Place
+from pipeline.settings import Settings
+from pipeline.sync.registry import SYNCHRONISERS
+from tests.conftest import ROOT, thorough
+from tests.helpers.heturun_jobs import HETURUN, clean_environment
+
+PLACES = [Place(pipeline, stage, f"w{pipeline // 2}") for pipeline in range(4) for stage in range(3)]
+HOUR = 3600.0
+
+
+def shipped(name: str, seed: int = 0) -> Slowdowns:
+    profile = read_profile(name)
+    check_places(profile, PLACES)
+    return profile.on(PLACES, seed=seed)
+
+
+def place(pipeline: int, stage: int = 0) -> Place:
+    return PLACES[3 * pipeline + stage]
+
+
+def factors(profile: Slowdowns, pipeline: int, *, hours: int) -> list[float]:
+    """Every ten seconds."""
+    return [profile.factor(place(pipeline), at_s) for at_s in range(0, hours * 3600, 10)]
+
+
+def test_the_names_are_those_of_files() -> None:
+    files = {path.stem for path in (ROOT / "config" / "hetero").glob("*.yml")}
+    assert set(PROFILES) == files
+    for name in PROFILES:
+        assert Settings(hetero=f"{name}:scale=60").hetero and shipped(name) != Slowdowns()
+
+
+def test_they_are_found_from_any_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert read_profile("gc").pauses
+
+
+@pytest.mark.parametrize("text", ["gc:pace=3", "gc:scale=0", "gc:scale=fast", "gc:scale=inf"])
+def test_a_scale_that_is_none_is_told_when_settings_are_built(text: str) -> None:
+    with pytest.raises(UserError, match=f"--hetero {text}: expected NAME, or NAME:scale=60"):
+        Settings(hetero=text)
+
+
+def test_the_last_stage_is_the_heavy_one_whatever_the_layout() -> None:
+    for places in (PLACES, PLACES[:1], PLACES[:2]):
+        profile = read_profile("last_stage").on(places, seed=0)
+        slowed = [where.stage for where in places if profile.factor(where, 0.0) > 1]
+        assert set(slowed) == {max(where.stage for where in places)}
+
+
+def test_garbage_is_collected_every_50_to_100_micro_batches_and_by_each_worker_at_another_time() -> None:
+    profile = shipped("gc")
+
+    def pauses(where: Place) -> dict[int, float]:
+        found = {n: profile.pause_before(where, Action(Op.FORWARD, n), 0) for n in range(10_000)}
+        return {n: seconds for n, seconds in found.items() if seconds}
+
+    here, there = pauses(place(0)), pauses(place(0, 1))
+    gaps = [later - earlier for earlier, later in zip(list(here)[:-1], list(here)[1:], strict=True)]
+    assert min(gaps) >= 50 and max(gaps) <= 100 and set(here) != set(there)
+    assert all(0.15 <= seconds <= 0.3 for seconds in here.values())
+    assert not profile.pause_before(place(0), Action(Op.BACKWARD, next(iter(here))), 0)
+
+
+def test_one_sequence_in_twenty_is_a_third_longer_than_the_mean_for_all_stages_of_its_pipeline() -> None:
+    profile = shipped("sequences")
+    lengths = [profile.length(place(1), n) for n in range(20_000)]
+    assert sorted(lengths)[19_000] / mean(lengths) == pytest.approx(1.34, abs=0.03) and min(lengths) == 1.0
+    assert lengths[:50] == [profile.length(place(1, 2), n) for n in range(50)]
+    assert lengths[:50] != [profile.length(place(2), n) for n in range(50)]
+    assert profile.stretch(place(1), 2.0, 2.0, microbatch=7) == pytest.approx(2.0 * (lengths[7] - 1))
+
+
+def test_a_scale_shows_the_same_in_less_time() -> None:
+    day, minutes = shipped("neighbours"), shipped("neighbours:scale=60")
+    for pipeline in range(4):
+        for at_s in range(0, 24 * 3600, 97):
+            assert day.factor(place(pipeline), at_s + 0.5) == minutes.factor(place(pipeline), (at_s + 0.5) / 60)
+    assert shipped("bad_worker:scale=60").factor(place(3), 11.0) == 3.04 != shipped("bad_worker").factor(place(3), 11.0)
+
+
+def test_neighbours_leave_most_pipelines_alone_most_of_the_time_and_are_others_with_another_seed() -> None:
+    found = [factors(shipped("neighbours"), pipeline, hours=48) for pipeline in range(4)]
+    alone = mean(factor == 1.0 for each in found for factor in each)
+    assert 0.5 < alone < 0.95 and max(map(max, found)) > 2.2 and found[0] != found[1]
+    assert found[0] != factors(shipped("neighbours", seed=1), 0, hours=48)
+
+
+def test_a_link_flaps_for_a_twentieth_of_the_time() -> None:
+    profile = shipped("flapping")
+    rates = [profile.bandwidth(place(0), place(0, 1), at_s / 2) or 0.0 for at_s in range(2 * 24 * 3600)]
+    best = max(rates)
+    slow = [best / rate for rate in rates if rate < best]
+    assert len(slow) / len(rates) == pytest.approx(0.05, abs=0.01) and min(slow) >= 4 and max(slow) <= 10
+
+
+@pytest.mark.parametrize("name", ["bad_worker", "neighbours", "spot", "flapping"])
+def test_a_profile_knows_when_it_begins(name: str) -> None:
+    profile = shipped(name)
+    first_s = profile.first_s(PLACES)
+
+    def calm(at_s: float) -> bool:
+        links = [(a, b) for a in PLACES for b in PLACES if a.pipeline == b.pipeline and a is not b]
+        slow = any(profile.factor(where, at_s) > 1 for where in PLACES)
+        slow |= any(profile.bandwidth(a, b, at_s) != profile.bandwidth(a, b) for a, b in links)
+        return not slow and all(life is None or life.stays_s > at_s for life in (profile.life(p, 0) for p in PLACES))
+
+    assert all(calm(first_s * share / 50) for share in range(50)) and not calm(first_s + 1e-6)
+
+
+def test_spot_instances_stay_for_hours_and_are_away_for_minutes_but_the_first_stays() -> None:
+    profile = shipped("spot")
+    lives = [profile.life(place(1), number) for number in range(3000)]
+    assert profile.life(place(0), 0) is None and profile.life(place(1, 2), 5) == lives[5]
+    assert lives[0] is not None and lives[0].away_s == 0
+    assert mean(life.stays_s for life in lives if life) == pytest.approx(2.6 * HOUR, rel=0.1)
+    assert all(180 <= life.away_s <= 600 for life in lives[1:] if life)
+
+
+def test_a_lease_ends_the_process_while_it_trains_and_makes_the_next_one_wait() -> None:
+    profile, waits, ended = shipped("spot:scale=1000000"), list[float](), Event()
+    lease = Lease(profile, place(1), {"HETURUN_INCARNATION": "2"}, end=ended.set, wait=waits.append)
+    lease.come_back()
+    life = profile.life(place(1), 2)
+    assert life is not None and waits == [life.away_s]
+    with lease.while_it_stays():
+        assert ended.wait(60)
+    late, trained = Event(), Event()
+    with Lease(shipped("spot"), place(1), {}, end=late.set, trained=trained.set).while_it_stays():
+        assert not trained.is_set()
+    assert trained.is_set() and not late.is_set()
+    with pytest.raises(UserError, match="take another launcher"):
+        Lease(profile, place(0), {}, threads=True)
+
+
+def test_all_stands_for_every_synchroniser_and_every_profile() -> None:
+    contenders = {each.label: each.options for each in read_contenders(["all"], ["--momentum", "0.5"])}
+    assert list(contenders) == list(SYNCHRONISERS)
+    assert contenders["relaysum"] == ("--sync", "relaysum", "--topology", "chain")
+    assert contenders["signum"] == ("--sync", "signum")  # the command has a momentum
+    assert read_heteros(["slow:factor=2", "all"]) == ["slow:factor=2", "0", *PROFILES]
+
+
+def test_all_leaves_out_what_this_job_cannot_have(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def profiles(placement: str, *more: str) -> set[str]:
+        command = ["--", "python3", str(ROOT / "train_resnet.py"), "--placement", placement]
+        options = ["-w", "4", "--run", "preduce", "--hetero", "all", "--dry-run", "--out", str(tmp_path), *more]
+        compare.main([*options, *command])
+        words = capsys.readouterr().out.split()
+        return {words[place + 1] for place, word in enumerate(words) if word == "--hetero"}
+
+    here = {*PROFILES} - {"busy_host"}  # that is w1
+    assert profiles("2x2") == here
+    assert profiles("1x4") == here - {"flapping"}  # it slows links between stages
+    assert profiles("2x2", "--launcher", "threads") == here - {"spot"}  # it ends processes
+
+
+@thorough
+def test_a_job_on_spot_instances_loses_pipelines_takes_them_back_and_ends_well(tmp_path: Path) -> None:
+    emulated = ("--placement", "1x3", "--preduce", "--pipeline", "dp", "--emulate", "5,10", "--dataset", "synthetic")
+    files = ("--out", f"{tmp_path}/out", "--runs", f"{tmp_path}/runs")
+    training = ("train_resnet.py", *emulated, *files, "--batch-size", "8", "--max-steps", "600")
+    launcher = ("-w", "3", "--launcher", "local", "--max-restarts", "9")
+    command = [*HETURUN, *launcher, "python3", *training, "--hetero", "spot:scale=1000"]
+    done = subprocess.run(command, cwd=ROOT, env=clean_environment(), capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stderr
+    assert "is lost: " in done.stderr and "starts again" in done.stderr, done.stderr

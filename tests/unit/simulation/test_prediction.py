@@ -1,0 +1,396 @@
+"""heturun simulate: what it predicts follows from formulas where there are any, and from laws where there are none."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import re
+import sys
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from heturun.__main__ import main
+from pipeline.analysis.scaling import growth
+from pipeline.analysis.simulate import job_of, pace_of, predict, settings_of
+from pipeline.analysis.stage_costs import StageCosts, emulated_costs
+from pipeline.core.actions import Op
+from pipeline.errors import UserError
+from pipeline.models import make_model
+from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, SharedCores, TiedSize, save_profile
+from pipeline.placement import Placement, grid, rcpu
+from pipeline.report.plots import draw_growth
+from pipeline.settings import Settings
+from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
+from pipeline.simulation.perf.job import TimedJob
+from pipeline.simulation.perf.prediction import Forecast, forecast
+from pipeline.simulation.perf.run import TimedRun
+from pipeline.sync.gradient.allreduce import AllReduce
+from pipeline.sync.registry import SYNCHRONISERS
+
+FORWARD_S, BACKWARD_S = 0.01, 0.02
+STEP_S = FORWARD_S + BACKWARD_S
+OF_BOTH = "--emulate 10,20 --batch-size 8 --momentum 0 --max-steps"
+
+
+def predicted(words: str, placement: Placement, **more: Any) -> Forecast:
+    return predict(settings_of("train_resnet.py", words.split()), placement, **{"profile": None, **more})
+
+
+# --- formulas
+
+
+@pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "interleaved"])
+@pytest.mark.parametrize(("workers", "microbatches"), [(1, 3), (2, 4), (4, 4), (4, 16)])
+def test_a_flushed_batch_takes_what_the_papers_say(schedule: str, workers: int, microbatches: int) -> None:
+    """W workers with V stages each and M micro-batches: (V M + W - 1) (f + b), where messages cost nothing."""
+    several = 2 if schedule == "interleaved" else 1
+    batches = 3
+    job = TimedJob(
+        sync=AllReduce,
+        fixed=True,
+        stages=workers,
+        stages_per_worker=several,
+        pipelines=1,
+        schedule=schedule,
+        microbatches=microbatches,
+        batch_size=microbatches,
+        samples=batches * microbatches,
+        epochs=1,
+        seconds={"w0": ({Op.FORWARD: FORWARD_S, Op.BACKWARD: BACKWARD_S},) * workers * several},
+        hosts=(("w0",),) * workers,
+        activation_bytes=(8,) * workers * several,
+        weight_bytes=(8,) * workers,
+    )
+    run = TimedRun(job)
+    run.run()
+    makespan = max(worker.last for worker in run.timed_workers) - min(worker.first for worker in run.timed_workers)
+    assert makespan == pytest.approx(batches * (several * microbatches + workers - 1) * STEP_S, abs=1e-9)
+
+
+def test_all_reduce_goes_at_the_pace_of_the_slowest() -> None:
+    even = predicted(f"{OF_BOTH} 40 --pipeline dp", grid(1, 4))
+    uneven = predicted(f"{OF_BOTH} 40 --pipeline dp --hetero slow:pipeline=3,factor=3", grid(1, 4))
+    assert even.samples_per_s == pytest.approx(4 * 8 / STEP_S, rel=0.01)
+    assert uneven.samples_per_s == pytest.approx(even.samples_per_s / 3, rel=0.01)
+    assert uneven.waited == pytest.approx(3 / 4 * 2 / 3, abs=0.02), "three of four wait two thirds of the time"
+
+
+def test_partial_reduce_hands_a_slow_replica_less_to_do() -> None:
+    found = predicted(
+        f"{OF_BOTH} 60 --pipeline dp --preduce --overlap-sync --hetero slow:pipeline=3,factor=3", grid(1, 4)
+    )
+    ideal = (3 + 1 / 3) * 8 / STEP_S
+    assert 0.9 * ideal < found.samples_per_s <= ideal
+    batches = [worker.batches for worker in found.workers]
+    assert sum(batches) == 4 * 60 and batches[3] == pytest.approx(batches[0] / 3, rel=0.15)
+
+
+@pytest.mark.parametrize("sync", ["preduce", "adpsgd", "d_psgd", "hetpipe"])
+def test_pipelines_that_leave_and_come_back_do_less(sync: str) -> None:
+    """Two of four are away for two thirds of the time."""
+    words = f"{OF_BOTH} 200 --pipeline {'hetpipe' if sync == 'hetpipe' else 'dp'} --sync {sync} --hetero"
+    away = "+".join(f"away:pipeline={pipeline},stays={{stays}},lasts=0.6" for pipeline in (2, 3))
+    there, leaving = (predicted(f"{words} {away.format(stays=stays)}", grid(1, 4)) for stays in (1e9, 0.3))
+    assert there.samples_per_s == pytest.approx(predicted(f"{words} 0", grid(1, 4)).samples_per_s, rel=0.05)
+    assert 0.35 < leaving.samples_per_s / there.samples_per_s < 0.85
+    done = [worker.batches for worker in leaving.workers]
+    assert max(done[2:]) < 0.7 * min(done[:2])
+    if sync == "d_psgd":
+        assert done[:2] == [200, 200], "whoever gossips keeps to its share of the data"
+    else:
+        assert sum(done) >= 4 * 200, "what was lost is done again"
+
+
+def test_the_last_pipeline_is_known_by_its_name() -> None:
+    by_name, by_number = (
+        predicted(f"{OF_BOTH} 9 --hetero slow:pipeline={p},factor=3", grid(1, 4)) for p in ("last", 3)
+    )
+    assert by_name == by_number
+
+
+def test_a_job_that_would_end_with_a_pipeline_is_not_predicted() -> None:
+    with pytest.raises(UserError, match="with --sync allreduce the job then ends; choose another synchroniser"):
+        predicted(f"{OF_BOTH} 9 --hetero spot", grid(1, 4))
+
+
+@pytest.mark.parametrize("sync", ["allreduce", "preduce"])
+def test_a_predicted_run_leaves_the_trace_that_a_real_one_does(
+    sync: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = f"{OF_BOTH} 30 --placement 2x2 --sync {sync} --hetero slow:pipeline=1,factor=3 --trace {tmp_path}"
+    assert main(["simulate", "--json", "--", "train_resnet.py", *words.split()]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert main(["trace", str(tmp_path)]) == 0
+    said = capsys.readouterr().out
+    (bubble,) = (float(line.split()[-1].rstrip("%")) / 100 for line in said.splitlines() if line.startswith("bubble  "))
+    assert bubble == pytest.approx(found["makespan_bubble"], abs=0.02)
+    assert re.search(r"pipeline 1 stage 0: own ms per micro-batch +90.00\n", said) and "pipeline 1 as fast" in said
+
+
+# --- links
+
+
+def two_hosts(stages: int = 1) -> Placement:
+    return Placement("two", tuple((rcpu("w0", stage), rcpu("w1", stage)) for stage in range(stages)))
+
+
+@pytest.mark.parametrize("sync", ["allreduce", "preduce", "local_sgd"])
+def test_a_slow_link_carries_no_more_than_it_can(sync: str) -> None:
+    """10 MB of weights over 12.5 MB/s; either way both replicas send all of them for a mean of two."""
+    words = f"--emulate 10,20,10 --batch-size 8 --momentum 0 --max-steps 8 --pipeline dp --sync {sync}"
+    slow, quick = (predicted(f"{words} --bandwidth {rate}", two_hosts()) for rate in ("100Mbit", "100Gbit"))
+    over = {(source, to): nbytes for source, to, nbytes in slow.links}
+    averages = 2 if sync == "local_sgd" else 8
+    assert over["w0", "w1"] == pytest.approx(over["w1", "w0"], rel=0.01)
+    assert over["w0", "w1"] >= averages * 10e6
+    assert slow.seconds >= averages * 0.8 and quick.seconds < 0.35
+
+
+def test_activations_of_limited_links_hold_up_the_pipeline(tmp_path: Path) -> None:
+    """--hetero link: a message of 1 MB in each direction takes 0.1 s, and they follow each other."""
+    profile = written(tmp_path, output_bytes=1_000_000)
+    words = "--model resnet18 --batch-size 8 --max-steps 10 --partition 5,5 --hetero link:stage=0,bandwidth=10MB"
+    found = predicted(words, grid(2, 1), profile=profile)
+    assert found.seconds == pytest.approx(10 * 0.1 + 0.1, rel=0.15)
+
+
+# --- profiles
+
+
+def written(folder: Path, *, output_bytes: int = 1000, update_s: float = 0.0, **more: Any) -> Path:
+    """A profile of resnet18 by hand: 1 ms forward and 2 ms backward a block."""
+    model = make_model("resnet18", num_classes=10, stem="cifar", image_size=32)
+    costs = tuple(
+        BlockCost(block.name, 0.001, 0.002, output_bytes, 4000, 5000, update_s=update_s) for block in model.blocks
+    )
+    path = folder / "profile.json"
+    save_profile(path, Profile(Conditions(model.name, 8, "3x32x32", "cpu", "float32"), costs, **more))
+    return path
+
+
+def test_a_command_is_predicted_by_a_profile_that_was_written_by_hand(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    link = LinkCost("w0", "w1", (1, 1_000_000), (0.001, 0.101))
+    profile = written(tmp_path, links=(link,))
+    options = "--placement 2x2 --pipeline 1f1b --batch-size 32 --max-steps 5"
+    command = ["--", "python3", "train_resnet.py", *options.split()]
+    assert main(["simulate", "--profile", str(profile), "--json", *command]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert found["updates"] == 5 and len(found["workers"]) == 4
+    assert found["samples_per_s"] == pytest.approx(64 / (0.03 / 2 * 5), rel=0.03), "two stages, four micro-batches"
+    assert main(["simulate", "--profile", str(profile), *command]) == 0
+    text = capsys.readouterr().out
+    assert "bubble of the makespan 20." in text and "localhost:cpu3" in text
+
+
+@pytest.mark.parametrize(
+    ("words", "workers", "update_s", "batch_ms"),
+    [
+        ("--pipeline gpipe", 1, 0.004, 4 * 30 + 40),
+        ("--pipeline gpipe --accumulate 2", 1, 0.004, 4 * 30 + 20),
+        ("--pipeline interleaved", 1, 0.004, 4 * 30 + 40),
+        ("--pipeline gpipe", 2, 0.004, 5 * 15 + 20),
+        ("--pipeline gpipe --recompute", 2, 0.0, 5 * (15 + 5)),
+        ("--pipeline 1f1b --recompute", 1, 0.0, 4 * 30),  # one micro-batch in flight: nothing is run again
+    ],
+)
+def test_updates_and_forwards_that_are_run_again_take_their_time(
+    tmp_path: Path, words: str, workers: int, update_s: float, batch_ms: int
+) -> None:
+    profile = written(tmp_path, update_s=update_s)
+    found = predicted(f"{words} --batch-size 32 --max-steps 5 --partition balanced", grid(workers, 1), profile=profile)
+    assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("words", "pipelines", "slower"),
+    [("", 1, 1.0), ("", 2, 1 + 0.1 * 0.564), ("", 8, 1 + 0.1 * 1.424), ("--sync adpsgd", 8, 1.0)],
+)
+def test_who_waits_for_unsteady_cores_goes_at_the_pace_of_the_slowest(
+    tmp_path: Path, words: str, pipelines: int, slower: float
+) -> None:
+    """The largest of 2 normal numbers is 0.564 standard deviations above the mean, of 8 it is 1.424."""
+
+    def speed(spread: float) -> float:
+        profile = written(tmp_path, cores=SharedCores(spread, 1e15))
+        return predicted(f"{words} --batch-size 8 --max-steps 200", grid(1, pipelines), profile=profile).samples_per_s
+
+    assert speed(0.0) / speed(0.1) == pytest.approx(slower, abs=0.012)
+
+
+@pytest.mark.parametrize(("pipelines", "reducing_ms"), [(1, 0), (2, 10), (4, 15)])
+def test_cores_that_add_up_gradients_do_not_compute_meanwhile(tmp_path: Path, pipelines: int, reducing_ms: int) -> None:
+    """Of 40 kB each of n replicas sends 2 (n - 1) / n, at 4 MB/s."""
+    profile = written(tmp_path, cores=SharedCores(0.0, 4e6))
+    found = predicted("--batch-size 8 --max-steps 5", grid(1, pipelines), profile=profile)
+    assert found.seconds / 5 == pytest.approx((30 + reducing_ms) / 1e3, rel=0.01)
+
+
+def test_replicas_exchange_a_tied_parameter_once() -> None:
+    blocks = [BlockCost(name, 1.0, 1.0, 8, 1000) for name in ("embeddings", "head")]
+    costs = StageCosts(
+        blocks=blocks, counts=(1, 1), seconds={}, input_bytes=8, tied=(TiedSize("embeddings", "head", 900),)
+    )
+    assert costs.parameter_bytes == (1000, 100)
+    assert (costs.link_bytes(workers=1), costs.link_bytes(workers=2)) == ({}, {(0, 1): 900})
+
+
+def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[str]) -> None:
+    command = ["--", "train_resnet.py", *OF_BOTH.split(), "4", "--placement", "1x4", "--pipeline", "dp"]
+    assert main(["simulate", "-w", "4", *command]) == 0
+    assert main(["simulate", "-w", "2", *command]) == 2
+    assert "needs 4 workers on localhost, which has 2; give -w 4" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "complaint"),
+    [
+        ("train_resnet.py --placement 2x2", "how long does a micro-batch take"),
+        (
+            "train_resnet.py --placement 2x2 --batch-size 16 --profile FILE",
+            "8 samples in a micro-batch, and this run has 16",
+        ),
+        ("train_resnet.py --placement 2x2 --batch-size 8 --model resnet50 --profile FILE", "is of resnet18"),
+        ("other.py --placement 2x2", "knows the options of train_resnet.py"),
+        ("true", "nothing to simulate"),
+    ],
+)
+def test_what_cannot_be_predicted_is_said_in_one_line(
+    words: str, complaint: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["simulate", "--", *words.replace("FILE", str(written(tmp_path))).split()]) == 2
+    error = capsys.readouterr().err
+    assert complaint in error and error.count("\n") == 1
+
+
+def test_pipedream_holds_a_version_of_the_weights_for_every_batch_in_flight() -> None:
+    """S - s of them on stage s, and a gradient; what it keeps of a micro-batch is little here."""
+    found = predicted(f"{OF_BOTH} 8", grid(4, 1))
+    assert [round(worker.memory_bytes / 1e6) for worker in found.workers] == [5, 4, 3, 2]
+
+
+@pytest.mark.parametrize(("optimizer", "copies"), [("sgd", 2), ("adagrad", 3), ("rmsprop", 3), ("adamw", 4)])
+def test_what_an_optimiser_keeps_of_each_weight_is_in_the_memory(optimizer: str, copies: int) -> None:
+    """Besides the weights and a gradient; the sum of squares of Adagrad and RMSProp needs no momentum."""
+    found = predicted(f"{OF_BOTH} 8 --optimizer {optimizer}", grid(1, 1))
+    assert [round(worker.memory_bytes / 1e6) for worker in found.workers] == [copies]
+
+
+def test_momenta_that_are_averaged_too_take_their_time_on_the_link() -> None:
+    words = f"{OF_BOTH} 8 --sync local_sgd --emulate 10,20,100 --optimizer adamw"
+    alone, both = (predicted(f"{words} --sync-momentum {how}", grid(1, 2)).samples_per_s for how in ("keep", "average"))
+    assert both < 0.9 * alone
+
+
+# --- synchronisers
+
+
+@pytest.mark.parametrize("sync", SYNCHRONISERS)
+def test_every_synchroniser_is_predicted_by_its_own_code(sync: str) -> None:
+    """Nobody is faster than devices that always compute, or as slow as if they took turns; all batches are done."""
+    schedule = "hetpipe" if sync == "hetpipe" else "pipedream"
+    found = predicted(f"{OF_BOTH} 6 --sync {sync} --pipeline {schedule}", grid(2, 3))
+    assert 3 * 8 / STEP_S / 2 < found.samples_per_s < 3 * 8 / STEP_S
+    assert sum(worker.batches for worker in found.workers if worker.stage == 0) == 3 * 6
+
+
+def test_a_star_s_middle_waits_for_its_neighbours_only() -> None:
+    assert predicted(f"{OF_BOTH} 6 --sync d_psgd --topology star", grid(1, 4)).samples_per_s > 4 * 8 / STEP_S / 2
+
+
+@pytest.mark.parametrize("sync", ["ef_sgd", "dgc", "powersgd", "local_ef_sign_sgd"])
+def test_what_one_replica_works_out_for_all_takes_as_long_as_if_each_did(sync: str) -> None:
+    settings = settings_of("train_resnet.py", f"{OF_BOTH} 5 --sync {sync} --pipeline pipedream --accumulate 2".split())
+    placement = grid(2, 4)
+    job = job_of(settings, placement, emulated_costs(settings, placement), pace=partial(pace_of, settings, None))
+    shared, alone = (forecast(replace(job, alike=alike), placement, memory_bytes=(0, 0)) for alike in (True, False))
+    assert job.alike and shared == alone
+
+
+class OneByOne(TimedRun):
+    """Every question and every answer is an event and goes through a session, as in the search for faults."""
+
+    coordinator_class, client_class = VirtualCoordinator, VirtualClient
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.003])
+@pytest.mark.parametrize("sync", ["preduce", "local_sgd", "hetpipe"])
+def test_questions_that_travel_together_take_as_long_as_one_by_one(sync: str, delay_s: float) -> None:
+    words = f"{OF_BOTH} 12 --sync {sync} --hetero slow:pipeline=1,factor=1.7"
+    settings, layout = settings_of("train_resnet.py", words.split()), grid(2, 10)
+    job = job_of(settings, layout, emulated_costs(settings, layout), pace=partial(pace_of, settings, None))
+    together, alone = (kind(replace(job, delay_s=delay_s)).run() for kind in (TimedRun, OneByOne))
+    assert not together.unfinished() and together.engine.count < alone.engine.count
+    assert together.engine.now == pytest.approx(alone.engine.now, rel=1e-9)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--sync allreduce --pipeline 1f1b --clip-grad-norm 1",
+        "--sync preduce",
+        "--sync preduce --pipeline interleaved --hetero link:stage=0,bandwidth=100Mbit",
+        "--sync local_sgd --local-steps 3",
+        "--sync ef_sgd",
+    ],
+)
+def test_workers_that_run_ahead_do_everything_at_the_time_at_which_they_else_would(words: str) -> None:
+    """On two hosts whose link all pipelines share, and at paces with which no two things happen at once."""
+    settings = settings_of("train_resnet.py", f"{OF_BOTH} 12 --bandwidth 1Gbit {words}".split())
+    layout = Placement(
+        "across", tuple(tuple(rcpu(f"w{stage % 2}", 5 * stage + n) for n in range(5)) for stage in range(3))
+    )
+    job = job_of(settings, layout, emulated_costs(settings, layout), pace=partial(pace_of, settings, None))
+    cores = dict.fromkeys(layout.hosts, SharedCores(0.2, 1e9))
+    job = replace(job, cores=cores, activation_bytes=(200_000,) * len(job.activation_bytes))
+
+    def lived(*, ahead: bool) -> tuple[int, list[float]]:
+        run = TimedRun(job)
+        assert run.engine.lets_run_ahead
+        run.engine.lets_run_ahead = ahead
+        assert not run.run().unfinished()
+        return run.engine.count, [each for one in run.timed_workers for each in (one.last, one.waited_s, one.batches)]
+
+    (fewer, times), (events, expected) = lived(ahead=True), lived(ahead=False)
+    assert times == pytest.approx(expected, rel=1e-9) and fewer < events
+
+
+def test_more_machines_like_these_are_faster_as_far_as_their_links_allow(tmp_path: Path) -> None:
+    settings = settings_of("train_resnet.py", ["--emulate", "10,20,1", "--batch-size", "8"])
+    said: list[str] = []
+
+    def speed(settings: Settings, placement: Placement) -> float:
+        return predict(settings, placement, profile=None).samples_per_s
+
+    found = growth(settings, grid(2, 1), speed, names=["allreduce", "adpsgd", "gossip"], most=8, say=said.append)
+    assert [count for count, _ in found["adpsgd"]] == [1, 4, 8]
+    for curve in found.values():
+        assert all(1.5 * slow < quick <= 4.01 * slow for (_, slow), (_, quick) in pairwise(curve))
+    assert len(said) == 1 and said[0].startswith("without gossip: --sync gossip")
+    draw_growth(tmp_path / "growth.png", found, title="")
+    assert (tmp_path / "growth.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_script_without_a_profile_has_a_remedy() -> None:
+    with pytest.raises(UserError, match="or --emulate FORWARD_MS,BACKWARD_MS"):
+        predicted("--max-steps 3", grid(1, 2))
+
+
+def test_errors_against_real_runs_are_summed_up() -> None:
+    path = Path(__file__).resolve().parents[3] / "bench" / "simulate.py"
+    spec = importlib.util.spec_from_file_location("bench_simulate", path)
+    assert spec is not None and spec.loader is not None
+    bench = sys.modules["bench_simulate"] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(bench)
+    table = bench.markdown([bench.Pair("a", 102.0, 100.0), bench.Pair("b", 96.0, 100.0)])
+    assert "| `b` | 96.0 | 100.0 | -4.0% |" in table
+    assert table.endswith("mean error 3.0%, nine of ten below 4.0%, worst 4.0%")
+    rounds = bench.markdown([bench.Pair("a", *both) for both in ((100.0, 80.0), (90.0, 100.0), (102.0, 110.0))])
+    assert "| `a` | 100.0 (90.0 to 102.0) | 100.0 (80.0 to 110.0) | +0.0% |" in rounds
+    assert rounds.endswith("single runs: mean error 14.1%, nine of ten below 25.0%, worst 25.0%")

@@ -1,0 +1,73 @@
+"""A program that is written once for many workers: each gets what would have been written for it alone."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+
+import pytest
+
+from pipeline.core.actions import Action, render
+from pipeline.schedules.orders import SCHEDULES, Program
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import program
+from pipeline.simulation.perf.program_cache import SharedProgram
+from pipeline.stage.executor import LOOK_AHEAD
+
+SHAPES = (
+    Shape(stages=3, mixing=1),
+    Shape(stages=3, microbatches=2, accumulate=2, replicas=2, norm=True),
+    Shape(stages=6, stages_per_worker=2, microbatches=4, replicas=2),
+    Shape(stages=3, microbatches=2, tie=(0, 2), mixing=2, mixed=1),
+)
+
+
+class Asked:
+    """A feed that notes how far the program had come when it was asked."""
+
+    def __init__(self, numbers: range) -> None:
+        self.numbers, self.done = numbers, 0
+        self.asked: dict[int, int] = {}
+
+    def __iter__(self) -> Iterator[int]:
+        for at, number in enumerate((*self.numbers, None)):
+            self.asked.setdefault(at, self.done)
+            if number is not None:
+                yield number
+
+
+def carried_out(program_of: Program, feed: Asked) -> tuple[str, dict[int, int]]:
+    actions = []
+    for action in program_of:
+        actions.append(action)
+        feed.done += 1
+    return render(actions), feed.asked
+
+
+def read_ahead(actions: Program, ahead: int) -> Program:
+    """As an executor does."""
+    known: deque[Action] = deque()
+    for action in actions:
+        known.append(action)
+        if len(known) > ahead:
+            yield known.popleft()
+    yield from known
+
+
+@pytest.mark.parametrize("ahead", [0, 1, LOOK_AHEAD])
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.parametrize("name", ["pipedream", "1f1b", "gpipe"])
+def test_a_shared_program_is_the_one_that_each_would_have_written(shape: Shape, name: str, ahead: int) -> None:
+    """Action for action, and it asks for the next micro-batch at the same moment, whoever came further before."""
+    first = 4 * shape.microbatches * shape.accumulate
+    for worker in range(shape.workers):
+
+        def write(feed: Iterable[int], worker: int = worker) -> Program:
+            return program(SCHEDULES[name], shape, worker, feed)
+
+        shared = SharedProgram(write, first)
+        for batches in (3, 8, 0, 5, 8, 9):
+            numbers = range(first, first + batches * shape.microbatches)
+            ours, alone = Asked(numbers), Asked(numbers)
+            expected = carried_out(read_ahead(write(alone), ahead), alone)
+            assert carried_out(shared.play(ours, ahead=ahead), ours) == expected

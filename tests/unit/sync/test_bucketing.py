@@ -1,0 +1,68 @@
+"""--compress-together: several parameters as one, for every synchroniser that compresses them one by one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Size
+
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.sync.compression.error_feedback import WithFeedback
+from pipeline.sync.compression.per_parameter import ByParameter, buckets
+from pipeline.sync.compression.sign import ScaledSign
+from pipeline.sync.protocol import Part
+from pipeline.sync.registry import BUCKETING, SYNCHRONISERS
+from tests.helpers.threaded_jobs import train_here
+from tests.integration.test_jobs import final
+
+PARTS = (Part("weight", Size((2, 3)), 0), Part("bias", Size((3,)), 16))
+PLACES = [0, 1, 2, 3, 4, 5, 16, 17, 18]
+COMPRESSORS = {"dgc": "top-k:0.1", "ecd_psgd": "qsgd:8"}
+
+
+def test_a_bucket_is_its_parameters_and_nothing_that_lies_between_them() -> None:
+    numbers, x = torch.arange(9.0) - 3, torch.zeros(32)
+    x[PLACES] = numbers
+    padded, dense = WithFeedback(ScaledSign(), x, buckets(PARTS, least=99)), WithFeedback(ScaledSign(), numbers)
+    for _ in range(3):
+        sent, wanted = padded.encode(x), dense.encode(numbers)
+        assert all(map(torch.equal, sent, wanted))
+        for wide, narrow in ((padded.decode(sent, x), dense.decode(wanted, numbers)), (padded.error(), dense.error())):
+            assert wide is not None and narrow is not None
+            assert torch.equal(wide[PLACES], narrow) and wide.count_nonzero() == narrow.count_nonzero()
+
+
+def test_what_is_not_finite_in_a_bucket_is_named_by_its_parameter() -> None:
+    x = torch.zeros(32)
+    x[17] = torch.nan
+    with pytest.raises(UserError, match=r"^1 of 3 numbers of bias's"):
+        ByParameter(ScaledSign(), x, buckets(PARTS, least=99)).encode(x)
+
+
+@pytest.mark.parametrize("name", list(BUCKETING))
+def test_a_run_in_buckets_is_another_one_and_is_gone_on_with_bit_for_bit(tmp_path: Path, name: str) -> None:
+    options: dict[str, Any] = {"sync": name, "compressor": COMPRESSORS.get(name), "task": {"train_size": 160}}
+    options |= {"pipelines": 2, "epochs": 1, "validate_every": 0, "checkpoint_every": 5}
+
+    def ended(run: str, **more: Any) -> list[torch.Tensor]:
+        train_here(tmp_path / run, checkpoint=str(tmp_path / run / "ck"), **options, **more)
+        return [tensor for _, tensor in sorted(final(tmp_path / run / "ck").items())]
+
+    whole, middle = ended("whole", compress_together=10_000), str(tmp_path / "whole" / "ck" / "step-00000005")
+    assert all(map(torch.equal, whole, ended("resumed", compress_together=10_000, resume=middle)))
+    assert not all(map(torch.equal, whole, ended("apart", resume=middle)))
+
+
+@pytest.mark.parametrize("name", [name for name in SYNCHRONISERS if name not in BUCKETING])
+def test_all_others_refuse_it(name: str) -> None:
+    with pytest.raises(UserError, match=r"^--compress-together needs --sync ef_sgd\|ef21\|\S+$"):
+        Settings(sync=name, compress_together=100)
+
+
+def test_a_bucket_has_no_rank() -> None:
+    with pytest.raises(UserError, match="no rows and columns; leave one of them out"):
+        Settings(sync="ef_sgd", compressor="low-rank:2", compress_together=100)

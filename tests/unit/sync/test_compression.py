@@ -1,0 +1,344 @@
+"""Compressors: what they send is as small as they say, and whoever decodes it has the same bits."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import settings as budget
+from hypothesis import strategies as st
+from torch import Size, Tensor
+
+from pipeline.core.peers import Group
+from pipeline.core.stateless_rng import draw
+from pipeline.errors import Fenced, GroupBroken, UserError
+from pipeline.models import make_model
+from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.p2p.packing import pack, unpack
+from pipeline.replicas.reducer import DialogueReducer
+from pipeline.settings import Settings
+from pipeline.stage.build import make_stage
+from pipeline.stage.executor import NoMixer
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.stage.stage import Stage, StageOptions
+from pipeline.sync import make_synchroniser
+from pipeline.sync.comm_ops import Dialogue, Exchange, Locate, Payload, Standing
+from pipeline.sync.compression import make_compressor
+from pipeline.sync.compression.per_parameter import ByParameter
+from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.compression.registry import COMPRESSORS
+from pipeline.sync.gradient.allreduce import AllReduce
+from pipeline.sync.gradient.ef_sgd import ERROR, EfSgd
+from pipeline.sync.protocol import Part, begin_anew
+from tests.conftest import thorough
+from tests.helpers.faulty_jobs import same_bits, tiny_job
+from tests.helpers.sync_harness import Replicas
+from tests.integration.test_elastic import summary
+from tests.integration.test_jobs import heturun
+from tests.unit.replicas.test_mixer import Room, contacts
+from tests.unit.train.test_stateful import stage_of
+
+
+def named(name: str) -> Compressor:
+    return make_compressor(name, Settings())
+
+
+NAMES = (*COMPRESSORS, "top-k:0.3")
+BIASED = tuple(name for name in NAMES if named(name).biased)
+
+
+def vector(size: int, *seed: int) -> Tensor:
+    return torch.randn(size, generator=torch.Generator().manual_seed(draw(*seed)))
+
+
+def vector_like(shape: Size, *seed: int) -> Tensor:
+    return vector(shape.numel(), *seed).view(shape)
+
+
+def round_trip(compressor: Compressor, x: Tensor) -> tuple[Payload, Tensor]:
+    payload, _ = compressor.encode(x, compressor.init(x))
+    return payload, compressor.decode(payload, x)
+
+
+def nbytes(payload: Payload) -> int:
+    return sum(tensor.nbytes for tensor in payload)
+
+
+# what they make of a vector
+
+
+def test_what_comes_back() -> None:
+    x = torch.tensor([3.0, -1.0, 0.0, -4.0, 2.0, 0.0, 1.0, 1.0, 6.0])
+    expected = {
+        "none": x.tolist(),
+        "bf16": x.tolist(),
+        "sign": [2.0, -2.0, 2.0, -2.0, 2.0, 2.0, 2.0, 2.0, 2.0],
+        "top-k:0.2": [0.0, 0.0, 0.0, -4.0, 0.0, 0.0, 0.0, 0.0, 6.0],
+    }
+    assert {name: round_trip(named(name), x)[1].tolist() for name in expected} == expected
+
+
+@pytest.mark.parametrize("name", [name for name in BIASED if name != "qsgd-biased"])  # which does so on average
+@given(size=st.integers(0, 300), seed=st.integers(0, 99))
+@budget(deadline=None, max_examples=30)
+def test_a_compressor_never_takes_away_from_x_more_than_there_is(name: str, size: int, seed: int) -> None:
+    """|C(x) - x|^2 <= |x|^2, without which an error memory would grow for ever."""
+    x = vector(size, seed)
+    before = x.clone()
+    came = round_trip(named(name), x)[1]
+    assert torch.equal(x, before) and came.shape == x.shape and came.dtype == x.dtype
+    assert float((came - x).square().sum()) <= float(x.square().sum()) * (1 + 1e-5)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+@pytest.mark.parametrize("name", NAMES)
+def test_a_receiver_has_the_bits_of_the_sender(name: str, dtype: torch.dtype) -> None:
+    parts = (
+        Part("a", Size((5, 7)), 0),
+        Part("none", Size((0,)), 48),
+        Part("b", Size(()), 48),
+        Part("c", Size((9,)), 64),
+    )
+    x = torch.zeros(80, dtype=dtype)
+    for part in parts:
+        x[part.start : part.start + part.shape.numel()] = vector(part.shape.numel(), part.start).to(dtype)
+    sender, receiver = ByParameter(named(name), x, parts), ByParameter(named(name), torch.zeros_like(x), parts)
+    payload = sender.encode(x)
+    wire = torch.frombuffer(bytearray(b"".join(bytes(piece) for piece in pack(payload))), dtype=torch.uint8)
+    assert torch.equal(receiver.decode(unpack(wire), x), sender.decode(payload, x))
+    assert not sender.decode(payload, x)[35:48].any(), "between parameters is nothing"
+
+
+def test_every_parameter_has_a_scale_of_its_own_and_few_bytes_are_added() -> None:
+    parts = tuple(Part(str(i), Size((8,)), 16 * i) for i in range(100))
+    x = torch.cat([torch.full((16,), float(i)) for i in range(100)])
+    coder = ByParameter(named("sign"), x, parts)
+    payload = coder.encode(x)
+    assert len(payload) == 2 and nbytes(payload) == 100 * (1 + 4)
+    assert coder.decode(payload, x)[::16].tolist() == list(range(100))
+
+
+def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
+    parts = (Part("conv.weight", Size((2, 2)), 0), Part("conv.bias", Size((2,)), 4))
+    coder = ByParameter(named("sign"), torch.zeros(6), parts)
+    for bad in float("nan"), float("inf"):
+        with pytest.raises(UserError, match=r"^1 of 2 numbers of conv.bias's gradient are not finite"):
+            coder.encode(torch.tensor([1.0, 1.0, 1.0, 1.0, 1.0, bad]))
+    assert coder.encode(torch.full((6,), 3e38)), "large numbers are finite, whatever their sum"
+
+
+# by name
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"compressor": "sign"}, "--compressor needs --sync ef_sgd"),
+        ({"sync": "preduce", "compressor": "sign"}, "--compressor needs --sync ef_sgd"),
+        ({"sync": "ef_sgd", "compressor": "sing"}, "--compressor sing: choose from none, .*; did you mean sign?"),
+        ({"sync": "ef_sgd", "compressor": "sign:3"}, "--compressor sign:3: sign has no number; give sign"),
+        ({"sync": "ef_sgd", "compressor": "top-k:x"}, "--compressor top-k:x: 'x' is not a number; give one as in"),
+        ({"sync": "ef_sgd", "compressor": "top-k:"}, "--compressor top-k:: '' is not a number; give one as in"),
+        ({"sync": "ef_sgd", "compressor": "top-k:2"}, "--compressor top-k:2: expected the part that is sent, above 0"),
+        ({"sync": "ef_sgd", "compressor": "top-k:nan"}, "--compressor top-k:nan: expected the part that is sent"),
+    ],
+)
+def test_a_mistake_is_one_line(options: dict[str, str], words: str) -> None:
+    with pytest.raises(UserError, match=f"^{words.replace('?', '[?]')}"):
+        make_synchroniser(Settings(**options))  # type: ignore[arg-type]
+
+
+def test_a_compressor_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("mine.py").write_text(
+        "from pipeline.sync.compression.cast import BFloat16 as Mine\ndef nothing(): return {}\n"
+    )
+    assert round_trip(named("mine.py:Mine"), torch.ones(4))[0][0].dtype == torch.bfloat16
+    assert Settings(sync="ef_sgd", compressor="mine.py:Mine").compressor == "mine.py:Mine"
+    with pytest.raises(UserError, match=r"^--compressor mine.py:nothing gives \{\}, which cannot encode"):
+        named("mine.py:nothing")
+
+
+# error feedback
+
+
+def paper(start: np.ndarray[Any, Any], gradients: Any, steps: int, rate: float) -> np.ndarray[Any, Any]:
+    """Algorithm 2 with the scaled sign, each worker with an error of its own: p = rate g + e; e = p - C(p)."""
+    x, errors = start.copy(), np.zeros((3, len(start)))
+    for step in range(1, steps + 1):
+        p = rate * np.stack([gradients(worker, x, step) for worker in range(3)]) + errors
+        sent = np.abs(p).mean(axis=1, keepdims=True) * np.where(p >= 0, 1.0, -1.0)
+        x, errors = x - sent.mean(axis=0), p - sent
+    return x
+
+
+def test_error_feedback_is_the_papers_recurrence() -> None:
+    def gradient(worker: int, x: Any, step: int) -> Any:
+        chance = np.random.default_rng((worker, step))
+        a, b = chance.standard_normal((8, 6)), chance.standard_normal(8)
+        return a.T @ (a @ x - b) / 8
+
+    start, rate = np.linspace(-1, 1, 6), 0.05
+    x = torch.from_numpy(start)
+    syncs = [make_synchroniser(Settings(sync="ef_sgd")) for _ in range(3)]
+    replicas = Replicas([x] * 3)
+    for step in range(1, 51):
+        gradients = [torch.from_numpy(gradient(worker, x.numpy(), step)) for worker in range(3)]
+        combined = replicas.combine(syncs, gradients, step)
+        assert all(torch.equal(each, combined[0]) for each in combined)
+        x = x - rate * combined[0]
+    expected = torch.from_numpy(paper(start, gradient, 50, rate))
+    torch.testing.assert_close(x, expected, rtol=0, atol=1e-6)  # scales travel as float32
+    assert float((x - torch.from_numpy(start)).norm()) > 0.1
+
+
+@pytest.mark.parametrize("name", BIASED)
+def test_what_is_left_out_comes_later(name: str) -> None:
+    """All that was combined, and the mean of the memories, is the sum of the mean gradients."""
+    syncs, replicas = [EfSgd(named(name)) for _ in range(3)], Replicas([torch.zeros(40)] * 3)
+    given, used = torch.zeros(40), torch.zeros(40)
+    for step in range(1, 20):
+        gradients = [vector(40, worker, step) for worker in range(3)]
+        given += torch.stack(gradients).mean(0)
+        used += replicas.combine(syncs, gradients, step)[0]
+    memories = torch.stack([sync.state()[ERROR] for sync in syncs]).mean(0)
+    torch.testing.assert_close(used + memories, given, rtol=0, atol=1e-4)
+
+
+def test_what_is_right_on_average_has_no_memory() -> None:
+    """QSGD: what chance has added once is not taken away later."""
+    syncs, replicas = [EfSgd(named("qsgd:4"), seed=5) for _ in range(2)], Replicas([torch.zeros(40)] * 2)
+    gradient, total = vector(40, 1), torch.zeros(40)
+    for step in range(1, 401):
+        combined = replicas.combine(syncs, [gradient, gradient], step)
+        assert torch.equal(combined[0], combined[1])
+        total += combined[0]
+    assert not syncs[0].state() and not syncs[0].remembers
+    torch.testing.assert_close(total / 400, gradient, rtol=0, atol=0.2)
+
+
+def test_parameters_that_are_compressed_together_share_a_size() -> None:
+    parts = tuple(Part(str(i), Size((8,)), 8 * i) for i in range(10))
+    for together, sizes in ((0, 10), (20, 4), (1000, 1)):
+        sync = make_synchroniser(Settings(sync="ef_sgd", compress_together=together))
+        sync.begin(torch.zeros(80), parts)
+        talk = sync.combine(vector(80), 1, Group(0, (0, 1)))
+        next(talk)
+        request = talk.send(Standing(0, 0, (0, 1)))
+        assert isinstance(request, Exchange) and request.payloads[1][1].numel() == sizes
+
+
+def test_a_lost_member_leaves_the_others_with_their_own_gradients_and_memories() -> None:
+    syncs, replicas = [EfSgd(named("sign")) for _ in range(3)], Replicas([torch.zeros(9)] * 3)
+    gradients = [vector(9, worker) for worker in range(3)]
+    replicas.combine(syncs, gradients, 1)
+    before = [sync.state()[ERROR].clone() for sync in syncs]
+    replicas.lost = (2,)
+    assert all(map(torch.equal, replicas.combine(syncs, gradients, 2), gradients))
+    assert all(torch.equal(sync.state()[ERROR], old) for sync, old in zip(syncs, before, strict=True))
+
+
+def test_whoever_is_alone_sends_nothing_and_leaves_nothing_out() -> None:
+    sync = EfSgd(named("sign"))
+    sync.load_state({ERROR: torch.tensor([1.0, 2.0])})
+    assert Replicas([torch.zeros(2)]).combine([sync], [torch.tensor([0.5, 0.5])], 1)[0].tolist() == [1.5, 2.5]
+    assert not sync.state()
+
+
+# in a stage
+
+
+def channels_last() -> Stage:
+    """ResNet-20, whose kernels do not lie in memory as their shapes are written."""
+    sgd, options = make_optimizer("sgd", learning_rate=0.1), StageOptions(channels_last=True)
+    model = make_model("resnet20", num_classes=5)
+    return make_stage(model, (len(model.blocks),), 0, sgd, seed=0, criterion=None, options=options)
+
+
+@pytest.mark.parametrize("make", [stage_of, channels_last])
+def test_gradients_lie_as_the_weights_do(make: Callable[[], Stage]) -> None:
+    """Parameters are padded: a synchroniser that was told where they lie finds their gradients there.
+
+    And fused optimisers go over the memory of both side by side, whatever the strides are: with others than its weight
+    a gradient moves the wrong numbers, and the training goes on, badly.
+    """
+    stage = make()
+    vector, seen = StageVector(stage), []
+
+    class Doubled(AllReduce):
+        def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+            seen.append(gradient)
+            return gradient * 2
+            yield
+
+    own = {slot.name: vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)}
+    stage.weights.gradients[:] = [None, *list(own.values())[1:]]
+    DialogueReducer(stage.weights, vector, Doubled(), contacts(Room(1), 0), NoMixer()).finish()
+    first, *others = stage.weights.gradients
+    assert first is not None and not first.any()
+    for (name, given_), came in zip(list(own.items())[1:], others, strict=True):
+        assert came is not None and torch.equal(came, given_ * 2)
+        assert came.stride() == stage.weights.value(name).stride()
+        assert torch.equal(vector.parameters(seen[0])[name], given_)
+
+
+@pytest.mark.parametrize("error", [GroupBroken(1), Fenced("silent")])
+def test_who_loses_the_others_goes_on_with_normalisers_and_gradients_of_its_own(error: Exception) -> None:
+    """The other stages of its pipeline wait for what it computes."""
+    stage, counts = stage_of(), (torch.tensor(3.0), torch.tensor(5.0))
+    own = [vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)]
+    stage.weights.gradients[:] = own
+    reducer = DialogueReducer(stage.weights, StageVector(stage), AllReduce(), contacts(Room(2), 0, error), NoMixer())
+    assert reducer.share(counts) == counts
+    reducer.finish()
+    assert all(map(torch.equal, stage.weights.gradients, own))  # type: ignore[arg-type]
+
+
+def test_one_that_resumes_keeps_its_memory_and_hears_of_the_parameters() -> None:
+    stage, sync = stage_of(), EfSgd(named("sign"))
+    vector = StageVector(stage)
+    sync.load_state({ERROR: vector.read()})
+    begin_anew(sync, vector.look(), vector.parts, Standing(0, 0, (0, 1)))
+    assert torch.equal(sync.state()[ERROR], vector.read())
+    talk = sync.combine(vector.read(), 1, Group(0, (0, 1)))
+    assert isinstance(next(talk), Locate)
+    request = talk.send(Standing(0, 0, (0, 1)))
+    assert isinstance(request, Exchange)
+    assert request.payloads[1][1].numel() == len(stage.weights.slots), "a scale for each"
+
+
+# a job
+
+
+@thorough
+def test_a_job_outlives_a_pipeline_that_is_killed_and_comes_back(tmp_path: Path) -> None:
+    with tiny_job(tmp_path, stages=2, pipelines=2, restarts=1, epoch_s=10.0, sync="ef_sgd") as job:
+        job.wait_for_updates(5, within_s=120)
+        killed = job.kill(1, stage=1)
+        job.wait_for("joined", 2, pipeline=1, after=killed, within_s=120)
+        job.wait_for_updates(5, after=killed, within_s=120)
+        assert job.finish(within_s=120) == 0, job.text()
+        same_bits(job)
+
+
+def test_replicas_of_a_job_stay_equal_send_less_and_go_on_from_a_checkpoint(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 160}, "batch_size": 4, "sync": "ef_sgd", "consensus_every": 1}
+    options |= {"launcher": "threads", "pipeline": "dp", "microbatches": None}
+    kept = {"compressor": "sign", "checkpoint": str(tmp_path / "kept")}
+    heturun(tmp_path / "whole", "local_1x2", compressor="none", epochs=1, **options)
+    heturun(tmp_path / "small", "local_1x2", epochs=1, **kept, **options)
+    said = heturun(tmp_path / "resumed", "local_1x2", epochs=2, resume="", **kept, **options)
+    (resumed,) = (line for line in said.splitlines() if ", with weights" in line)
+    assert resumed.endswith("the synchroniser's error_memory"), "all is taken"
+    mixing = {name: summary(tmp_path / name)["ranks"][0]["mixing"] for name in ("whole", "small", "resumed")}
+    assert [each["groups_of_2"] for each in mixing.values()] == [20, 20, 20]
+    assert mixing["small"]["mixed_bytes"] < mixing["whole"]["mixed_bytes"] / 4
+    for name in mixing:
+        events = [json.loads(line) for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()]
+        assert {event["distance"] for event in events if event["event"] == "consensus"} == {0.0}

@@ -1,0 +1,161 @@
+"""Deep Gradient Compression: few numbers are sent, all arrive in the end, and momentum acts once."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Size, Tensor
+
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.sync import make_synchroniser
+from pipeline.sync.compression.sparsification import TopK
+from pipeline.sync.gradient.dgc import COLLECTED, LAST, MOMENTUM, Dgc, sent_after
+from pipeline.sync.protocol import Part
+from tests.conftest import thorough
+from tests.helpers.sync_harness import Replicas
+from tests.integration.test_elastic import summary
+from tests.integration.test_jobs import heturun
+from tests.unit.sync.test_compression import vector
+
+PARTS = (Part("weight", Size((5, 4)), 0), Part("bias", Size((10,)), 32))
+SIZE, M, KEPT = 48, 0.9, 0.1
+
+
+def replicas_of(count: int, **options: Any) -> tuple[list[Dgc], Replicas]:
+    syncs = [Dgc(TopK(KEPT), momentum=M, **options) for _ in range(count)]
+    for sync in syncs:
+        sync.begin(torch.zeros(SIZE), PARTS)
+    return syncs, Replicas([torch.zeros(SIZE)] * count)
+
+
+def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
+    """Of a least-squares problem that every worker draws anew; nothing between the parameters."""
+    a, b = vector(8 * SIZE, worker, step).view(8, SIZE).double(), vector(8, worker, step, 1).double()
+    g = a.T @ (a @ x - b) / 8
+    g[20:32], g[42:] = 0, 0
+    return g
+
+
+def papers(
+    steps: int, rate: float, *, warm: bool = False, norm: float = np.inf, nesterov: bool = False, masks: bool = True
+) -> Any:
+    """Momentum correction, local accumulation, and momentum factor masking, as in the paper's algorithm 4.
+
+    warm: 75 % are left out in the first ten steps, 93.75 % would be more than in the end. norm: of all, for clipping.
+    """
+    x, u, v = np.zeros(SIZE), np.zeros((3, SIZE)), np.zeros((3, SIZE))
+    for step in range(1, steps + 1):
+        sent, kept = np.zeros((3, SIZE)), 0.25 if warm and step <= 10 else KEPT
+        for worker in range(3):
+            g = gradient_of(torch.from_numpy(x), worker, step).numpy()
+            g = g * min(1.0, norm / np.sqrt(3) / np.linalg.norm(g))
+            u[worker] = M * u[worker] + g
+            v[worker] += M * u[worker] + g if nesterov else u[worker]
+            for _, shape, start in PARTS:
+                count = shape.numel()
+                for place in start + np.argsort(-np.abs(v[worker, start : start + count]))[: round(kept * count)]:
+                    sent[worker, place] = v[worker, place]
+                    u[worker, place], v[worker, place] = 0 if masks else u[worker, place], 0
+        x = x - rate * sent.mean(0)
+    return x
+
+
+@pytest.mark.parametrize(
+    ("options", "of_paper"),
+    [
+        ({}, {}),
+        ({"warm_up": 10}, {"warm": True}),
+        ({"clip": 4.0}, {"norm": 4.0}),
+        ({"nesterov": True},) * 2,
+        ({"masks": False},) * 2,
+    ],
+    ids=["plain", "warm-up", "clipped", "nesterov", "unmasked"],
+)
+def test_it_is_the_papers_recurrence_though_the_optimiser_has_a_momentum(
+    options: dict[str, Any], of_paper: dict[str, Any]
+) -> None:
+    (syncs, replicas), rate = replicas_of(3, **options), 0.01
+    x = torch.zeros(SIZE, dtype=torch.float64)
+    optimizer = torch.optim.SGD([x], lr=rate, momentum=M, nesterov="nesterov" in options)
+    for step in range(1, 51):
+        combined = replicas.combine(syncs, [gradient_of(x, worker, step) for worker in range(3)], step)
+        assert all(torch.equal(each, combined[0]) for each in combined)
+        x.grad = combined[0]
+        optimizer.step()
+    torch.testing.assert_close(x, torch.from_numpy(papers(50, rate, **of_paper)), rtol=0, atol=1e-9)
+    assert float(x.norm()) > 0.1
+    assert not of_paper or np.abs(papers(50, rate, **of_paper) - papers(50, rate)).max() > 1e-4, "it does something"
+
+
+def test_the_warm_up_leaves_out_what_the_paper_does() -> None:
+    dropped = [100 * (1 - sent_after(epoch, 0.001, warm_up=4)) for epoch in range(6)]
+    assert dropped == pytest.approx([75, 93.75, 98.4375, 99.609375, 99.9, 99.9])
+
+
+def test_whoever_is_alone_has_sgd_with_momentum() -> None:
+    syncs, replicas = replicas_of(1)
+    x, plain = torch.zeros(SIZE, dtype=torch.float64), torch.zeros(SIZE, dtype=torch.float64)
+    ours, theirs = (torch.optim.SGD([each], lr=0.01, momentum=M) for each in (x, plain))
+    for step in range(1, 20):
+        (x.grad,), plain.grad = replicas.combine(syncs, [gradient_of(x, 0, step)], step), gradient_of(plain, 0, step)
+        ours.step()
+        theirs.step()
+    torch.testing.assert_close(x, plain, rtol=0, atol=1e-9)
+
+
+def test_what_a_lost_member_keeps_from_the_others_is_sent_later() -> None:
+    """Everything that went into v is there, or was sent; meanwhile the optimiser comes to rest."""
+    syncs, replicas = replicas_of(3)
+    gradients = [vector(SIZE, worker) for worker in range(3)]
+    first = replicas.combine(syncs, gradients, 1)[0]
+    before = [sync.state() for sync in syncs]
+    replicas.lost = (2,)
+    assert all(torch.equal(each, -M * first) for each in replicas.combine(syncs, gradients, 2))
+    for sync, old, g in zip(syncs, before, gradients, strict=True):
+        now = sync.state()
+        assert torch.equal(now[COLLECTED], old[COLLECTED] + (M * old[MOMENTUM] + g)) and not now[LAST].any()
+
+
+def test_it_goes_on_from_its_state_as_if_nothing_had_been() -> None:
+    (syncs, replicas), (later, _) = replicas_of(3), replicas_of(3)
+    for step in range(1, 4):
+        replicas.combine(syncs, [vector(SIZE, worker, step) for worker in range(3)], step)
+    for sync, other in zip(syncs, later, strict=True):
+        assert sync.state().keys() == sync.remembers
+        other.load_state(sync.state())
+    gradients = [vector(SIZE, worker, 4) for worker in range(3)]
+    assert torch.equal(replicas.combine(syncs, gradients, 4)[0], replicas.combine(later, gradients, 4)[0])
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"compressor": "sign"}, "--compressor sign with --sync dgc: .*; give top-k:PART or random-k:PART"),
+        ({"compressor": "random-k-unbiased"}, "--compressor random-k-unbiased with --sync dgc"),
+        ({"optimizer": "adamw"}, "--optimizer adamw with --sync dgc: it sends the momentum of sgd"),
+        ({"optimizer": "lbsgd", "warmup_strategy": "lars"}, "--warmup-strategy lars with --sync dgc"),
+        ({"clip_grad_norm": 1.0}, "--clip-grad-norm with --sync dgc"),
+    ],
+)
+def test_what_does_not_go_with_it_is_refused(options: dict[str, Any], words: str) -> None:
+    with pytest.raises(UserError, match=f"^{words}"):
+        make_synchroniser(Settings(sync="dgc", **options))
+
+
+@thorough
+def test_replicas_of_a_job_stay_equal_and_send_less(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 80}, "batch_size": 4, "epochs": 1, "consensus_every": 1}
+    options |= {"launcher": "threads", "pipeline": "dp", "microbatches": None}
+    heturun(tmp_path / "whole", "local_1x2", sync="ef_sgd", compressor="none", **options)
+    heturun(tmp_path / "small", "local_1x2", sync="dgc", **options)
+    mixing = {name: summary(tmp_path / name)["ranks"][0]["mixing"] for name in ("whole", "small")}
+    assert mixing["small"]["groups_of_2"] == 10
+    assert mixing["small"]["mixed_bytes"] < mixing["whole"]["mixed_bytes"] / 4
+    events = [json.loads(line) for line in (tmp_path / "small" / "metrics.jsonl").read_text().splitlines()]
+    assert {event["distance"] for event in events if event["event"] == "consensus"} == {0.0}

@@ -1,0 +1,269 @@
+"""Gossip: every algorithm is its paper's recurrence, keeps what it promises to keep, and outlives a neighbour."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from pipeline.core.topologies.topology import read_topology
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.sync import make_synchroniser
+from pipeline.sync.compression import make_compressor
+from pipeline.sync.decentralized.base import quality
+from pipeline.sync.decentralized.d_psgd import DPsgd
+from pipeline.sync.decentralized.neighbor_estimates import usual_stepsize
+from tests.helpers.reference_algorithms import (
+    COMPRESSORS,
+    RATE,
+    REPLICAS,
+    WEIGHTS,
+    Compressing,
+    Rows,
+    begun,
+    gradients,
+    ring,
+    start,
+)
+from tests.helpers.sync_harness import Replicas
+from tests.integration.test_elastic import summary
+from tests.integration.test_jobs import heturun
+
+STEPS = 50
+W = ring()
+
+
+# the papers' recurrences; where all begin, the first message is whole
+
+
+def d_psgd(compress: Compressing) -> Rows:
+    """Lian et al. 2017, section 4: adapt, then combine."""
+    x = start()
+    for step in range(1, STEPS + 1):
+        x = W @ (x - RATE * gradients(x, step))
+    return x
+
+
+def choco(compress: Compressing, stepsize: float = 0.4) -> Rows:
+    """Koloskova et al. 2019, algorithm 2, memory-efficient; here the exchange is over before the next gradient."""
+    x, public = start(), np.zeros_like(start())
+    for step in range(1, STEPS + 1):
+        x = x - RATE * gradients(x, step)
+        public = public + (x if step == 1 else compress(x - public))
+        x = x + stepsize * (W @ public - public)
+    return x
+
+
+Paper = Callable[[Compressing], Rows]
+PAPERS: dict[str, tuple[Paper, dict[str, Any]]] = {
+    "d_psgd": (d_psgd, {}),
+    "parallel_choco": (choco, {"consensus_stepsize": 0.4}),
+}
+CASES = [(name, None) for name in PAPERS if name == "d_psgd"] + [
+    (name, compressor) for name in PAPERS if name != "d_psgd" for compressor in COMPRESSORS
+]
+
+
+@pytest.mark.parametrize(("name", "compressor"), CASES)
+def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str | None) -> None:
+    paper, options = PAPERS[name]
+    ours = begun(sync=name, compressor=compressor, topology="ring", **options).go_on(range(1, STEPS + 1)).x
+    expected = paper(COMPRESSORS[compressor or "none"])
+    np.testing.assert_allclose(ours, expected, atol=1e-6)  # scales travel as float32
+    assert np.abs(expected - start()).max() > 0.1, "it has learnt something"
+
+
+@pytest.mark.parametrize("name", ["d_psgd", "sgp", "parallel_choco", "deep_squeeze", "dcd_psgd", "ecd_psgd"])
+def test_neighbours_may_exchange_after_some_steps_only(name: str) -> None:
+    """After each of the first three, then after every fourth; DCD and ECD mix what was there before the steps."""
+    options = {} if name in ("d_psgd", "sgp") else {"compressor": "none"}
+    ours = begun(sync=name, topology="ring", local_steps=4, initial_steps=3, **options).go_on(range(1, STEPS + 1)).x
+    x = mixed = start()
+    for step in range(1, STEPS + 1):
+        x = x - RATE * gradients(x, step)
+        if step <= 3 or step % 4 == 0:
+            late = name in ("dcd_psgd", "ecd_psgd") and step > 1  # the first message is their weights
+            x = W @ mixed + (x - mixed) if late else x if name in ("dcd_psgd", "ecd_psgd") else W @ x
+            mixed = x
+    np.testing.assert_allclose(ours, x, atol=1e-6)
+
+
+def test_choco_without_compression_is_d_psgd_with_old_gradients() -> None:
+    """x <- W x - lr d, d of that x: the exchange goes on beside the gradient."""
+    x = begun(sync="parallel_choco", compressor="none").go_on_alongside(range(1, STEPS)).x
+    expected = start()
+    for step in range(1, STEPS):
+        expected = W @ expected - RATE * gradients(expected, step)
+    np.testing.assert_allclose(x, expected, atol=1e-12)
+
+
+def test_d_psgd_on_the_complete_graph_is_all_reduce() -> None:
+    x = begun(sync="d_psgd", topology="complete").go_on(range(1, STEPS)).x
+    expected = start()
+    for step in range(1, STEPS):
+        expected = expected - RATE * gradients(expected, step).mean(0)
+    np.testing.assert_allclose(x, expected, atol=1e-12)
+    assert (x == x[0]).all()
+
+
+# what is kept, and how fast replicas agree
+
+
+def apart(replicas: int = REPLICAS, size: int = WEIGHTS) -> Rows:
+    return np.random.default_rng(3).standard_normal((replicas, size))
+
+
+def gossiped(x: Rows, rounds: int, **settings: Any) -> Rows:
+    """What replicas make of these weights that nobody trains."""
+    trained = begun(len(x), **settings)
+    trained.replicas.models = {n: torch.from_numpy(row.copy()) for n, row in enumerate(x)}
+    for step in range(1, rounds + 1):
+        trained.replicas.mix(trained.syncs, step, 0.0)
+    return trained.x
+
+
+@pytest.mark.parametrize("name", ["d_psgd", "parallel_choco"])
+def test_gossip_keeps_the_mean(name: str) -> None:
+    x = apart()
+    for topology in ("ring", "star", "hypercube"):
+        y = gossiped(x, 60, sync=name, topology=topology)
+        np.testing.assert_allclose(y.mean(0), x.mean(0), atol=1e-12)
+        assert np.ptp(y, axis=0).max() < 0.2 * np.ptp(x, axis=0).max()
+
+
+@pytest.mark.parametrize("topology", ["ring", "torus", "exponential", "star"])
+def test_exact_gossip_brings_replicas_together_by_the_second_eigenvalue(topology: str) -> None:
+    (matrix,) = read_topology(topology).of(REPLICAS)
+    whole = np.array([[row.get(other, 0.0) for other in range(REPLICAS)] for row in matrix])
+    second = np.sort(np.abs(np.linalg.eigvals(whole)))[-2]
+    distances = [
+        np.linalg.norm(y - y.mean(0))
+        for y in (gossiped(apart(), n, sync="d_psgd", topology=topology) for n in (20, 30))
+    ]
+    assert (distances[1] / distances[0]) ** 0.1 == pytest.approx(second, rel=0.05)
+
+
+@pytest.mark.parametrize("replicas", [5, 6, 7])
+def test_base_k_ends_in_the_mean_whatever_the_number_of_replicas(replicas: int) -> None:
+    rounds = len(read_topology("base-k").of(replicas))
+    x = apart(replicas)
+    np.testing.assert_allclose(
+        gossiped(x, rounds, sync="d_psgd", topology="base-k"), [x.mean(0)] * replicas, atol=1e-12
+    )
+
+
+@pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.46), ("top-k", 0.049)])
+def test_choco_agrees_with_the_step_size_that_suits_its_compressor(compressor: str, expected: float) -> None:
+    assert usual_stepsize(make_compressor(compressor, Settings())) == pytest.approx(expected, rel=0.1)
+    x = apart(size=400)
+    y = gossiped(x, 300, sync="parallel_choco", compressor=compressor)
+    assert np.linalg.norm(y - x.mean(0)) < 0.25 * np.linalg.norm(x - x.mean(0))
+
+
+# whoever is lost
+
+
+@pytest.mark.parametrize("name", ["d_psgd", "sgp", "parallel_choco"])
+def test_those_who_are_left_go_on_as_if_they_had_just_begun(name: str) -> None:
+    """The step in which a neighbour is lost leaves its neighbours as they are; then the ring is closed again."""
+    trained = begun(sync=name, topology="ring").go_on(range(1, 10))
+    before = dict(trained.replicas.models)
+    trained.replicas.lost = (3,)
+    for step in (10, 11):  # it takes a while until everybody knows
+        trained.replicas.mix(trained.syncs, step, RATE)
+        assert all(torch.equal(trained.replicas.models[near], before[near]) for near in (2, 4))
+    assert not torch.equal(trained.replicas.models[0], before[0]), "others know nothing of it"
+    trained.replicas.lost = ()
+    del trained.replicas.models[3]
+    left = Replicas([x.clone() for x in trained.replicas.models.values()])
+    fresh = [make_synchroniser(Settings(sync=name, topology="ring")) for _ in range(7)]
+    for step in range(12, 20):
+        trained.replicas.mix([sync for n, sync in enumerate(trained.syncs)], step, RATE)
+        left.mix(fresh, step, RATE)
+    for ours, theirs in zip(trained.replicas.models.values(), left.models.values(), strict=True):
+        assert torch.equal(ours, theirs)
+
+
+def test_what_goes_with_the_weights_is_mixed_as_it_is() -> None:
+    """Momentum or running statistics, if wanted, follow the weights."""
+    x = torch.from_numpy(apart(4, 6))
+    syncs = [make_synchroniser(Settings(sync="parallel_choco", compressor="sign")) for _ in x]
+    for sync in syncs:
+        sync.begin(x[0][:4])
+    replicas = Replicas(list(x))
+    for step in (1, 2):
+        replicas.mix(syncs, step)
+    rest = np.stack([model[4:].numpy() for model in replicas.models.values()])
+    np.testing.assert_allclose(rest, ring(4) @ ring(4) @ x[:, 4:].numpy())
+
+
+# what is said at the start
+
+
+def test_how_fast_replicas_agree_is_said() -> None:
+    said = {name: quality(read_topology(name).of(8)) for name in ("complete", "ring", "base-k", "binary-trees")}
+    assert said == {
+        "complete": "all agree after every step",
+        "ring": "spectral gap 0.195",
+        "base-k": "all agree after 3 steps",
+        "binary-trees": "spectral gap 0.304 in 2 steps",
+    }
+    assert DPsgd(read_topology("ring")).says(stages=2, pipelines=8) == "ring of 8: spectral gap 0.195"
+    assert DPsgd(read_topology("hypercube")).says(stages=2, pipelines=1) == ""
+
+
+@pytest.mark.parametrize(
+    ("sync", "topology", "words"),
+    [
+        (
+            "parallel_choco",
+            "one-peer-exponential",
+            "CHOCO-SGD needs a graph that stays the same and a graph whose edges go both ways; of 8 replicas there are "
+            "complete, ring, torus, star, chain, hypercube, random-regular",
+        ),
+        ("d_psgd", "torus:2", "torus has no number; give torus"),
+        ("d_psgd", "social", "there is none of 8 replicas; the nearest have 32"),
+    ],
+)
+def test_a_topology_that_does_not_fit_is_refused_in_one_line(sync: str, topology: str, words: str) -> None:
+    with pytest.raises(UserError) as error:
+        make_synchroniser(Settings(sync=sync, topology=topology)).says(1, 8)
+    assert str(error.value) == f"--topology {topology}: {words}"
+
+
+@pytest.mark.parametrize("compressor", ["random-k-unbiased:0.1", "qsgd:4"])
+def test_a_compressor_from_which_copies_would_run_away_is_refused(compressor: str) -> None:
+    for sync in ("parallel_choco", "beer"):
+        with pytest.raises(UserError, match=f"--compressor {compressor}: .* or qsgd-biased:4"):
+            make_synchroniser(Settings(sync=sync, compressor=compressor))
+
+
+# jobs
+
+
+def test_a_job_of_processes_gossips_in_a_ring(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 48}, "batch_size": 4, "pipeline": "dp", "microbatches": None}
+    options |= {"epochs": 1, "consensus_every": 1}
+    said = heturun(tmp_path / "ring", "local_1x4", launcher="threads", sync="d_psgd", topology="ring", **options)
+    assert "ring of 4: spectral gap 0.667" in said
+    said = heturun(tmp_path / "choco", "local_1x4", launcher="local", sync="parallel_choco", **options)
+    assert "ring of 4: spectral gap 0.667, consensus step size 0.46" in said
+    options |= {"launcher": "threads", "sync": "parallel_choco"}
+    said = heturun(tmp_path / "auto", "local_1x4", consensus_stepsize="auto", local_steps=2, **options)
+    assert "ring of 4: spectral gap 0.667, consensus step size to be found" in said
+    heturun(tmp_path / "led", "local_1x4", sync_momentum="quasi-global", momentum=0.9, **options)
+    sent = [summary(tmp_path / name)["ranks"][0]["mixing"]["mixed_bytes"] for name in ("ring", "choco")]
+    assert sent[1] < sent[0]
+    events = [json.loads(line) for line in (tmp_path / "ring" / "metrics.jsonl").read_text().splitlines()]
+    (told,) = [event for event in events if event["event"] == "sent"]
+    everybody = [rank["mixing"] for rank in summary(tmp_path / "ring")["ranks"]]
+    assert told["bytes"] == pytest.approx(sum(mixing["mixed_bytes"] for mixing in everybody), rel=0.01)
+    assert told["payload_bytes"] == pytest.approx(sum(mixing["payload_bytes"] for mixing in everybody), rel=0.01)
+    assert told["bytes_per_update"] == told["bytes"] / told["update"] > 0
+    assert (tmp_path / "ring" / "out" / "accuracy.png").exists()

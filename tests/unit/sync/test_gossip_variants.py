@@ -1,0 +1,207 @@
+"""Gossip by further papers: fifty steps are those of the paper, the mean is kept, and a lost neighbour is outlived."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from pipeline.core.peers import Group
+from pipeline.core.topologies.topology import Topology, read_topology
+from pipeline.settings import Settings
+from pipeline.sync import Synchroniser
+from pipeline.sync.comm_ops import Standing
+from pipeline.sync.compression import make_compressor
+from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.decentralized.base import Neighbours
+from pipeline.sync.decentralized.dcd_psgd import DcdPsgd
+from pipeline.sync.decentralized.deep_squeeze import DeepSqueeze, cautious_stepsize
+from pipeline.sync.decentralized.ecd_psgd import EcdPsgd
+from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, PublicCopies
+from pipeline.sync.registry import GOSSIPING
+from tests.helpers.reference_algorithms import (
+    COMPRESSORS,
+    RATE,
+    REPLICAS,
+    Compressing,
+    Rows,
+    Trained,
+    begun,
+    gradients,
+    ring,
+    start,
+)
+from tests.unit.sync import test_gossip
+from tests.unit.sync.test_gossip import apart, gossiped
+
+STEPS, STEPSIZE = 50, 0.3
+W = ring()
+
+
+def dcd_psgd(compress: Compressing) -> Rows:
+    """Tang et al. 2018, algorithm 1; where all begin, the first message is whole."""
+    x = start()
+    for step in range(1, STEPS + 1):
+        z = W @ x - RATE * gradients(x, step) - x
+        x = x + (z if step == 1 else compress(z))
+    return x
+
+
+def ecd_psgd(compress: Compressing) -> Rows:
+    """The same, algorithm 2, which begins after a first step that all know of."""
+    x = start() - RATE * gradients(start(), 1)
+    known = x
+    for t in range(1, STEPS):
+        before, x = x, W @ known - RATE * gradients(x, t + 1)
+        z = (1 - t / 2) * before + t / 2 * x
+        known = (1 - 2 / t) * known + 2 / t * compress(z)
+    return x
+
+
+def deep_squeeze(compress: Compressing) -> Rows:
+    """Tang et al. 2019, algorithm 1."""
+    x, error = start(), np.zeros_like(start())
+    for step in range(1, STEPS + 1):
+        x = x - RATE * gradients(x, step)
+        told = compress(x + error)
+        error = x + error - told
+        x = x + STEPSIZE * (W @ told - told)
+    return x
+
+
+Paper = Callable[[Compressing], Rows]
+Making = Callable[[Topology, Compressor], Synchroniser]
+PAPERS: dict[str, tuple[Paper, Making]] = {
+    "dcd_psgd": (dcd_psgd, DcdPsgd),
+    "ecd_psgd": (ecd_psgd, EcdPsgd),
+    "deep_squeeze": (deep_squeeze, partial(DeepSqueeze, stepsize=STEPSIZE)),
+}
+EXACT: dict[str, dict[str, Any]] = {**{name: {"compressor": "none"} for name in PAPERS}, "d2": {}}
+
+
+@pytest.mark.parametrize("compressor", COMPRESSORS)
+@pytest.mark.parametrize("name", PAPERS)
+def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str) -> None:
+    paper, make = PAPERS[name]
+    syncs = [make(read_topology("ring"), make_compressor(compressor, Settings())) for _ in range(REPLICAS)]
+    ours = Trained(syncs, begun().replicas).go_on(range(1, STEPS + 1)).x
+    expected = paper(COMPRESSORS[compressor])
+    np.testing.assert_allclose(ours, expected, atol=1e-6)  # scales travel as float32
+    assert np.abs(expected - start()).max() > 0.1, "it has learnt something"
+
+
+def test_fifty_steps_of_d2_are_those_of_the_paper() -> None:
+    """Tang et al. 2018, algorithm 1, as it stands there."""
+    ours = begun(sync="d2", topology="ring").go_on(range(1, STEPS + 1)).x
+    v = (np.eye(REPLICAS) + W) / 2
+    before, g_before = start(), gradients(start(), 1)
+    x = v @ (before - RATE * g_before)
+    for step in range(2, STEPS + 1):
+        g = gradients(x, step)
+        x, before, g_before = v @ (2 * x - before - RATE * g + RATE * g_before), x, g
+    np.testing.assert_allclose(ours, x, atol=1e-12)
+    assert np.abs(x - start()).max() > 0.1, "it has learnt something"
+
+
+@pytest.mark.parametrize("name", EXACT)
+def test_replicas_come_together_at_their_mean(name: str) -> None:
+    """Without compression: the mean would lack what that leaves out."""
+    x = apart()
+    for topology in ("ring", "star", "hypercube"):
+        y = gossiped(x, 100, sync=name, topology=topology, **EXACT[name])
+        np.testing.assert_allclose(y.mean(0), x.mean(0), atol=1e-12)
+        assert np.ptp(y, axis=0).max() < 0.2 * np.ptp(x, axis=0).max()
+
+
+@pytest.mark.parametrize("name", EXACT)
+def test_those_who_are_left_begin_afresh(name: str) -> None:
+    test_gossip.test_those_who_are_left_go_on_as_if_they_had_just_begun(name)
+
+
+@pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.01)])
+def test_errors_of_deep_squeeze_hardly_move_weights(compressor: str, expected: float) -> None:
+    """Replicas that agree, and are not trained, are shaken by what they misunderstand."""
+    made = make_compressor(compressor, Settings())
+    assert cautious_stepsize(made) == pytest.approx(expected, rel=0.1)
+    x = np.tile(apart(1, 400), (REPLICAS, 1)) + 0.001 * apart(REPLICAS, 400)
+    y = gossiped(x, 300, sync="deep_squeeze", compressor=compressor)
+    np.testing.assert_allclose(y.mean(0), x.mean(0), atol=1e-12)
+    assert np.linalg.norm(y - x) < 0.05 * np.linalg.norm(x)
+
+
+def test_d2_reaches_the_common_optimum_where_d_psgd_does_not() -> None:
+    """Replica i has the loss |x - b_i|^2 / 2, so that all together want the mean of b."""
+    b, distances = torch.from_numpy(apart()), {}
+    for name in ("d_psgd", "d2"):
+        trained = begun(sync=name, topology="ring")
+        for step in range(1, 301):
+            trained.replicas.models = {n: x - 0.1 * (x - b[n]) for n, x in trained.replicas.models.items()}
+            trained.replicas.mix(trained.syncs, step, 0.1)
+        distances[name] = np.abs(trained.x - b.mean(0).numpy()).max()
+    assert distances["d2"] < 1e-6 < 0.05 < distances["d_psgd"]
+
+
+def test_d2_does_not_repeat_its_roundings() -> None:
+    """The paper's form takes the mean hundreds of times as far away."""
+    x = (apart(1) + 0.01 * apart(4)).astype(np.float32)
+    np.testing.assert_allclose(gossiped(x, 1000, sync="d2").mean(0), x.mean(0), atol=1e-5)
+
+
+def test_once_in_a_thousand_steps_neighbours_of_ecd_psgd_know_each_other_exactly() -> None:
+    """So the next step, of replicas that are not trained, is that of exact gossip."""
+    trained = begun(4, sync="ecd_psgd", compressor="bf16")
+    trained.replicas.models = dict(enumerate(torch.from_numpy(apart(4))))
+    errors = {}
+    for step in range(1, FULL_EVERY + 3):
+        before = trained.x
+        trained.replicas.mix(trained.syncs, step, 0.0)
+        errors[step] = np.abs(trained.x - ring(4) @ before).max()
+    assert errors[FULL_EVERY + 2] < 1e-12 < errors[FULL_EVERY]
+
+
+def test_once_in_a_thousand_steps_copies_are_told_in_full_and_stay_what_they_were() -> None:
+    """Had they become the weights, replicas that CHOCO had brought together would come apart again."""
+    (matrix,), chance = read_topology("ring").of(3), torch.Generator().manual_seed(0)
+    copies = [PublicCopies(make_compressor("sign", Settings())) for _ in range(3)]
+    for step in range(FULL_EVERY + 1):
+        near = [Neighbours(Group(step, (0, 1, 2)), matrix, place, step, step) for place in range(3)]
+        x = torch.randn(3, 8, generator=chance)
+        known = [x[place] if step == 0 else each.own for place, each in enumerate(copies)]
+        told = {place: each.tell(x[place], near[place]) for place, each in enumerate(copies)}
+        for place, each in enumerate(copies):
+            each.hear({peer: payload for peer, payload in told.items() if peer != place}, near[place])
+    for place, each in enumerate(copies):
+        moved = each.own - known[place]
+        assert torch.allclose(moved.abs(), moved.abs().mean()), "by a sign, as in every other step"
+        others = {peer: other.own for peer, other in enumerate(copies) if peer != place}
+        assert torch.equal(each.heard, near[place].weighted(each.own, others.get)), "and sums of roundings are gone"
+
+
+@pytest.mark.parametrize("name", [name for name in GOSSIPING if name not in ("motef", "beer")])  # see test_motef
+def test_what_replicas_know_of_each_other_is_kept(tmp_path: Path, name: str) -> None:
+    """Where not all have theirs again, all begin afresh."""
+    options = {"sync": name}
+    if name in ("sgp", "osgp"):  # on a graph in which somebody gives more than others do
+        (tmp_path / "edges").write_text("\n".join(["0 > 2", *(f"{n} > {(n + 1) % REPLICAS}" for n in range(REPLICAS))]))
+        options["topology"] = str(tmp_path / "edges")
+    whole, stopped = begun(**options).go_on(range(1, 21)), begun(**options).go_on(range(1, 11))
+    resumed, forgetful, fresh = [begun(**options) for _ in range(3)]
+    for place, saver in enumerate(stopped.syncs):
+        assert {key.partition("-")[0] for key in saver.state()} == saver.remembers
+        for trained in (resumed, forgetful):
+            sync = trained.syncs[place]
+            sync.begin(stopped.replicas.models[place], (), Standing(0, place, tuple(range(REPLICAS))))
+            sync.load_state(saver.state())
+            sync.load_values(json.loads(json.dumps(saver.values())))
+        forgetful.syncs[place].load_values({})
+    for trained in (resumed, forgetful, fresh):
+        trained.replicas.models = dict(stopped.replicas.models)
+        trained.go_on(range(11, 21))
+    np.testing.assert_array_equal(resumed.x, whole.x)
+    np.testing.assert_array_equal(forgetful.x, fresh.x)

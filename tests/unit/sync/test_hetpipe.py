@@ -1,0 +1,290 @@
+"""HetPipe on a virtual clock, with real servers, coordinator and programs: how old weights may be, what they are."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from math import inf
+from typing import Any, ClassVar
+
+import pytest
+import torch
+from torch import Tensor
+
+from pipeline.core.stateless_rng import draw
+from pipeline.hetero.parse import parse_profile
+from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.job import JobRun, VirtualJob
+from pipeline.simulation.fuzz.hetpipe_staleness import most_lacking, random_pipelines
+from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.hetpipe import HetPipe, Waves
+from pipeline.sync.protocol import Dialogue
+from pipeline.sync.timing import Timing
+from tests.conftest import thorough
+
+MOST = 5  # pipelines
+
+
+class Counting(FewNumbers):
+    """Weights that count: number q is how many updates of pipeline q they contain.
+
+    seen: (pipeline, stage) -> what its weights were at each forward, in order.
+    """
+
+    seen: ClassVar[dict[tuple[int, int], list[Tensor]]]
+
+    def __init__(self, seed: int, stage: int, pipeline: int) -> None:
+        super().__init__(seed, stage, pipeline)
+        self.x, self._own = torch.zeros(MOST, dtype=torch.float64), (pipeline, stage)
+
+    def forward(self, microbatch: int, *more: Any, **rest: Any) -> Any:
+        self.seen[self._own].append(self.x.clone())
+        return super().forward(microbatch, *more, **rest)
+
+    def update(self, rate: float) -> None:
+        self.updates += 1
+        self.x = self.x.clone()
+        self.x[self._own[0]] += 1
+
+
+def staleness(
+    *,
+    stages: int,
+    pipelines: int,
+    length: int,
+    allowed: float,
+    hetero: str,
+    timing: Timing = "blocking",
+    seed: int = 0,
+    batches: int = 20,
+) -> list[float]:
+    """How many of the first p - 1 micro-batches of another pipeline, at the most, the weights of each forward p lack.
+
+    Of a pipeline that has done less nothing more can be wanted. Checks the own ones on the way.
+    """
+    Counting.seen = defaultdict(list)
+    job = VirtualJob(
+        sync=lambda: HetPipe(
+            ServedWeights(), length=length, staleness=allowed, mean=False, timing=timing, checks=seed % 2 == 1
+        ),
+        numbers=Counting,
+        stages=stages,
+        pipelines=pipelines,
+        servers=2,
+        samples=2 * batches * pipelines,
+        batch_size=2,
+        epochs=1,
+        hetero=parse_profile(hetero),
+        delay_s=0.002 * (seed % 3),
+        seed=seed,
+    )
+    run = JobRun(job).run()
+    assert not run.unfinished()
+    done = {place: worker.numbers.updates for place, worker in run.workers.items()}
+    waves, lacking = Waves(stages=stages, length=length, staleness=allowed), [0.0]
+    for (pipeline, stage), forwards in Counting.seen.items():
+        for before, x in enumerate(forwards):
+            assert before - x[pipeline] <= waves.local
+            others = [q for q in range(pipelines) if q != pipeline]
+            lacking += [min(before, done[q, stage]) - float(x[q]) for q in others]
+    final = [worker.numbers.x for worker in run.workers.values()]
+    counts = [float(done[q, 0]) for q in range(pipelines)]
+    assert all(x.tolist()[:pipelines] == counts for x in final), "all that was pushed was applied, and once"
+    return lacking
+
+
+@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in range(1, 16))])
+def test_no_forward_lacks_more_than_the_paper_allows(part: int) -> None:
+    """s_global = (D + 1) N + s_local - 1, over random shapes and speeds."""
+    for seed in range(part * 15, part * 15 + 15):
+        chance = iter(range(1000))
+
+        def pick(*choices: Any, seed: int = seed, chance: Any = chance) -> Any:
+            return choices[draw(seed, next(chance)) % len(choices)]
+
+        stages, allowed = pick(1, 2, 3), pick(0, 0, 1, 2, 4)
+        length = pick(stages, 1, 2, 5)
+        hetero = pick("0", "slow:pipeline=0,factor=5", "random:probability=0.3,seconds=0.02", "slow:stage=0,factor=2")
+        shape = {"stages": stages, "pipelines": pick(2, 3, 5), "length": length, "allowed": allowed}
+        found = staleness(**shape, hetero=hetero, timing=pick("blocking", "background"), seed=seed)
+        assert max(found) <= Waves(stages=stages, length=length, staleness=allowed).bound, seed
+
+
+def test_a_thousand_random_orders_keep_to_the_bound_and_most_reach_it() -> None:
+    """Without time, wires and losses, half of them with --overlap-sync; `make search` looks at a hundred thousand."""
+    jobs = [random_pipelines(seed) for seed in range(1000)]
+    left = [job.waves.bound - most_lacking(job) for job in jobs]
+    assert [seed for seed, less in enumerate(left) if less < 0] == []
+    assert left.count(0) > 500
+
+
+class Hasty(HetPipe):
+    """Takes the clock to be a wave further than it is."""
+
+    def renews(self, microbatch: int) -> bool:
+        must = super().renews(microbatch)
+        self._needs -= 1
+        return must and (self._contains is None or self._contains < self._needs)
+
+
+class Early(HetPipe):
+    """Takes the weights to have what is still on its way to them."""
+
+    def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
+        pulled = super()._pulled(x, weights, clock=clock)
+        self.adopted()
+        return pulled
+
+
+@pytest.mark.parametrize("wrong", [Hasty, Early])
+def test_a_pipeline_that_does_not_wait_long_enough_is_found(wrong: type[HetPipe]) -> None:
+    jobs = [random_pipelines(seed) for seed in range(100)]
+    assert any(most_lacking(job, wrong) > job.waves.bound for job in jobs)
+
+
+def test_what_servers_answer_counts_when_it_is_in_the_weights() -> None:
+    """With --overlap-sync that is later than when it comes."""
+    shape = {"stages": 2, "pipelines": 2, "length": 3, "allowed": 1}
+    assert max(staleness(**shape, hetero="0", timing="background", seed=1)) <= 6
+
+
+@pytest.mark.parametrize(
+    ("stages", "length", "allowed"), [(1, 1, 0), (1, 4, 1), (2, 2, 0), (2, 2, 1), (3, 3, 2), (2, 5, 4)]
+)
+def test_the_bound_is_reached(stages: int, length: int, allowed: int) -> None:
+    """By a fast pipeline beside a slow one."""
+    slow = "slow:pipeline=1,factor=4"
+    found = staleness(stages=stages, pipelines=2, length=length, allowed=allowed, hetero=slow, batches=60)
+    assert max(found) == Waves(stages=stages, length=length, staleness=allowed).bound
+
+
+@pytest.mark.parametrize(("allowed", "ideal_s"), [(1, 400 * 0.015 / 2), (inf, 400 * 0.003 / 1.2)])
+def test_a_slow_pipeline_sets_the_pace_unless_there_is_no_bound(allowed: float, ideal_s: float) -> None:
+    """Five times as slow: with a bound both do as many waves, but for those that the fast one may be ahead."""
+    job = VirtualJob(
+        sync=lambda: HetPipe(ServedWeights(), length=2, staleness=allowed),
+        pipelines=2,
+        samples=800,
+        batch_size=2,
+        epochs=1,
+        hetero=parse_profile("slow:pipeline=1,factor=5"),
+    )
+    assert JobRun(job).run().engine.now == pytest.approx(ideal_s, rel=0.05)
+
+
+class Forgetful(ServedWeights):
+    """Says nothing of any wave, as if none had come to the servers."""
+
+    def note(self, like: Tensor, segment: int, wave: int) -> Dialogue[None]:
+        return (yield from super().note(like, segment, min(wave, 0)))
+
+
+class Read(ServedWeights):
+    """Counts how often weights were asked for alone."""
+
+    times = 0
+
+    def read(self, like: Tensor) -> Dialogue[Tensor]:
+        type(self).times += 1
+        return super().read(like)
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_pipelines_of_one_speed_pull_once_a_wave(stages: int) -> None:
+    """With the answer to their push, which has what the next forward needs."""
+    Read.times, waves = 0, 50
+    job = VirtualJob(
+        sync=lambda: HetPipe(Read()), stages=stages, pipelines=4, samples=8 * waves * stages, epochs=1, delay_s=0.0005
+    )
+    assert not JobRun(job).run().unfinished()
+    assert Read.times < 0.1 * 4 * stages * waves
+
+
+def test_a_clock_that_is_ahead_of_the_servers_is_noticed() -> None:
+    job = VirtualJob(sync=lambda: HetPipe(Forgetful(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
+    with pytest.raises(RuntimeError, match="the clock says 1, and servers have 0 waves of pipeline"):
+        JobRun(job).run()
+
+
+NOTHING = (torch.zeros(2, dtype=torch.float64),) * 2
+Memory = tuple[Tensor, Tensor]  # what an optimiser remembers, (2,) each
+Rule = Callable[[Tensor, Tensor, Memory, int], tuple[Tensor, Memory]]
+
+
+def momentum(x: Tensor, g: Tensor, memory: Memory, step: int) -> tuple[Tensor, Memory]:
+    m = 0.9 * memory[0] + g
+    return x - 0.01 * m, (m, m)
+
+
+def adamw(x: Tensor, g: Tensor, memory: Memory, step: int) -> tuple[Tensor, Memory]:
+    m, v = 0.9 * memory[0] + 0.1 * g, 0.999 * memory[1] + 0.001 * g * g
+    adapted = m / (1 - 0.9**step) / ((v / (1 - 0.999**step)).sqrt() + 1e-8)
+    return x - 0.01 * (adapted + 0.1 * x), (m, v)
+
+
+class Quadratic(FewNumbers):
+    """SGD with momentum on a quadratic of its own for every pipeline, from the weights that the forward had."""
+
+    rule: ClassVar[Rule] = staticmethod(momentum)
+
+    def __init__(self, seed: int, stage: int, pipeline: int) -> None:
+        super().__init__(seed, stage, pipeline)
+        self.x, self._pipeline = torch.ones(2, dtype=torch.float64), pipeline
+        self._kept: dict[int, Tensor] = {}
+        self._memory = NOTHING
+
+    def forward(self, microbatch: int, *more: Any, **rest: Any) -> Any:
+        self._kept[microbatch] = self.x
+        return super().forward(microbatch, *more, **rest)
+
+    def backward(self, microbatch: int, *more: Any, **rest: Any) -> Any:
+        self._gradient = gradient(self._kept.pop(microbatch), self._pipeline)
+        return super().backward(microbatch, *more, **rest)
+
+    def update(self, rate: float) -> None:
+        self.updates += 1
+        self.x, self._memory = self.rule(self.x, self._gradient, self._memory, self.updates)
+
+
+class Adaptive(Quadratic):
+    rule = staticmethod(adamw)
+
+
+def gradient(x: Tensor, pipeline: int) -> Tensor:
+    return torch.tensor([1.0, 3.0], dtype=torch.float64) * (x - pipeline)
+
+
+def final_weights(job: dict[str, Any], numbers: type[Quadratic] = Quadratic, **sync: Any) -> Tensor:
+    made = VirtualJob(sync=lambda: HetPipe(ServedWeights(), **sync), numbers=numbers, batch_size=2, epochs=1, **job)
+    found: Tensor = JobRun(made).run().workers[0, 0].numbers.x
+    return found
+
+
+@pytest.mark.parametrize("numbers", [Quadratic, Adaptive])
+@pytest.mark.parametrize("mean", [True, False])
+def test_waves_are_the_papers_recurrence(mean: bool, numbers: type[Quadratic]) -> None:
+    """One stage, D = 0: w(c + 1) = w(c) + sum over pipelines of the N updates that each makes from w(c)."""
+    w, memories = torch.ones(2, dtype=torch.float64), [NOTHING] * 3
+    for wave in range(5):
+        updates = []
+        for pipeline in range(3):
+            x = w
+            for step in range(4 * wave + 1, 4 * wave + 5):
+                x, memories[pipeline] = numbers.rule(x, gradient(x, pipeline), memories[pipeline], step)
+            updates.append(x - w)
+        w = w + sum(updates, torch.zeros(2, dtype=torch.float64)) / (3 if mean else 1)
+    found = final_weights({"pipelines": 3, "samples": 120}, numbers, length=4, staleness=0, mean=mean)
+    torch.testing.assert_close(found, w, rtol=1e-12, atol=0)
+
+
+@pytest.mark.parametrize("allowed", [0, 1, inf])
+@pytest.mark.parametrize("stages", [1, 2, 3])
+def test_one_pipeline_is_pipedream(stages: int, allowed: float) -> None:
+    """The first stage of S takes each gradient at weights that are S - 1 updates old."""
+    history, memory = [torch.ones(2, dtype=torch.float64)], NOTHING
+    for update in range(50):
+        old = history[max(0, update - (stages - 1))]
+        x, memory = momentum(history[-1], gradient(old, 0), memory, update + 1)
+        history.append(x)
+    found = final_weights({"pipelines": 1, "stages": stages, "samples": 100}, staleness=allowed)
+    torch.testing.assert_close(found, history[-1], rtol=1e-12, atol=0)

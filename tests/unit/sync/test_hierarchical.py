@@ -1,0 +1,164 @@
+"""Teams: replicas that average gradients before every update are what one replica is with all their samples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from math import inf
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+import torch
+from torch import Tensor
+
+from pipeline.coordination.state.work_queue import Shares
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.job import Fate, JobRun
+from pipeline.simulation.fuzz.jobs import Case
+from pipeline.sync import make_synchroniser
+from tests.conftest import thorough
+from tests.helpers.faulty_jobs import tiny_job
+from tests.helpers.sync_harness import Replicas
+from tests.integration.test_jobs import assert_close, final, heturun
+
+TEAMS, WEIGHTS, STEPS, RATE = 4, 40, 12, 0.1
+HOW: dict[str, dict[str, Any]] = {
+    "d_psgd": {},
+    "parallel_choco": {"compressor": "sign"},
+    "parallel_choco_v": {"compressor": "random-k:0.25"},
+    "local_sgd": {"local_steps": 3},
+    "ef_sgd": {"compressor": "qsgd:4"},
+    "dgc": {"compressor": "top-k:0.1", "momentum": 0.0},
+}
+
+
+def gradient(team: int, x: Tensor, step: int) -> Tensor:
+    """Of a team's whole batch, which has an optimum of its own."""
+    noise = torch.randn(WEIGHTS, generator=torch.Generator().manual_seed(100 * step + team), dtype=torch.float64)
+    return x - team + 0.1 * noise
+
+
+def trained(size: int, **settings: Any) -> list[Tensor]:
+    """The weights of all replicas, whose gradients differ in a team and have that of the team as their mean."""
+    syncs = [make_synchroniser(Settings(team=size, **settings)) for _ in range(TEAMS * size)]
+    x = torch.linspace(-1, 1, WEIGHTS, dtype=torch.float64)
+    for sync in syncs:
+        sync.begin(x)
+    replicas = Replicas([x.clone() for _ in syncs])
+    for step in range(1, STEPS + 1):
+        parts = [
+            gradient(n // size, x, step) + (n % size - (size - 1) / 2) * torch.arange(WEIGHTS)
+            for n, x in replicas.models.items()
+        ]
+        combined = replicas.combine(syncs, parts, step) if "gradients" in syncs[0].acts_on else parts
+        replicas.models = {n: x - RATE * combined[n] for n, x in replicas.models.items()}
+        if "parameters" in syncs[0].acts_on:
+            replicas.mix(syncs, step, RATE)
+    return list(replicas.models.values())
+
+
+@pytest.mark.parametrize("name", HOW)
+def test_a_team_is_one_replica_with_all_its_samples(name: str) -> None:
+    alone = trained(1, sync=name, **HOW[name])
+    for size in (2, 3):
+        together = trained(size, sync=name, **HOW[name])
+        for n, x in enumerate(together):
+            assert torch.equal(x, together[n - n % size]), "mates agree bit for bit"
+            torch.testing.assert_close(x, alone[n // size], rtol=0, atol=1e-5)
+
+
+def test_what_is_said_at_the_start_is_of_teams() -> None:
+    said = make_synchroniser(Settings(sync="d_psgd", team=2)).says(1, 8)
+    assert said == "4 teams of 2, ring of 4: spectral gap 0.667"
+
+
+def test_where_mates_may_be_apart_there_are_no_teams() -> None:
+    for name in ("preduce", "adpsgd", "dist_sync"):
+        with pytest.raises(UserError, match=f"--team 2 with --sync {name}: mates have to make the same steps; choose"):
+            make_synchroniser(Settings(sync=name, team=2))
+
+
+def test_mates_get_the_same_batches_to_do_a_part_of() -> None:
+    shares = Shares(4, even=True, team=2)
+    shares.begin(0, 10, 13)
+    assert [[shares.ask(pipeline, k, 0.0) for k in range(3 - pipeline // 2)] for pipeline in range(4)] == [
+        [10, 12, None],
+        [10, 12, None],
+        [11, None],
+        [11, None],
+    ]
+
+
+def test_a_job_of_teams_equals_one_of_single_workers(tmp_path: Path) -> None:
+    """The second has twice the batch; each team, and each worker there, has samples of its own."""
+    options: dict[str, Any] = {
+        "task": {"train_size": 44},
+        "pipeline": "dp",
+        "microbatches": None,
+        "launcher": "threads",
+    }
+    options |= {"sync": "parallel_choco", "compressor": "none", "partition_data": "dirichlet:0.5"}
+    for name, layout, different in (
+        ("teams", "local_1x4", {"team": 2, "batch_size": 4}),
+        ("single", "local_1x2", {"batch_size": 8}),
+    ):
+        heturun(tmp_path / name, layout, checkpoint=str(tmp_path / name / "ck"), **different, **options)
+    teams, single = (
+        {part: x for part, x in final(tmp_path / name / "ck").items() if part.startswith("model.")}
+        for name in ("teams", "single")
+    )
+    assert_close(teams, single, 1e-5)
+
+
+class Remembering(FewNumbers):
+    """What the weights were before every update."""
+
+    def __init__(self, *place: int) -> None:
+        super().__init__(*place)
+        self.before: list[list[float]] = []
+
+    def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
+        self.before.append(self.x.tolist())
+        return super().joined(parts)
+
+
+@pytest.mark.parametrize("name", ["d-psgd", "ef-sgd"])
+def test_a_team_is_lost_and_comes_back_as_one(name: str) -> None:
+    """One of pipelines 2 and 3 is killed in the first epoch and started again; in the second they are mates again."""
+    case = Case.of(
+        seed=1, sync=name, pipelines=6, team=2, samples=240, epochs=3, fates=(Fate(0.02, "killed", 3, 0, 0.01),)
+    )
+    run = JobRun(replace(case.job, numbers=Remembering)).run()
+    assert not run.unfinished() and {worker.ended for worker in run.workers.values()} == {"finished"}
+    assert run.workers[0, 0].assembly.lost == [2, 3] and run.workers[3, 0].incarnation == 1
+    assert all(run.done[ticket] for ticket in range(run.segments.tickets(2)[1]))
+    for first in (0, 2, 4):
+        mates = [cast(Remembering, run.workers[pipeline, 0].numbers).before for pipeline in (first, first + 1)]
+        since = min(map(len, mates))
+        assert since > 20 and mates[0][-since:] == mates[1][-since:]
+
+
+def test_who_is_left_of_a_team_waits_for_its_mate_until_the_others_have_finished() -> None:
+    case = Case.of(
+        seed=1, sync="choco", pipelines=6, team=2, samples=240, epochs=2, fates=(Fate(0.02, "killed", 2, 0, inf),)
+    )
+    run = JobRun(case.job).run()
+    assert {pipeline: run.workers[pipeline, 0].ended for pipeline in range(6) if pipeline != 2} == {
+        **dict.fromkeys((0, 1, 4, 5), "finished"),
+        3: "the job was over",
+    }
+
+
+@thorough
+def test_a_team_of_processes_comes_back_when_its_lost_member_is_started_again(tmp_path: Path) -> None:
+    with tiny_job(tmp_path, pipelines=4, restarts=1, epoch_s=120.0, sync="d_psgd", team=2) as job:
+        job.wait_for_updates(5, within_s=90)
+        killed = job.kill(3)
+        for pipeline in (2, 3):
+            joined, *_ = job.wait_for("joined", pipeline=pipeline, after=killed, within_s=90)
+            job.wait_for("update", pipeline=pipeline, after=joined.time, within_s=90)
+        assert "pipeline 2 was declared lost: pipeline 3 of its team was" in job.text()
+        assert "pipeline 2 is live again" in job.text() and job.process.poll() is None

@@ -1,0 +1,88 @@
+"""MoTEF and BEER: fifty steps are those of the paper, and replicas with other data reach the optimum of all."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+from pipeline.errors import UserError
+from tests.helpers.reference_algorithms import (
+    COMPRESSORS,
+    RATE,
+    REPLICAS,
+    Compressing,
+    Rows,
+    Trained,
+    begun,
+    gradients,
+    ring,
+    start,
+)
+from tests.unit.sync.test_gossip import apart
+
+STEPS, GAMMA = 50, 0.3
+W = ring()
+
+
+def of_the_paper(compress: Compressing, follow: float) -> Rows:
+    """Islamov et al. 2025, algorithm 1; where all begin, the first messages are whole."""
+    x = start()
+    m = v = k = follow * gradients(x, 1)
+    h = x = x - RATE * v
+    for step in range(2, STEPS + 1):
+        before, m = m, (1 - follow) * m + follow * gradients(x, step)
+        v = v + GAMMA * (W @ k - k) + m - before
+        x = x - RATE * v + GAMMA * (W @ h - h)
+        h, k = h + compress(x - h), k + compress(v - k)
+    return x
+
+
+def train(trained: Trained, steps: range, rate: float, *, noise: bool = True) -> Trained:
+    """As a job does: gradients are combined, the optimiser makes its update, weights are mixed."""
+    for step in steps:
+        found = torch.from_numpy(gradients(trained.x, step if noise else 1))
+        moves = trained.replicas.combine(trained.syncs, list(found), step)
+        trained.replicas.models = {n: x - rate * moves[n] for n, x in trained.replicas.models.items()}
+        trained.replicas.mix(trained.syncs, step, rate)
+    return trained
+
+
+@pytest.mark.parametrize("compressor", COMPRESSORS)
+@pytest.mark.parametrize(("name", "follow"), [("motef", 0.1), ("beer", 1.0)])
+def test_fifty_steps_are_those_of_the_paper(name: str, follow: float, compressor: str) -> None:
+    ours = train(begun(sync=name, compressor=compressor, consensus_stepsize=GAMMA), range(1, STEPS + 1), RATE).x
+    np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS[compressor], follow), atol=1e-5)
+    assert np.abs(ours - start()).max() > 0.1, "it has learnt something"
+
+
+def test_lambda_is_the_papers() -> None:
+    trained = begun(sync="motef", compressor="sign", consensus_stepsize=GAMMA, motef_lambda=0.02)
+    ours = train(trained, range(1, STEPS + 1), RATE).x
+    np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS["sign"], 0.02), atol=1e-5)
+    with pytest.raises(UserError, match=r"^--motef-lambda 1\.5: expected a number above 0 and up to 1"):
+        begun(sync="motef", motef_lambda=1.5)
+
+
+@pytest.mark.parametrize("name", ["motef", "beer"])
+def test_without_updates_the_mean_is_kept(name: str) -> None:
+    trained, x = begun(sync=name, compressor="sign"), apart()
+    trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
+    train(trained, range(1, 101), 0.0)
+    np.testing.assert_allclose(trained.x.mean(0), x.mean(0), atol=1e-6)
+    assert np.ptp(trained.x, axis=0).max() < 0.5 * np.ptp(x, axis=0).max()
+
+
+def test_all_reach_the_optimum_of_all_where_choco_stays_apart() -> None:
+    """The noise is the same in every step, and so a part of each replica's data."""
+    zero, slope = np.zeros((1, REPLICAS, start().shape[1])), []
+    for column in np.eye(start().shape[1]):
+        slope.append((gradients(np.tile(column, (REPLICAS, 1)), 1) - gradients(zero[0], 1)).mean(0))
+    optimum = np.linalg.solve(np.stack(slope, 1), -gradients(zero[0], 1).mean(0))
+    beer = train(begun(sync="beer", compressor="sign"), range(1, 601), 0.05, noise=False).x
+    choco = begun(sync="parallel_choco", compressor="sign")
+    for step in range(1, 601):
+        moved = choco.x - 0.05 * gradients(choco.x, 1)
+        choco.replicas.models = {n: torch.from_numpy(row) for n, row in enumerate(moved)}
+        choco.replicas.mix(choco.syncs, step, 0.05)
+    assert np.abs(beer - optimum).max() < 1e-3 < 0.05 < np.abs(choco.x - optimum).max()

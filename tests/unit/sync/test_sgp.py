@@ -1,0 +1,147 @@
+"""SGP and OSGP: fifty steps are those of the paper, and sums of x and w are kept where the graph keeps no mean."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.sync import make_synchroniser
+from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, Trained, begun, gradients, start
+from tests.integration.test_elastic import summary
+from tests.integration.test_jobs import heturun
+from tests.unit.sync.test_gossip import apart
+
+STEPS = 50
+EYE = np.eye(REPLICAS)
+HEARD = {0: [1, 3], 1: [2], 2: [3], 3: [4, 6], 4: [5], 5: [6, 0], 6: [7], 7: [0]}  # who gives -> who hears it
+
+
+def one_way() -> Rows:
+    """Everybody divides what it has between itself and those who hear it: columns sum to 1."""
+    a = np.zeros((REPLICAS, REPLICAS))
+    for node, listeners in HEARD.items():
+        a[[node, *listeners], node] = 1 / (1 + len(listeners))
+    return a
+
+
+GRAPHS = {  # by turns
+    "one-way": [one_way()],
+    "exponential": [(EYE + sum(np.roll(EYE, step, 0) for step in (1, 2, 4))) / 4],
+    "one-peer-exponential": [(EYE + np.roll(EYE, step, 0)) / 2 for step in (1, 2, 4)],
+}
+
+
+def topology(graph: str, folder: Path) -> str:
+    if graph != "one-way":
+        return graph
+    file = folder / "edges.txt"
+    file.write_text("".join(f"{node} > {other}\n" for node, listeners in HEARD.items() for other in listeners))
+    return str(file)
+
+
+def push_weights(trained: Trained) -> list[float]:
+    return [sync.notes()["push_weight"] for sync in trained.syncs]
+
+
+@pytest.mark.parametrize("graph", GRAPHS)
+def test_fifty_steps_are_those_of_the_paper(graph: str, tmp_path: Path) -> None:
+    """Assran et al. 2019, algorithm 1."""
+    x = z = start()
+    w = np.ones((REPLICAS, 1))
+    for step in range(1, STEPS + 1):
+        a = GRAPHS[graph][(step - 1) % len(GRAPHS[graph])]
+        x, w = a @ (x - RATE * gradients(z, step)), a @ w
+        z = x / w
+    ours = begun(sync="sgp", topology=topology(graph, tmp_path)).go_on(range(1, STEPS + 1))
+    np.testing.assert_allclose(ours.x, z, atol=1e-10)
+    np.testing.assert_allclose(push_weights(ours), w[:, 0])
+    assert np.abs(z - start()).max() > 0.1, "it has learnt something"
+    assert (np.ptp(w) > 0.5) == (graph == "one-way")
+
+
+def go_on_beside(trained: Trained, steps: range, tau: int) -> Trained:
+    """What is pushed is taken up after tau updates, and has what they did added."""
+    for first in steps[::tau]:
+        held, x = dict(trained.replicas.models), trained.x
+        for step in range(first, first + tau):
+            x = x - RATE * gradients(x, step)
+        trained.replicas.mix(trained.syncs, first, RATE)
+        mixed = trained.replicas.models
+        trained.replicas.models = {n: mixed[n] + (torch.from_numpy(x[n]) - held[n]) for n in held}
+    return trained
+
+
+@pytest.mark.parametrize("tau", [1, 3])
+@pytest.mark.parametrize("graph", GRAPHS)
+def test_what_is_pushed_beside_updates_has_gradients_that_are_tau_steps_old(
+    graph: str, tau: int, tmp_path: Path
+) -> None:
+    x = z = start()
+    w = np.ones((REPLICAS, 1))
+    for push in range(16):
+        a, moves = GRAPHS[graph][push % len(GRAPHS[graph])], np.zeros_like(x)
+        for step in range(1 + push * tau, 1 + (push + 1) * tau):
+            moves = moves - RATE * gradients(z + moves, step)
+        x, w, z = a @ x + moves, a @ w, (a @ x) / (a @ w) + moves
+    ours = begun(sync="osgp", overlap_steps=tau, topology=topology(graph, tmp_path))
+    assert (ours.syncs[0].timing, ours.syncs[0].every) == ("alongside", tau)
+    go_on_beside(ours, range(1, 1 + 16 * tau), tau)
+    np.testing.assert_allclose(ours.x, z, atol=1e-10)
+    np.testing.assert_allclose(ours.replicas.settle(ours.syncs), np.tile(x.mean(0), (REPLICAS, 1)), atol=1e-10)
+    assert np.abs(z - start()).max() > 0.1, "it has learnt something"
+
+
+def test_what_nobody_trains_keeps_its_sums_and_all_come_to_the_mean(tmp_path: Path) -> None:
+    x, trained = apart(), begun(sync="sgp", topology=topology("one-way", tmp_path))
+    trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
+    for step in range(1, 101):
+        trained.replicas.mix(trained.syncs, step, 0.0)
+        w = push_weights(trained)
+        assert sum(w) == pytest.approx(REPLICAS)
+        np.testing.assert_allclose(w @ trained.x, x.sum(0), atol=1e-10)
+    np.testing.assert_allclose(trained.x, np.tile(x.mean(0), (REPLICAS, 1)), atol=1e-6)
+
+
+def test_at_a_stop_all_have_what_the_gradients_of_all_have_made(tmp_path: Path) -> None:
+    trained, expected = begun(sync="sgp", topology=topology("one-way", tmp_path)), start()[0]
+    for step in range(1, 20):
+        expected = expected - RATE * gradients(trained.x, step).mean(0)
+        trained.go_on(range(step, step + 1))
+    for settled in trained.replicas.settle(trained.syncs):
+        np.testing.assert_allclose(settled, expected, atol=1e-12)
+    assert np.abs(trained.x.mean(0) - expected).max() > 1e-4, "z alone would not tell"
+
+
+def test_what_goes_with_the_weights_stays_a_mean(tmp_path: Path) -> None:
+    """Running statistics that are equal everywhere stay so, though rows do not sum to 1."""
+    trained = begun(sync="sgp", topology=topology("one-way", tmp_path))
+    trained.replicas.models = {n: torch.cat([x, x.new_tensor([3.0])]) for n, x in trained.replicas.models.items()}
+    for step in range(1, 20):
+        for n, x in trained.replicas.models.items():
+            x[:-1] -= 0.1 * n
+        trained.replicas.mix(trained.syncs, step, RATE)
+    np.testing.assert_allclose(trained.x[:, -1], 3.0)
+
+
+def test_a_graph_in_which_news_does_not_reach_everybody_is_refused_in_one_line(tmp_path: Path) -> None:
+    file = tmp_path / "edges.txt"
+    file.write_text("0 1\n1 > 2\n")
+    with pytest.raises(UserError) as error:
+        make_synchroniser(Settings(sync="sgp", topology=str(file))).says(1, 3)
+    assert str(error.value) == f"--topology {file}: pipelines 0 and 2 do not hear of each other"
+
+
+def test_a_job_of_processes_pushes_beside_its_updates(tmp_path: Path) -> None:
+    """In a graph where w does not stay 1; two updates for every push."""
+    file = tmp_path / "edges.txt"
+    file.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
+    options: dict[str, Any] = {"task": {"train_size": 72}, "batch_size": 4, "pipeline": "dp", "microbatches": None}
+    options |= {"launcher": "threads", "epochs": 1, "sync": "osgp", "overlap_steps": 2, "topology": str(file)}
+    assert f"{file} of 3: spectral gap " in heturun(tmp_path / "job", "local_1x3", **options)
+    assert summary(tmp_path / "job")["ranks"][0]["mixing"]["groups_of_3"] == 3

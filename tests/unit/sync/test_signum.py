@@ -1,0 +1,92 @@
+"""Signum by majority vote: the paper's recurrence, few bits, and nobody who shouts louder than others."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from torch import Size, Tensor
+
+from pipeline.core.peers import Group
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.sync import make_synchroniser
+from pipeline.sync.comm_ops import Exchange, Standing
+from pipeline.sync.gradient.signum import Signum
+from pipeline.sync.protocol import Part
+from tests.helpers.reference_algorithms import REPLICAS, WEIGHTS, gradients, start
+from tests.helpers.sync_harness import Replicas
+
+STEPS, RATE, BETA = 50, 0.01, 0.9
+
+
+def voted(syncs: list[Signum], gradients: list[Tensor], step: int = 1) -> list[Tensor]:
+    return Replicas([torch.zeros_like(gradients[0])] * len(syncs)).combine(syncs, gradients, step)
+
+
+@pytest.mark.parametrize("replicas", [REPLICAS, REPLICAS - 1])
+@pytest.mark.parametrize("name", ["signum", "sign_sgd"])
+def test_fifty_steps_are_those_of_the_paper(replicas: int, name: str) -> None:
+    """Bernstein et al. 2019, algorithm 1, also where votes are equal; one state is saved and loaded on the way.
+
+    sign_sgd is ChocoSGD's without --majority_vote.
+    """
+    syncs = [make_synchroniser(Settings(sync=name)) for _ in range(replicas)]
+    ours, expected, m = torch.from_numpy(start(replicas)), start(replicas), np.zeros((replicas, WEIGHTS))
+    ties = 0
+    for step in range(1, STEPS + 1):
+        if step == STEPS // 2:
+            state, syncs[1] = syncs[1].state(), make_synchroniser(Settings(sync=name))
+            syncs[1].load_state(state)
+        combined = Replicas(list(ours)).combine(syncs, list(torch.from_numpy(gradients(ours.numpy(), step))), step)
+        ours = ours - RATE * torch.stack(combined)
+        m = BETA * m + (1 - BETA) * gradients(expected, step)
+        votes = np.sign(m)
+        vote = votes.mean(0) if name == "sign_sgd" else np.sign(votes.sum(0))
+        expected, ties = expected - RATE * vote, ties + int((vote == 0).sum())
+    np.testing.assert_allclose(ours, expected, atol=1e-12)
+    assert np.abs(expected - start(replicas)).max() > 0.1, "it has learnt something"
+    assert (ties > 0) == (replicas % 2 == 0)
+
+
+def test_a_minority_changes_nothing_however_loud_it_is() -> None:
+    """Two of five send the opposite, a million times as large; a mean would follow them."""
+    honest = torch.randn(40, generator=torch.Generator().manual_seed(0))
+    combined = voted([Signum() for _ in range(5)], [honest, -1e6 * honest, honest, -1e6 * honest, honest])
+    assert all(torch.equal(each, honest.sign()) for each in combined)
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_weights_without_a_gradient_stay_where_they_are(replicas: int) -> None:
+    """Embeddings of words that never come, for example."""
+    syncs, x = [Signum() for _ in range(replicas)], torch.zeros(9)
+    for step in range(1, 21):
+        x = x + voted(syncs, [torch.zeros(9)] * replicas, step)[0]
+    assert not x.any()
+
+
+def test_a_vote_is_one_bit() -> None:
+    talk = Signum().combine(torch.ones(1000), 1, Group(0, (0, 1)))
+    next(talk)
+    request = talk.send(Standing(0, 0, (0, 1)))
+    assert isinstance(request, Exchange)
+    assert [tensor.nbytes for tensor in request.payloads[1]] == [125]
+
+
+def test_whoever_misses_a_vote_goes_by_its_own() -> None:
+    syncs, given = [Signum() for _ in range(3)], [torch.tensor([1.0, -2.0]), torch.ones(2), -torch.ones(2)]
+    replicas = Replicas(given, lost=(2,))
+    assert all(map(torch.equal, replicas.combine(syncs, given, 1), [each.sign() for each in given]))
+
+
+def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
+    sync = Signum()
+    sync.begin(torch.zeros(6), (Part("conv.weight", Size((2, 2)), 0), Part("conv.bias", Size((2,)), 4)))
+    with pytest.raises(UserError, match=r"^1 of 2 numbers of conv.bias's gradient are not finite"):
+        next(sync.combine(torch.tensor([1.0, 1.0, 1.0, 1.0, 1.0, float("nan")]), 1, Group(0, (0, 1))))
+
+
+def test_momentum_after_the_vote_is_spoken_of() -> None:
+    said = {momentum: make_synchroniser(Settings(sync="signum", momentum=momentum)).says(1, 4) for momentum in (0, 0.9)}
+    assert said[0] == "votes with a momentum of 0.9, and every weight moves by the learning rate"
+    assert said[0.9] == f"{said[0]}, 10 times as far with --momentum 0.9: give 0"

@@ -1,0 +1,192 @@
+"""Every synchroniser trains with its default momentum and learning rate; given and resumed values are kept."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+from pipeline import datasets
+from pipeline.cli import parse_bert, parse_resnet
+from pipeline.compat.chocosgd.flags import parse as parse_choco
+from pipeline.compat.chocosgd.translate import options_of
+from pipeline.compat.mxnet.flags import parse as parse_mxnet
+from pipeline.compat.mxnet.translate import translate as translate_mxnet
+from pipeline.models import make_model
+from pipeline.models.criterion import Classification
+from pipeline.settings import Settings
+from pipeline.sync.registry import SYNCHRONISERS
+from pipeline.train.checkpointing.resume import checkpoint_settings
+from pipeline.train.plan import Task, plan_run
+from pipeline.train.sgd_defaults import with_sgd_defaults
+from tests.conftest import ROOT, thorough
+from tests.helpers.threaded_jobs import train_in_threads
+from tests.helpers.tiny_task import tiny_task
+
+MODELS = {  # name: --model, --image-size, other options
+    "batchnorm": (f"{__file__}:two_convolutions", 8, "--batch-size 33 --epochs 8 --validate-every 8"),
+    "small": (f"{ROOT}/examples/small.py:net", 16, "--batch-size 32 --epochs 15 --validate-every 15"),
+}
+
+
+def two_convolutions(num_classes: int) -> list[Callable[[], nn.Module]]:
+    return [
+        partial(nn.Conv2d, 3, 16, 3, padding=1), partial(nn.BatchNorm2d, 16), nn.ReLU,
+        partial(nn.Conv2d, 16, 32, 3, stride=2, padding=1), partial(nn.BatchNorm2d, 32), nn.ReLU,
+        nn.Flatten, partial(nn.Linear, 32 * 4 * 4, num_classes),
+    ]  # fmt: skip
+
+
+class Cached:
+    """Augments each sample once for all runs, which see the same ones."""
+
+    def __init__(self, samples: Any) -> None:
+        self._size, self._get = len(samples), cache(samples.__getitem__)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._get(key)
+
+
+@cache
+def digits(model: str) -> Task:
+    name, side, _ = MODELS[model]
+    splits = datasets.load("digits", image_size=side, seed=0)
+    layers = make_model(name, num_classes=10, stem="cifar", image_size=side, example=splits.train.inputs[0])
+    train = replace(splits.train, inputs=Cached(splits.train.inputs))
+    return Task(model=layers, criterion=Classification(), train=train, val=splits.val)
+
+
+def accuracy(folder: Path, options: str, *, model: str = "batchnorm") -> float:
+    """Validation accuracy of four replicas after training on the digits with these command-line options."""
+    metrics = folder / "metrics.jsonl"
+    files = ["--out", str(folder / "out"), "--runs", str(folder / "runs"), "--metrics", str(metrics)]
+    words = f"{MODELS[model][2]} --heartbeat-timeout 60 {options}".split()
+    train_in_threads(parse_resnet([*words, *files]), digits(model), pipelines=4)
+    rows = map(json.loads, metrics.read_text().splitlines())
+    return [row["acc"] for row in rows if row["event"] == "validation"][-1]
+
+
+@thorough
+@pytest.mark.parametrize("options", [*SYNCHRONISERS, "ef_sign_sgd", "dist_sync --gc-type 2bit"])
+def test_every_synchroniser_learns_the_digits_with_its_defaults(tmp_path: Path, options: str) -> None:
+    assert accuracy(tmp_path, f"--sync {options}") >= 0.8
+
+
+@thorough
+@pytest.mark.parametrize("name", ["ef_sgd", "ef_sign_sgd"])
+def test_error_feedback_learns_the_digits_without_norm_layers(tmp_path: Path, name: str) -> None:
+    assert accuracy(tmp_path, f"--sync {name}", model="small") >= 0.8
+
+
+def resolved(settings: Settings, **more: Any) -> tuple[float, float, list[str]]:
+    """Momentum and learning rate of a run, and the lines that it prints about them."""
+    lines: list[str] = []
+    run: dict[str, Any] = {"pipelines": 4, "synchronised": True, "stored": {}, **more}
+    final = with_sgd_defaults(settings, say=lines.append, **run)
+    return final.momentum, final.learning_rate, lines
+
+
+@pytest.mark.parametrize(
+    ("options", "momentum", "rate", "said"),
+    [
+        ("--sync signum", 0, 0.003, "--momentum 0 --learning-rate 0.003"),
+        ("--sync signum --learning-rate 0.1", 0, 0.1, "--momentum 0"),
+        ("--sync signum --momentum 0.9 --learning-rate 0.1", 0.9, 0.1, ""),
+        ("--sync signum --optimizer adamw", 0.9, 0.1, ""),
+        ("--sync ef21 --nesterov", 0.5, 0.1, "--momentum 0.5"),
+        ("--sync ef_sgd", 0.5, 0.1, "--momentum 0.5"),
+        ("--sync ef_sgd --compressor fp16", 0.9, 0.1, ""),
+        ("--kvstore dist_sync", 0.9, 0.1, ""),
+        ("--kvstore dist_sync --gc-type 2bit", 0.5, 0.1, "--momentum 0.5"),
+        ("--kvstore device --gc-type 2bit", 0.5, 0.1, "--momentum 0.5"),
+        ("--pipeline hetpipe --compressor top-k:0.1", 0.5, 0.1, "--momentum 0.5"),
+        ("--kvstore dist_async", 0, 0.1, "--momentum 0"),
+        ("--preduce", 0.9, 0.1, ""),
+        ("--pipeline hetpipe", 0.9, 0.1, ""),
+    ],
+)
+def test_defaults_replace_only_what_was_not_given_and_say_so(
+    options: str, momentum: float, rate: float, said: str
+) -> None:
+    *values, lines = resolved(parse_resnet(options.split()))
+    assert values == [momentum, rate]
+    assert [line.partition(" by default for ")[0] for line in lines] == ([f"using {said}"] if said else [])
+
+
+def test_programs_keep_the_values_that_they_pass() -> None:
+    assert resolved(Settings(sync="signum", momentum=0.9, learning_rate=0.1)) == (0.9, 0.1, [])
+    assert resolved(Settings(sync="signum"))[:2] == (0, 0.003)
+    assert resolved(parse_bert(["--sync", "signum", "--optimizer", "sgd"]))[:2] == (0, 1e-4), "never a higher rate"
+
+
+def test_commands_of_other_systems_keep_their_values() -> None:
+    mxnet = translate_mxnet(parse_mxnet(["--network", "resnet", "--kv-store", "dist_async"]), cores=4).settings
+    assert resolved(mxnet) == (0.9, 0.1, [])
+    choco = parse_resnet(options_of(parse_choco(["--optimizer", "ef_sign_sgd", "--n_mpi_process", "4"])))
+    assert resolved(choco) == (0.9, 0.01, []) and choco.sync == "ef_sign_sgd"
+
+
+def test_one_pipeline_trains_as_without_a_synchroniser() -> None:
+    assert resolved(Settings(sync="signum"), pipelines=1, synchronised=False) == (0.9, 0.1, [])
+    assert resolved(Settings(sync="dist_async"), pipelines=1) == (0.9, 0.1, [])
+
+
+def test_a_change_of_synchroniser_on_resume_brings_its_defaults() -> None:
+    stored = Settings(momentum=0.8, learning_rate=0.03).to_values()
+    assert resolved(Settings(sync="preduce"), stored=stored)[:2] == (0.8, 0.03)
+    assert resolved(Settings(sync="ef21"), stored=stored)[:2] == (0, 0.03)
+    assert resolved(Settings(sync="signum"), stored=stored)[:2] == (0, 0.003)
+    assert resolved(Settings(learning_rate=0.1), stored=stored)[:2] == (0.8, 0.1)
+
+
+def test_a_checkpoint_without_a_momentum_order_keeps_momentum_after_compression() -> None:
+    stored = {"sync": "ef_sgd", "optimizer": "sgd", "momentum": 0.9, "learning_rate": 0.1}
+    final = with_sgd_defaults(Settings(sync="ef_sign_sgd"), pipelines=4, synchronised=True, stored=stored, say=print)
+    assert (final.momentum_order, final.momentum, final.learning_rate) == ("after", 0.9, 0.1)
+
+
+@pytest.mark.parametrize(
+    ("begun", "kept"),
+    [
+        ("--momentum 0.9 --learning-rate 0.02", ("after", 0.9, 0.02)),
+        ("--momentum-order before --momentum 0.7", ("before", 0.7, 0.1)),
+    ],
+)
+def test_a_resumed_run_keeps_momentum_rate_and_order(tmp_path: Path, begun: str, kept: tuple[Any, ...]) -> None:
+    common = f"--sync ef_sgd --batch-size 8 --checkpoint {tmp_path}/ck --out {tmp_path}/out --runs {tmp_path}/runs"
+    for options in (f"{begun} --epochs 1", "--resume --epochs 2"):
+        train_in_threads(parse_resnet(f"{common} {options}".split()), tiny_task(train_size=32), pipelines=2)
+    last = checkpoint_settings(str(tmp_path / "ck"))
+    assert last["epochs"] == 2 and (last["momentum_order"], last["momentum"], last["learning_rate"]) == kept
+
+
+@pytest.mark.parametrize(
+    ("options", "stages", "warns"),
+    [
+        ("", 4, True),
+        ("--learning-rate 0.03", 8, True),
+        ("--pipeline hetpipe", 4, True),
+        ("", 2, False),
+        ("--momentum 0.5", 8, False),
+        ("--learning-rate 0.01", 8, False),
+        ("--accumulate 4", 4, False),
+        ("--optimizer adamw", 8, False),
+        ("--pipeline 1f1b", 8, False),
+    ],
+)
+def test_deep_pipedream_warns_unless_a_remedy_was_taken(options: str, stages: int, warns: bool) -> None:
+    lines: list[str] = []
+    settings = parse_resnet(["--batch-size", "8", *options.split()])
+    plan = plan_run(settings, tiny_task(), (8 // stages,) * stages, pipelines=1, say=lines.append)
+    warnings = [line for line in lines if line.startswith("warning: ")]
+    assert len(warnings) == warns and all("--momentum 0.5 or --learning-rate 0.01" in line for line in warnings)
+    assert (plan.settings.momentum, plan.settings.learning_rate) == (settings.momentum, settings.learning_rate)

@@ -1,0 +1,348 @@
+"""Recorded runs: clocks put together, own time, causes of waiting, and replays that agree with what they foretell."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import combinations
+from pathlib import Path
+
+import pytest
+
+from heturun.__main__ import main
+from pipeline.analysis.simulate import job_of, pace_of, predict, settings_of
+from pipeline.analysis.stage_costs import emulated_costs
+from pipeline.analysis.trace_replay import speed_again
+from pipeline.cluster.launcher_client import Control
+from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.clock_offset import HostClock, compared
+from pipeline.core.options.flags import from_values
+from pipeline.core.trace import Recorder, Span
+from pipeline.errors import UserError
+from pipeline.hetero.parse import parse_profile
+from pipeline.placement import Place, grid
+from pipeline.report.summary import RankReport
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.program import program
+from pipeline.schedules.validator import Seat, simulate
+from pipeline.settings import Settings
+from pipeline.simulation.events.job import VirtualJob
+from pipeline.simulation.events.tracing import record_job, recorded
+from pipeline.simulation.perf.run import TimedRun
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.timelines.recording import (
+    Recording,
+    longest_stretch,
+    of_last_run,
+    on_one_clock,
+    read_recordings,
+    write_recording,
+)
+from pipeline.timelines.wait_analysis import Cause, Deeds, as_done, causes_of_waiting, look_back
+from pipeline.timelines.what_if import (
+    AS_IT_WAS,
+    Mend,
+    as_the_others,
+    gains,
+    planned,
+    planned_bubble,
+    replay,
+    speed,
+)
+from tests.integration.test_jobs import heturun
+from tests.unit.cluster.test_authentication import KEY, hub
+
+COSTS = {Op.FORWARD: 0.010, Op.BACKWARD: 0.020, Op.UPDATE: 0.001, Op.REDUCE: 0.003}
+TRAVEL_S = 0.002
+
+
+def job(name: str, shape: Shape, count: int, pace: Mapping[Seat, float] | None = None) -> list[Span]:
+    """What a job does whose costs are known, as executors record it: a wait begins when its worker has come there."""
+    pace = pace or {}
+
+    def cost(pipeline: int, worker: int, action: Action) -> float:
+        return COSTS.get(action.op, 0.0) * (pace.get((pipeline, worker), 1.0) if action.op.traits.computes else 1.0)
+
+    places = [(pipeline, worker) for pipeline in range(shape.replicas) for worker in range(shape.workers)]
+    programs = {place: program(SCHEDULES[name], shape, place[1], range(count)) for place in places}
+    ends: dict[Seat, float] = dict.fromkeys(places, 0.0)
+    found = []
+    for span in simulate(programs, cost=cost, travel=lambda *_: TRAVEL_S):
+        found.append(span._replace(start=ends[span[:2]]))
+        ends[span[:2]] = span.end
+    return found
+
+
+def length_s(spans: Sequence[Span]) -> float:
+    return max(span.end for span in spans) - min(span.start for span in spans)
+
+
+JOBS = {
+    "gpipe": ("gpipe", Shape(stages=3, microbatches=4), 16),
+    "1f1b, replicas": ("1f1b", Shape(stages=3, microbatches=4, replicas=2), 16),
+    "interleaved, a norm": ("interleaved", Shape(stages=4, stages_per_worker=2, microbatches=4, norm=True), 12),
+    "pipedream, tied": ("pipedream", Shape(stages=3, tie=(0, 2)), 20),
+    "replicas alone": ("dp", Shape(stages=1, replicas=3), 10),
+}
+
+
+@pytest.mark.parametrize("factor", [1.2, 1.5, 2.0])
+@pytest.mark.parametrize("which", JOBS)
+def test_a_replay_with_a_worker_mended_is_the_job_in_which_it_was(which: str, factor: float) -> None:
+    name, shape, count = JOBS[which]
+    slow = (shape.replicas - 1, shape.workers - 1)
+    past = look_back(job(name, shape, count, {slow: factor}))
+    assert length_s(replay(past)) == pytest.approx(length_s(job(name, shape, count, {slow: factor})))
+    mended = replay(past, Mend(pace={slow: 1 / factor}))
+    assert length_s(mended) == pytest.approx(length_s(job(name, shape, count)), rel=1e-3)
+
+
+def timed(words: str, layout: str) -> Deeds:
+    """What the workers of an emulated run would do, with hiccups and all; sums travel while they compute."""
+    stages, pipelines = map(int, layout.split("x"))
+    settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 60 {words}".split())
+    placement = grid(stages, pipelines)
+    job = job_of(settings, placement, emulated_costs(settings, placement), pace=partial(pace_of, settings, None))
+    run, recorders = TimedRun(job), []
+
+    def watched(place: Place, handlers: Handlers) -> Handlers:
+        recorders.append(Recorder(pipeline=place.pipeline, stage=place.stage, steps=1, actions=10_000))
+        return recorded(handlers, recorders[-1], now=run.engine.time)
+
+    run.watched = watched
+    run.run()
+    return look_back([span for recorder in recorders for span in recorder.spans()])
+
+
+@pytest.mark.parametrize("chance", ["random:probability=0.15,seconds=0.03", "lengths:spread=0.3"])
+@pytest.mark.parametrize("layout", ["1x4", "2x2"])
+def test_a_replay_keeps_the_hiccups_and_the_slack_between_replicas(layout: str, chance: str) -> None:
+    """A replica waits for sums that others have opened, and not for their backwards; what chance does stays."""
+    words = "--emulate 20,40,0.1 --pipeline pipedream --hetero"
+    past, mended = timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout), timed(f"{words} {chance}", layout)
+    assert speed(replay(past)) == pytest.approx(speed(as_done(past)), rel=1e-3)
+    mend = Mend(pace=as_the_others(past, [seat for seat in past if seat[0] == 1]))
+    assert speed(replay(past, mend)) == pytest.approx(speed(as_done(mended)), rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("layout", "way"),
+    [
+        ("1x4", "--pipeline dp --preduce"),
+        ("2x3", "--pipeline pipedream --preduce"),
+        ("2x3", "--pipeline hetpipe"),
+        ("1x4", "--pipeline dp --sync d_psgd"),
+    ],
+)
+def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(layout: str, way: str) -> None:
+    """A replay of what they did knows of a third of what HetPipe gains."""
+    words = f"--emulate 100,200,0.1 {way}"
+    stages, pipelines = map(int, layout.split("x"))
+    past = timed(f"{words} --hetero slow:pipeline=1,factor=3", layout)
+
+    def simulated(hetero: str) -> float:
+        settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 200 {words}".split())
+        return predict(replace(settings, hetero=hetero), grid(stages, pipelines), profile=None).samples_per_s
+
+    settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 {words}".split())
+    again = partial(speed_again, settings, past, dict.fromkeys(past, "localhost"))
+    found = gains(past, dict.fromkeys(past, "localhost"), again)["pipeline 1 as fast as the others"]
+    assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
+
+
+def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
+    past = look_back(job("1f1b", Shape(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
+    walls = [deeds[-1].over - deeds[0].start for deeds in past.values()]
+    assert max(walls) < 1.1 * min(walls)
+    own = {seat: sum(deed.own_s for deed in deeds) for seat, deeds in past.items()}
+    assert own[1, 0] == pytest.approx(1.5 * own[0, 0])
+    assert own[0, 0] == pytest.approx(32 * 0.030 + 8 * 0.001)
+
+
+def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None:
+    """Stage 0 waits for stage 1, which waits for stage 2: that is what both have waited for."""
+    past = look_back(job("pipedream", Shape(stages=3), 40, {(0, 2): 3.0}))
+    found = causes_of_waiting(past)
+    waited_s = sum(deed.waited_s for deeds in past.values() for deed in deeds)
+    assert next(iter(found)) == Cause((0, 2), "computes") and found[Cause((0, 2), "computes")] > 0.75 * waited_s
+    assert sum(found.values()) == pytest.approx(waited_s)
+
+
+def test_all_who_average_wait_for_the_slow_replica() -> None:
+    found = causes_of_waiting(look_back(job("dp", Shape(stages=1, replicas=3), 10, {(2, 0): 2.0})))
+    assert list(found) == [Cause((2, 0), "computes"), Cause(None, "gradients are summed over the replicas")]
+    assert found[Cause((2, 0), "computes")] == pytest.approx(2 * (10 * 0.030 + 9 * 0.001)), "not for its last update"
+
+
+def test_an_average_waits_for_the_replica_that_pauses() -> None:
+    """Weights are mixed when the last of the group has come: that is no work of the others'."""
+    past = timed("--pipeline dp --preduce --hetero random:probability=0.1,seconds=0.5 --emulate 100,200", "1x8")
+    whole_s = sum(deeds[-1].over - deeds[0].start for deeds in past.values())
+    (cause, waited_s), *_ = causes_of_waiting(past).items()
+    assert cause == Cause(None, "replicas look for partners, or average weights")
+    assert 0.02 < waited_s / whole_s < 0.1, "they ask when they are through, and wait for nobody who still computes"
+    assert gains(past, dict.fromkeys(past, "w0"))["no wait for averages"] > 0.02
+    assert planned_bubble(past) == pytest.approx(0, abs=1e-9), "those who paused have had fewer batches"
+
+
+def test_what_would_help_is_said_in_words_and_as_much_as_it_helps() -> None:
+    name, shape = "1f1b", Shape(stages=2, microbatches=4, replicas=2)
+    past = look_back(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
+    hosts = {(pipeline, stage): f"w{pipeline}" for pipeline in range(2) for stage in range(2)}
+    found = gains(past, hosts)
+    faster = length_s(replay(past)) / length_s(job(name, shape, 32)) - 1
+    assert next(iter(found)) == "host w1 as fast as the others"
+    assert found["host w1 as fast as the others"] == pytest.approx(faster, rel=0.01)
+    assert "host w0 as fast as the others" not in found
+    assert found["stages cut evenly"] == pytest.approx(0.0, abs=1e-6) and found["no wait for averages"] > 0
+    assert "pipeline 1 as fast as the others" in gains(past, dict.fromkeys(past, "here"))
+
+
+def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> None:
+    past = look_back(job("gpipe", Shape(stages=4, microbatches=8), 8, {(0, 1): 2.0}))
+    times = planned(past)
+    busy_s = sum(span.end - span.start for span in times)
+    updates = 4 * 0.001 * 1.25
+    assert (busy_s - updates) / 4 / (length_s(times) - updates / 4) == pytest.approx(8 / (8 + 4 - 1))
+
+
+def test_rings_that_begin_at_different_places_are_cut_to_what_all_have() -> None:
+    spans = job("pipedream", Shape(stages=3), 30)
+    torn = [span for span in spans if span.start > 0.2 + 0.1 * span.stage]
+    past = look_back(torn)
+    numbers = [{deed.action.microbatch for deed in deeds} for deeds in past.values()]
+    assert numbers[0] == numbers[1] == numbers[2] and 10 < len(numbers[0]) < 30
+    assert speed(replay(past, AS_IT_WAS)) == pytest.approx(speed(replay(look_back(spans))), rel=0.1)
+    assert look_back(spans[:4]) == {}
+
+
+# --- files and clocks
+
+
+def report(pipeline: int, host: str, spans: Sequence[Span], **values: object) -> RankReport:
+    made = RankReport(
+        rank=pipeline, host=host, device="cpu", pipeline=pipeline, stage=0, samples=1, seconds=1.0, versions=1,
+        peak_bytes=0, bytes_sent=0, spans=tuple(spans),
+    )  # fmt: skip
+    return replace(made, **values)
+
+
+def test_the_ring_holds_as_many_actions_as_it_may_and_the_last_steps_in_any_case() -> None:
+    recorder = Recorder(pipeline=0, stage=0, steps=2, actions=10)
+    for step in range(100):
+        for action in range(3):
+            recorder.record(f"F{3 * step + action}", step, step + 1)
+        recorder.end_step()
+    assert [span.action for span in recorder.spans()] == [f"F{number}" for number in range(291, 300)]
+    assert [span.action for span in recorder.spans(steps=1)] == ["F297", "F298", "F299"]
+
+
+def test_the_middle_of_the_quickest_question_tells_the_others_clock() -> None:
+    assert compared(10.0, 13.5, 11.0) == HostClock(3.0, 0.5)
+    with hub() as launcher:
+        control = Control(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
+        clock = control.host_clock()
+        control.close()
+    assert 0 < clock.within_s < 20 and abs(clock.behind_s) <= clock.within_s, "it is the same clock"
+
+
+def test_ranks_of_a_host_share_its_clock_and_the_surest_reading_counts() -> None:
+    spans = [Span(0, 0, "F0", 5.0, 6.0)]
+    readings = [("w0", HostClock(0.0, 0.1)), ("w1", HostClock(2.0, 0.5)), ("w1", HostClock(1.0, 0.01)), ("w2", None)]
+    found = on_one_clock([Recording(report(0, host, spans), clock or HostClock()) for host, clock in readings])
+    assert [each.report.spans[0].start for each in found] == [5.0, 6.0, 6.0, 5.0]
+
+
+def test_a_recording_is_read_as_it_was_written_without_what_an_earlier_run_has_left(tmp_path: Path) -> None:
+    old, new = (
+        [Recording(report(p, f"w{p}", [Span(p, 0, "F0", at, at + 1)], stretches=((at - 1, at + 2),))) for p in range(n)]
+        for at, n in ((100.0, 3), (200.0, 2))
+    )
+    for recording in (*old, *new):
+        write_recording(tmp_path, recording)
+    assert read_recordings(tmp_path) == new
+    assert of_last_run([*old, *new]) == new
+
+
+def test_between_the_same_two_stops_means_for_all_the_same() -> None:
+    early, late = (
+        [Span(0, 0, f"F{n}", n, n + 1) for n in range(3)],
+        [Span(0, 0, "F9", 10 + n, 11 + n) for n in range(5)],
+    )
+    ranks = [report(p, "w", [*early, *late], stretches=((0, 4), (10, 16))) for p in range(2)]
+    assert longest_stretch(ranks) == [*late, *late]
+
+
+def test_a_folder_without_a_trace_is_told_in_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["trace", str(tmp_path)]) == 2
+    assert "give a folder that --trace has filled" in capsys.readouterr().err
+    (tmp_path / "pipeline-0-stage-0.json").write_text("[1]")
+    with pytest.raises(UserError, match="is not what --trace writes"):
+        read_recordings(tmp_path)
+
+
+# --- whole jobs
+
+
+def test_simulated_jobs_leave_the_same_files_and_stand_beside_each_other(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folders = [tmp_path / "even", tmp_path / "slow"]
+    for folder, hetero in zip(folders, ("0", "slow:stage=1,factor=2"), strict=True):
+        record_job(VirtualJob(sync=PartialReduce, stages=2, epochs=1, hetero=parse_profile(hetero)), folder)
+    assert main(["trace", *map(str, folders)]) == 0
+    text = capsys.readouterr().out
+    (row,) = [line for line in text.splitlines() if line.startswith("pipeline 1 stage 1: own ms")]
+    even_ms, slow_ms, ratio = row.split()[-3:]
+    assert (float(even_ms), float(slow_ms)) == (pytest.approx(3, rel=0.02), pytest.approx(6, rel=0.02)), ratio
+    assert "stage 1 on host computes" in text and "stages cut evenly" in text
+    for path in (
+        *(folder / "timeline.png" for folder in folders),
+        folders[1] / "beside.png",
+        folders[0] / "trace.json",
+    ):
+        assert path.stat().st_size > 1000
+
+
+def test_a_job_is_recorded_and_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    heturun(tmp_path, "local_2x2", launcher="local", epochs=4, trace=str(tmp_path / "trace"))
+    assert main(["trace", str(tmp_path / "trace")]) == 0
+    text = capsys.readouterr().out
+    assert "clocks agree to " in text and "no wait for averages" in text
+    assert from_values(Settings, read_recordings(tmp_path / "trace")[0].settings or {}).epochs == 4
+    for seat in ("pipeline 0 stage 0", "pipeline 1 stage 1"):
+        assert f"{seat}: own ms per micro-batch" in text
+
+
+# --- colours
+
+
+def seen(colour: str, eyes: Sequence[Sequence[float]]) -> tuple[float, float, float]:
+    """CIE Lab of a colour as such eyes see it; a matrix of linear RGB (Machado, Oliveira and Fernandes, 2009)."""
+    linear = [((c / 255 + 0.055) / 1.055) ** 2.4 if c > 10 else c / 255 / 12.92 for c in bytes.fromhex(colour[1:])]
+    r, g, b = (min(1.0, max(0.0, sum(m * c for m, c in zip(row, linear, strict=True)))) for row in eyes)
+    x, y, z = (
+        (0.4124 * r + 0.3576 * g + 0.1805 * b) / 0.9505,
+        0.2126 * r + 0.7152 * g + 0.0722 * b,
+        (0.0193 * r + 0.1192 * g + 0.9505 * b) / 1.089,
+    )
+    fx, fy, fz = (t ** (1 / 3) if t > 0.008856 else 7.787 * t + 16 / 116 for t in (x, y, z))
+    return 116 * fy - 16, 500 * (fx - fy), 200 * (fy - fz)
+
+
+EYES = {
+    "all cones": ((1, 0, 0), (0, 1, 0), (0, 0, 1)),
+    "no red": ((0.152286, 1.052583, -0.204868), (0.114503, 0.786281, 0.099216), (-0.003882, -0.048116, 1.051998)),
+    "no green": ((0.367322, 0.860646, -0.227968), (0.280085, 0.672501, 0.047413), (-0.011820, 0.042940, 0.968881)),
+    "no blue": ((1.255528, -0.076749, -0.178779), (-0.078411, 0.930809, 0.147602), (0.004733, 0.691367, 0.303900)),
+}
+
+
+@pytest.mark.parametrize("eyes", EYES)
+def test_all_eyes_tell_the_boxes_of_a_timeline_apart(eyes: str) -> None:
+    colours = sorted({op.traits.box.colour for op in Op})
+    distances = {pair: math.dist(*(seen(colour, EYES[eyes]) for colour in pair)) for pair in combinations(colours, 2)}
+    assert min(distances.values()) > 10, min(distances, key=lambda pair: distances[pair])

@@ -1,0 +1,143 @@
+"""Large batches: LARS and LAMB are their papers' formulas, lbsgd is SGD over several batches at rates by hand."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from torch.nn import Parameter
+
+from pipeline.settings import Settings
+from pipeline.stage.optim.factory import make_optimizer
+from pipeline.train.lr.large_batch import batches_per_update, multiplier, with_macrobatch
+from pipeline.train.lr.schedules import make_learning_rate
+from tests.helpers.tiny_task import losses, run_here
+
+ETA, MU, DECAY = 0.5, 0.9, 0.01
+Rule = Callable[[Tensor, list[Tensor]], Tensor]  # weights, gradients of the updates -> the last weights
+
+
+def lars(w: Tensor, gradients: list[Tensor]) -> Tensor:
+    m = torch.zeros_like(w)
+    for g in gradients:
+        rate = ETA * 0.001 * w.norm() / (g.norm() + DECAY * w.norm()) if w.dim() > 1 else ETA
+        m = MU * m + rate * (g + DECAY * w)
+        w = w - m
+    return w
+
+
+def lamb(w: Tensor, gradients: list[Tensor]) -> Tensor:
+    m = v = torch.zeros_like(w)
+    for t, g in enumerate(gradients, 1):
+        m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g**2
+        r = (m / (1 - 0.9**t)) / ((v / (1 - 0.999**t)).sqrt() + 1e-6) + DECAY * w
+        w = w - ETA * w.norm() / r.norm() * r
+    return w
+
+
+def lbsgd_lars(w: Tensor, gradients: list[Tensor]) -> Tensor:
+    m = torch.zeros_like(w)
+    for g in gradients:
+        rate = (w.norm() ** 2 / (g.norm() ** 2 + DECAY * w.norm() ** 2 + 1e-18)).sqrt().clamp(0.01, 100)
+        m = MU * m + ETA * rate * (g + DECAY * w)
+        w = w - m
+    return w
+
+
+def trained(name: str, weights: list[Tensor], gradients: list[list[Tensor]], **options: Any) -> list[Tensor]:
+    """The weights after as many updates as each has gradients."""
+    parameters = [Parameter(w.clone()) for w in weights]
+    factory = make_optimizer(name, learning_rate=ETA, momentum=MU, **{"weight_decay": DECAY, **options})
+    optimizer = factory(parameters)
+    for update in zip(*gradients, strict=True):
+        for parameter, gradient in zip(parameters, update, strict=True):
+            parameter.grad = gradient.clone()
+        optimizer.step()
+    return [parameter.detach() for parameter in parameters]
+
+
+@pytest.mark.parametrize(
+    ("name", "rule", "options"),
+    [("lars", lars, {}), ("lamb", lamb, {}), ("lbsgd", lbsgd_lars, {"warmup_strategy": "lars"})],
+)
+def test_every_layer_moves_as_the_papers_formula_says(name: str, rule: Rule, options: dict[str, Any]) -> None:
+    """A matrix, a bias, and a layer whose gradients are so small that its rate is the highest."""
+    generator = torch.Generator().manual_seed(0)
+    shapes, sizes = [(5, 7), (7,), (3, 2, 2)], [1.0, 1.0, 1e-4]
+    weights = [torch.randn(shape, generator=generator, dtype=torch.float64) for shape in shapes]
+    gradients = [
+        [size * torch.randn(shape, generator=generator, dtype=torch.float64) for _ in range(4)]
+        for shape, size in zip(shapes, sizes, strict=True)
+    ]
+    found = trained(name, weights, gradients, **options)
+    for mine, w, its in zip(found, weights, gradients, strict=True):
+        torch.testing.assert_close(mine, rule(w, its), rtol=1e-6, atol=0)
+
+
+@pytest.mark.parametrize("name", ["lars", "lamb"])
+def test_a_layer_of_zeros_begins_to_move_and_one_without_gradient_stays(name: str) -> None:
+    zeros, ones = torch.zeros(3, 3), torch.ones(3, 3)
+    moved, still = trained(name, [zeros, ones], [[ones], [zeros]], weight_decay=0.0)
+    torch.testing.assert_close(moved, -ETA * ones)
+    assert torch.equal(still, ones)
+
+
+def test_lamb_leaves_norms_and_biases_without_decay_to_adam() -> None:
+    one, w = torch.ones(4), torch.full((4,), 8.0)
+    (found,) = trained("lamb", [w], [[one]], weight_decay=0.0)
+    torch.testing.assert_close(found, w - ETA)
+
+
+@pytest.mark.parametrize(("strategy", "quarter"), [("linear", 2.75), ("power2", 1.4375), ("sqrt", 4.5)])
+def test_the_rate_of_eight_batches_grows_from_one_to_eight_times(strategy: str, quarter: float) -> None:
+    found = [multiplier(strategy, 8, seen=seen, warmup=100) for seen in (0, 25, 100, 101)]
+    assert found == [1, quarter, 8, 8]
+    assert [multiplier(strategy, 8, seen=seen, warmup=1) for seen in (0, 1)] == [1, 8]
+    assert multiplier(strategy, 8, seen=0, warmup=0) == 8
+
+
+def test_an_update_holds_the_macrobatch_over_all_pipelines_and_at_least_a_batch_of_each() -> None:
+    said: list[str] = []
+    for size, scale in {0: 1, 10: 1, 64: 1, 65: 2, 512: 8}.items():
+        settings = Settings(optimizer="lbsgd", batch_size=32, macrobatch_size=size)
+        told = with_macrobatch(settings, pipelines=2, say=said.append)
+        assert told.accumulate == batches_per_update(settings, pipelines=2) == scale
+        assert with_macrobatch(told, pipelines=2, say=said.append) == told
+    assert said == ["--macrobatch-size 10 is raised to 64, a batch of every pipeline"]
+
+
+def test_the_shorter_update_at_an_epochs_end_has_a_rate_for_as_many_batches_as_it_has() -> None:
+    """10 batches an epoch, 4 an update: after the updates of the first of two epochs 4, 8 and 10 of 20 are seen."""
+    settings = Settings(optimizer="lbsgd", accumulate=4, warmup_epochs=2, learning_rate=1.0, lr_schedule="constant")
+    rate = make_learning_rate(settings, updates_per_epoch=3, batches_per_epoch=10)
+    growing = [1 + 3 * 4 / 20, 1 + 3 * 8 / 20, 1 + 1 * 10 / 20, 1 + 3 * 14 / 20, 1 + 3 * 18 / 20]
+    assert [rate(update) for update in range(9)] == pytest.approx([*growing, 2, 4, 4, 2])
+
+
+def test_lbsgd_warms_up_over_five_epochs_unless_told_and_with_lars_not_at_all() -> None:
+    def rates(**given: Any) -> list[float]:
+        settings = Settings(optimizer="lbsgd", accumulate=3, learning_rate=1.0, **given)
+        rate = make_learning_rate(settings, updates_per_epoch=10)
+        return [rate(update) for update in (0, 24, 48, 49, 50)]
+
+    assert rates() == pytest.approx([1.04, 2.0, 2.96, 3, 3])
+    assert rates(warmup_steps=25) == pytest.approx([1.08, 3, 3, 3, 3])
+    assert rates(warmup_strategy="lars") == [1.0] * 5
+
+
+def test_a_run_with_lbsgd_is_one_with_sgd_over_as_many_batches_at_the_rates_by_hand(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """An epoch is one update of 6 batches: rates 0.02 (1 + 5 / 2), then 0.02 * 6 for good."""
+    common: dict[str, Any] = {"epochs": 5, "validate_every": 0}
+    large: dict[str, Any] = {"optimizer": "lbsgd", "macrobatch_size": 44, "lr_schedule": "constant", "warmup_epochs": 2}
+    run_here(tmp_path / "large", learning_rate=0.02, **large, **common)
+    assert "lbsgd: 6 batch(es) an update, linear warm-up over 2 updates" in capsys.readouterr().out
+    by_hand: dict[str, Any] = {"lr_schedule": "step", "lr_milestones": (1,), "lr_factor": 6 / 3.5, "warmup_epochs": 0}
+    run_here(tmp_path / "plain", learning_rate=0.02 * 3.5, accumulate=6, **by_hand, **common)
+    assert losses(tmp_path / "large") == pytest.approx(losses(tmp_path / "plain"), rel=1e-6)
+    assert len(set(losses(tmp_path / "large"))) == 5
