@@ -40,7 +40,7 @@ class Garbled(NamedTuple):
     text: str
 
 
-class Speech(Protocol):
+class Serializer(Protocol):
     """Both ends of the way."""
 
     def question(self, question: Message) -> Payload:
@@ -63,7 +63,7 @@ class Speech(Protocol):
     def news(self, news: Message) -> Payload: ...
 
 
-class AsText:
+class JsonSerializer:
     """Compact JSON, whose every field is looked at by whoever reads it."""
 
     def question(self, question: Message) -> bytes:
@@ -114,4 +114,4 @@ class AsText:
         return write(news, type=next(name for name, cls in NEWS.items() if cls is type(news)))
 
 
-AS_TEXT = AsText()
+AS_TEXT = JsonSerializer()

@@ -48,7 +48,7 @@ from pipeline.coordination.rpc.messages import (
     Welcomed,
     name_of,
 )
-from pipeline.coordination.rpc.serializer import AS_TEXT, Answered, Garbled, Payload, Speech
+from pipeline.coordination.rpc.serializer import AS_TEXT, Answered, Garbled, Payload, Serializer
 from pipeline.core.peers import Group
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 
@@ -123,7 +123,7 @@ class Session:
         coordinator: str = "the coordinator",
         *,
         patience_s: float | None = None,
-        speech: Speech = AS_TEXT,
+        speech: Serializer = AS_TEXT,
     ) -> None:
         self.hello, self._speech = hello, speech
         self.generation, self.fenced = 0, False

@@ -38,7 +38,7 @@ from pipeline.coordination.rpc.messages import (
     Welcomed,
     name_of,
 )
-from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Speech
+from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Serializer
 from pipeline.coordination.state.gather import Complete, FirstValues, Gathers
 from pipeline.coordination.state.membership import Asker, FailureDomain, Member, Membership, listed
 from pipeline.coordination.state.reply_cache import NEVER, Replies
@@ -58,7 +58,7 @@ class JobState:
         self,
         rules: JobRules,
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
-        speech: Speech = AS_TEXT,
+        speech: Serializer = AS_TEXT,
     ) -> None:
         self.rules, self._make_scheduler, self._speech = rules, make_scheduler, speech
         self.membership = Membership(rules)
@@ -480,7 +480,7 @@ class JobState:
         self.replies.answer(waiting, GroupFormed(form.round, form.members, form.reason, generations))
 
 
-def turn_away(said: Ping | Heading, speech: Speech) -> Payload:
+def turn_away(said: Ping | Heading, speech: Serializer) -> Payload:
     """What a process of an older incarnation is told."""
     if isinstance(said, Ping):
         return speech.news(Superseded(STRANGER))

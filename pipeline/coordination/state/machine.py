@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.messages import Hello, Ping
-from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Speech
+from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Serializer
 from pipeline.coordination.state.handlers import HANDLERS
 from pipeline.coordination.state.job import JobState, turn_away
 from pipeline.coordination.state.reply_cache import NEVER, Outgoing
@@ -37,7 +37,7 @@ class Director:
         self,
         now: float,
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
-        speech: Speech = AS_TEXT,
+        speech: Serializer = AS_TEXT,
     ) -> None:
         self._began, self._make_scheduler, self._speech = now, make_scheduler, speech
         self._early: dict[int, str] = {}  # pipelines that the launcher lost before anybody came

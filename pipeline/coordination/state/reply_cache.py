@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterable
 
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.messages import UNDER_WAY, Pong, Refusal
-from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Speech
+from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Serializer
 from pipeline.coordination.state.membership import Ask, Asker, Member
 
 Outgoing = list[tuple[bytes, Payload]]  # the name of a connection, and a message for it
@@ -23,7 +23,7 @@ NEVER = float("inf")
 class Replies:
     """What is to be sent, in order, and what has been."""
 
-    def __init__(self, speech: Speech = AS_TEXT) -> None:
+    def __init__(self, speech: Serializer = AS_TEXT) -> None:
         self.expire_at = NEVER  # no question is too old before that
         self._speech, self._out = speech, Outgoing()
         self._pong = speech.news(Pong())

@@ -27,15 +27,15 @@ from pipeline.coordination.rpc.messages import (
     ServerLost,
     ServerReturned,
 )
-from pipeline.coordination.rpc.serializer import AS_TEXT, Answered, Payload, Speech
+from pipeline.coordination.rpc.serializer import AS_TEXT, Answered, Payload, Serializer
 from pipeline.coordination.rpc.session import Misheard, Session, Settled
 from pipeline.coordination.state.machine import Director
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.simulation.events.engine import Engine, Machine
 
 
-class AsTheyAre:
-    """A `Speech` that costs nothing: what is said is heard."""
+class PassThroughSerializer:
+    """A `Serializer` that costs nothing: what is said is heard."""
 
     def question(self, question: Message) -> Message:
         return question
@@ -71,7 +71,7 @@ class VirtualCoordinator:
         engine: Engine,
         delay_s: Callable[[], float],
         make_scheduler: Callable[..., GroupScheduler],
-        speech: Speech = AS_TEXT,
+        speech: Serializer = AS_TEXT,
     ) -> None:
         self.engine, self.delay_s, self.speech = engine, delay_s, speech
         self.director = Director(engine.now, make_scheduler, speech)

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.messages import JobRules, SuspectServer
-from pipeline.coordination.rpc.serializer import AS_TEXT, Speech
+from pipeline.coordination.rpc.serializer import AS_TEXT, Serializer
 from pipeline.core.actions import Handlers
 from pipeline.core.peers import SERVERS, is_server
 from pipeline.core.stateless_rng import draw
@@ -115,7 +115,7 @@ class JobRun:
         watched: makes of a worker's handlers those that it uses.
     """
 
-    speech: Speech = AS_TEXT  # how workers and the coordinator talk
+    speech: Serializer = AS_TEXT  # how workers and the coordinator talk
     coordinator_class: type[VirtualCoordinator] = VirtualCoordinator
     client_class: type[VirtualClient] = VirtualClient
 

@@ -15,7 +15,7 @@ from functools import partial
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.placement import Place
 from pipeline.schedules.pipeline_spec import Shape
-from pipeline.simulation.events.coordinator import AsTheyAre, VirtualClient
+from pipeline.simulation.events.coordinator import PassThroughSerializer, VirtualClient
 from pipeline.simulation.events.engine import Machine
 from pipeline.simulation.events.job import Fate, JobRun, Watched
 from pipeline.simulation.events.p2p import VirtualMesh, Wires
@@ -39,7 +39,7 @@ class TimedRun(JobRun):
 
     job: TimedJob
     network: HostLinks
-    speech = AsTheyAre()
+    speech = PassThroughSerializer()
     coordinator_class = TimedCoordinator
     client_class: type[VirtualClient] = TimedClient
 
