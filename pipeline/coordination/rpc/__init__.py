@@ -1,0 +1,1 @@
+"""The coordinator's request-reply protocol, and its client."""
