@@ -102,7 +102,10 @@ class Settings:
         None, "side of the images in pixels (default: the data set's)", least=1, tasks=("resnet",)
     )
     workers: int | None = flag(
-        None, "processes that read data, per reading rank (default: 2 where images are decoded, else 0)", least=0
+        None,
+        "data loader processes per rank that reads images (default: on GPUs its share of the host's cores; on CPUs 2 "
+        "where images are decoded, else 0)",
+        least=0,
     )
     test_io: int = flag(0, "1: only read, and print samples/s", metavar="{0,1}")
 
@@ -119,6 +122,12 @@ class Settings:
         None,
         "a layout of device_list.py, FILE.py:NAME, SxP, or auto: what heturun plan finds (default: my_device)",
         group="placement and cut",
+    )
+    device: str | None = flag(
+        None,
+        "what a shape such as 2x2 runs on (default: CPUs); cuda shares GPUs if there are fewer than workers, auto "
+        "takes them only if every worker gets its own, cpu runs any layout on CPUs",
+        choices=("cpu", "cuda", "auto"),
     )
     partition: str | None = flag(
         None, "blocks per stage, as in 4,4,4,4 (default: the reference's, else balanced)", metavar="A,B"
@@ -151,6 +160,14 @@ class Settings:
         choices=("microbatch", "deferred"),
     )
     amp: str = flag("off", "mixed precision", choices=("off", "bf16", "fp16"))
+    tf32: str = flag(
+        "on",
+        "TensorFloat-32 for float32 matrix products and convolutions on GPUs; cudnn: torch's default, in cuDNN only",
+        choices=("on", "cudnn", "off"),
+    )
+    cudnn_benchmark: str = flag(
+        "on", "let cuDNN time its convolution algorithms; off: the same choice in every run", choices=("on", "off")
+    )
     recompute: bool = flag(False, "keep a stage's inputs only, run its forward again at the backward")
     channels_last: bool = flag(False, "channels-last memory format", tasks=("resnet",))
     compile: bool = flag(False, "torch.compile every stage")

@@ -74,6 +74,9 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         # Absent from release 1cac1df as well.
         "motef_lambda": 0.1,
         "replica_transport": "tcp",
+        "device": None,
+        "tf32": "cudnn",
+        "cudnn_benchmark": "off",
         "momentum_order": None,  # "after": `sync` was stored as ef_sgd for ef_sign_sgd, too
         "pooling": lambda stored: "ceil" if stored.get("model") == "mxnet-googlenet" else None,
     }
