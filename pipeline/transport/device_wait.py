@@ -1,0 +1,52 @@
+"""Host waits for a CUDA event or stream, with a deadline.
+
+`synchronize()` blocks for ever behind a kernel that never ends, such as an NCCL transfer whose peer is gone. These
+waits poll instead, and raise an error that says who waited for what.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from pipeline.errors import Overdue
+
+MAX_POLL_S = 1e-3
+POLL_FRACTION = 1 / 32  # of the time waited so far, so that polling lengthens a wait by about 3 % at most
+
+
+@dataclass(frozen=True)
+class DeviceWaiter:
+    """Waits for a GPU on behalf of one worker.
+
+    Args:
+        who: the worker's name in error messages, such as "stage 1 of pipeline 0".
+    """
+
+    who: str = "this worker"
+    timeout_s: float = 300.0
+
+    def wait_event(self, event: Any, what: str) -> None:
+        """Block until the GPU has reached `event`; `what` names the work before it, such as "an update".
+
+        Raises:
+            Overdue: the deadline passed.
+        """
+        start = time.monotonic()
+        while not event.query():
+            waited_s = time.monotonic() - start
+            if waited_s > self.timeout_s:
+                raise Overdue(
+                    f"{self.who} waited {self.timeout_s:g} s for its GPU to finish {what}; "
+                    "a kernel hangs, or an NCCL operation before it is waiting for another worker"
+                )
+            time.sleep(min(MAX_POLL_S, waited_s * POLL_FRACTION))
+        event.synchronize()  # returns at once; profilers and sanitisers see the wait only through this call
+
+    def wait_stream(self, stream: Any, what: str) -> None:
+        """Block until the work queued on `stream` so far is complete; raises as `wait_event`."""
+        self.wait_event(stream.record_event(), what)
+
+
+DEFAULT_WAITER = DeviceWaiter()
