@@ -175,10 +175,10 @@ def work(part: Part, servers: Sequence[str], raw: str, rounds: int, sizes_mb: Se
     import torch
 
     from pipeline.core.peers import server
-    from pipeline.replicas.p2p.tcp import Mesh
+    from pipeline.replicas.p2p.tcp import TcpCommunicator
 
     torch.set_num_threads(1)
-    mesh = Mesh(0, bytes.fromhex(os.environ["HETURUN_KEY"]), timeout_s=TIMEOUT_S)
+    mesh = TcpCommunicator(0, bytes.fromhex(os.environ["HETURUN_KEY"]), timeout_s=TIMEOUT_S)
     mesh.set_peers({server(number): address for number, address in enumerate(servers)}, {}, 0)
     found = []
     for number, size_mb in enumerate(sizes_mb):

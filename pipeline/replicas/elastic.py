@@ -31,7 +31,7 @@ from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import Assembly
 from pipeline.replicas.loop import Company, Held
-from pipeline.replicas.mixers import Mixer, NothingToMix
+from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.sync_driver import HARMLESS, converse, mean_of
 from pipeline.stage.executor import Reducer
 from pipeline.sync.compression.ops.chunking import pieces
@@ -60,7 +60,7 @@ class ElasticReplicas:
         book: TicketBook,
         sync: Synchroniser,
         reducer: Reducer,
-        mixer: Mixer | NothingToMix,
+        mixer: Mixer | NullMixer,
         probe: ConsensusProbe,
         begin: Callable[[], object],
         returned: Callable[[], object],

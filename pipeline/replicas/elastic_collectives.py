@@ -35,7 +35,7 @@ from pipeline.errors import CoordinatorLost, Fenced, Forged, PeerLost, TooFewRep
 from pipeline.replicas.elastic_group import Assembly
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.nccl.pair import TorchPair, nccl_backend
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.discovery import find_servers, looked_up
 from pipeline.replicas.parameter_server.health_check import watch
@@ -131,7 +131,7 @@ class CoordinatedCollectives:
         address, key = self._find_coordinator()
         self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
         diary = Diary.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
-        mesh = Mesh(world.pipeline, key, address=world.address, timeout_s=world.timeout_s)
+        mesh = TcpCommunicator(world.pipeline, key, address=world.address, timeout_s=world.timeout_s)
         self.assembly = Assembly(mesh, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary)
         self.assembly.client = client = self._client = Client(
             address,

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from pipeline.coordination.rpc.client_api import Questions
 from pipeline.core.peers import Peer, returning, server
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.sync_driver import Contacts, MixStats
 from pipeline.report.event_log import Diary
 from pipeline.sync.parameter_server.client import Slice
@@ -37,7 +37,7 @@ class Assembly:
 
     client: Questions
 
-    def __init__(self, mesh: Mesh, *, stage: int, pipeline: int, stages: int, diary: Diary) -> None:
+    def __init__(self, mesh: TcpCommunicator, *, stage: int, pipeline: int, stages: int, diary: Diary) -> None:
         self.mesh, self.stage, self.pipeline, self.diary = mesh, stage, pipeline, diary
         self.servers: Mapping[Peer, str] = {}
         self.shares: tuple[float, ...] = ()

@@ -290,7 +290,7 @@ class ReceivingMixer(Mixer):
         self._contacts.stats.spent(mixing_s=self._now() - started)
 
 
-class NothingToMix(NoMixer):
+class NullMixer(NoMixer):
     """Replicas that share gradients (all-reduce) have nothing to mix."""
 
     def drain(self) -> None:

@@ -24,7 +24,7 @@ from pipeline.core.server_ring import ServerRing
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.carrier import Carrier
 from pipeline.replicas.comm_overlap import Arriving
-from pipeline.replicas.p2p.communicator import Talking
+from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.sync.comm_ops import (
     AskServers,
     Average,
@@ -140,7 +140,7 @@ class Contacts:
     """
 
     groups: Groups
-    wires: Talking
+    wires: Communicator
     stats: MixStats
     stage: int
     pipeline: int

@@ -21,7 +21,7 @@ from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import CoordinatedCollectives
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.loop import Replicas
-from pipeline.replicas.mixers import Mixer, NothingToMix, ReceivingMixer
+from pipeline.replicas.mixers import Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import (
     DecayFirstReducer,
     KeepMomentum,
@@ -136,7 +136,7 @@ def _elastic(
     sync = make_synchroniser(settings)
     vector = _make_vector(settings, sync, stage)
     mixes = "parameters" in sync.acts_on
-    mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport) if mixes else NothingToMix()
+    mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport) if mixes else NullMixer()
     book = TicketBook(
         assembly.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )

@@ -23,9 +23,9 @@ from torch import Tensor
 
 from pipeline.transport.protocol import Layout, bytes_of
 
-MOST_SIZES = 8  # sizes whose memory is kept for the next tensor
+MAX_CACHED_SIZES = 8  # sizes whose memory is kept for the next tensor
 LITTLE = 16 << 20  # bytes of other sizes that are kept in any case
-MOST_SLOTS = 64  # a ring forgets its oldest slot beyond that; more are in use only where somebody keeps everything
+MAX_SLOTS = 64  # a ring forgets its oldest slot beyond that; more are in use only where somebody keeps everything
 
 
 class ReceiveSlot(Protocol):
@@ -131,7 +131,7 @@ class Ring:
         return self._make()
 
     def _make(self) -> ReceiveSlot:
-        if len(self._slots) == MOST_SLOTS:
+        if len(self._slots) == MAX_SLOTS:
             self._discard(self._slots.popleft())
         slot = self._make_slot(self.layout)
         self._prepare(slot)
@@ -157,7 +157,7 @@ class Memory:
             if nbytes not in self._rings:
                 self._rings[nbytes] = Ring(Layout(torch.uint8, torch.Size((nbytes,)), (1,)))
             self._rings.move_to_end(nbytes)
-            if len(self._rings) > MOST_SIZES:
+            if len(self._rings) > MAX_CACHED_SIZES:
                 self._rings.popitem(last=False)
             ring = self._rings[nbytes]
             slots, taken = len(ring), ring.take().fresh()

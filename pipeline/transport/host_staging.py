@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
-from pipeline.transport.protocol import HOST_CHANNELS, Tensors, Transport, Unbuffered
+from pipeline.transport.protocol import HOST_CHANNELS, BaseTransport, Tensors, Transport
 
 
-class StagedTransport(Unbuffered):
+class StagedTransport(BaseTransport):
     """Wraps `inner`, whose tensors live in host memory; what it hands out lives on `device`."""
 
     def __init__(self, inner: Transport, device: torch.device) -> None:

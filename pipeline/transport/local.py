@@ -8,12 +8,12 @@ from queue import Empty, Queue
 import torch
 from torch import Tensor
 
-from pipeline.transport.protocol import HOST_CHANNELS, Tensors, Unbuffered, Who, channels_of
+from pipeline.transport.protocol import HOST_CHANNELS, BaseTransport, Tensors, Who, channels_of
 
 Queues = dict[tuple[int, int, str], "Queue[tuple[int, Tensors]]"]
 
 
-class LocalTransport(Unbuffered):
+class LocalTransport(BaseTransport):
     """One stage's end. Tensors are copied on the way, since the sender's graph still refers to its own.
 
     Args:

@@ -29,9 +29,9 @@ from pipeline.errors import PeerLost
 from pipeline.transport.buffer_pool import ReceiveSlot, Ring
 from pipeline.transport.protocol import (
     NEIGHBOURS,
+    BaseTransport,
     Layout,
     Tensors,
-    Unbuffered,
     Who,
     channels_of,
     dense,
@@ -85,7 +85,7 @@ class _MpiInbox:
         return slot
 
 
-class MpiTransport(Unbuffered):
+class MpiTransport(BaseTransport):
     """The transport of one stage.
 
     Args:

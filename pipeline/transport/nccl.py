@@ -23,10 +23,10 @@ from pipeline.errors import Overdue
 from pipeline.transport.protocol import (
     CHANNELS,
     HOST_CHANNELS,
+    BaseTransport,
     Layout,
     Tensors,
     Transport,
-    Unbuffered,
     Who,
     bytes_of,
     channels_of,
@@ -62,7 +62,7 @@ class _LaunchedBatch(NamedTuple):
     sent: Sequence[_QueuedMessage]
 
 
-class NcclTransport(Unbuffered):
+class NcclTransport(BaseTransport):
     """The transport of one worker with a GPU of its own; on the CPU it runs over Gloo groups, for tests.
 
     Args:

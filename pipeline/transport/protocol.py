@@ -82,7 +82,7 @@ class Transport(Protocol):
         """Gives up what is still posted."""
 
 
-class Unbuffered:
+class BaseTransport:
     """The part of a `Transport` that holds nothing back."""
 
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:

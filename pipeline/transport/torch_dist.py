@@ -33,9 +33,9 @@ from pipeline.transport.buffer_pool import ReceiveSlot, Ring
 from pipeline.transport.protocol import (
     CHANNELS,
     NEIGHBOURS,
+    BaseTransport,
     Layout,
     Tensors,
-    Unbuffered,
     Who,
     bytes_of,
     dense,
@@ -48,7 +48,7 @@ SMALL_BYTES = 16 << 10
 BRIEF_BYTES = 256 << 10  # the receive after such a message is posted after the next send, which somebody waits for
 ACKNOWLEDGE_EVERY = 4  # messages from a peer
 HEAVY_BYTES = 2 << 20  # such a message is acknowledged with the next one back: its sender keeps it until then
-MOST_PENDING = 1024  # messages on one channel that nobody acknowledges; the next send waits for the oldest
+MAX_PENDING = 1024  # messages on one channel that nobody acknowledges; the next send waits for the oldest
 # micro-batch + 1, numbers described or -1, place on the channel, messages received on each of the peer's channels
 _HEADER = struct.Struct(f"<{3 + len(CHANNELS)}q")
 _ALIGNED = 64
@@ -145,7 +145,7 @@ class _DistInbox(_DistEnd):
         self.rings = tuple(map(Ring, layouts))
 
 
-class TorchTransport(Unbuffered):
+class TorchTransport(BaseTransport):
     """The transport of one stage over a Gloo group of its pipeline.
 
     Args:
@@ -177,7 +177,7 @@ class TorchTransport(Unbuffered):
         outbox = self._outboxes.get((to, channel))
         if outbox is None:
             outbox = self._outboxes[to, channel] = _DistOutbox(to, channel)
-        self._reap(outbox, MOST_PENDING)
+        self._reap(outbox, MAX_PENDING)
         outbox.count += 1
         if not outbox.fits(tensors):
             self._send_described(outbox, microbatch, tensors)

@@ -13,13 +13,13 @@ from itertools import count
 import torch
 
 from pipeline.errors import GroupBroken
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 
 
 def main() -> None:
     torch.set_num_threads(1)
     job = json.loads(sys.stdin.readline())
-    mesh = Mesh(job["pipeline"], bytes.fromhex(job["key"]), timeout_s=60)
+    mesh = TcpCommunicator(job["pipeline"], bytes.fromhex(job["key"]), timeout_s=60)
     print(mesh.address, flush=True)
     peers = {int(pipeline): address for pipeline, address in json.loads(sys.stdin.readline()).items()}
     mesh.set_peers(peers, dict.fromkeys(peers, 0), 0)

@@ -13,7 +13,7 @@ from pipeline.cluster.rendezvous import ControlLine
 from pipeline.cluster.world import World
 from pipeline.core.peers import server
 from pipeline.placement import cpu, grid
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import Store, serve
 from pipeline.report import summary
 from pipeline.settings import Settings
@@ -50,7 +50,7 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
     torch.set_num_threads(1)
     layout = grid(stages, pipelines, cpu)
     size = stages * pipelines
-    keeper = Mesh(server(0), KEY, timeout_s=WAIT_S)
+    keeper = TcpCommunicator(server(0), KEY, timeout_s=WAIT_S)
     serve(keeper, Store())
     me = Identity(
         launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",

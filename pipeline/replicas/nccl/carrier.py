@@ -14,7 +14,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Peer
 from pipeline.replicas.nccl.handshake import MakePair, NcclRound, PairKey, PairTable
-from pipeline.replicas.p2p.communicator import Talking
+from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import ALIGNED, stream_id
 from pipeline.sync.comm_ops import Payload
 from pipeline.transport.protocol import Layout, bytes_of, dense, describe, layout_of, undescribe
@@ -31,7 +31,7 @@ class NcclCarrier:
 
     def __init__(
         self,
-        mesh: Talking,
+        mesh: Communicator,
         device: torch.device,
         make_pair: MakePair,
         *,

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from pipeline.replicas.nccl.pair import PairCommunicator, PairTransfer
 from pipeline.replicas.p2p.allreduce import Round
-from pipeline.replicas.p2p.communicator import Talking
+from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import view_of
 
 # Control messages share the stream of the TCP round that they stand in for, so that giving up ends both.
@@ -74,7 +74,9 @@ class NcclRound:
         launched: whether a communicator has been touched, so that a broken round must abort them.
     """
 
-    def __init__(self, mesh: Talking, talk: Round, table: PairTable, keys: Mapping[int, PairKey], part: int) -> None:
+    def __init__(
+        self, mesh: Communicator, talk: Round, table: PairTable, keys: Mapping[int, PairKey], part: int
+    ) -> None:
         self._mesh, self._talk, self._table, self._keys = mesh, talk, table, keys
         self._first_part = FIRST_PART + PARTS * part
         self._hellos: Mapping[int, Any] = {}

@@ -24,7 +24,7 @@ SMALL_BYTES = 1 << 16  # up to here everybody sends everything to everybody: one
 BLOCK = 1 << 17  # elements
 
 
-class RoundWires(Protocol):
+class RoundSender(Protocol):
     """What a round needs of the mesh."""
 
     pipeline: int
@@ -39,7 +39,7 @@ class Round:
 
     def __init__(
         self,
-        mesh: RoundWires,
+        mesh: RoundSender,
         mailbox: Mailbox,
         number: int,
         members: Mapping[int, int],

@@ -1,6 +1,6 @@
 """What replicas say to each other, whatever carries it: averages, exchanges, and their state for those who join.
 
-average, exchange  --- parts ---->  mailbox -> the same        `Mesh` carries it over TCP,
+average, exchange  --- parts ---->  mailbox -> the same        `TcpCommunicator` carries it over TCP,
 exchange, served   -- question -->  `_reply_to`                `simulation.mesh.VirtualMesh` on a virtual clock
                    <--- answer ---
 """
@@ -31,7 +31,7 @@ Server = Callable[[Peer, Payload], "Payload | None"]
 StateProvider = Callable[[], tuple[dict[str, Tensor], dict[str, Any]]]
 
 
-class PeerLine(Protocol):
+class RpcConnection(Protocol):
     """A way to a peer, for one who asks: answers come in the order of the questions."""
 
     def ask(self, header: Header, questions: Iterable[Pieces], *, beside: bool) -> None:
@@ -41,10 +41,10 @@ class PeerLine(Protocol):
         """Lets so many come while the caller waits for those of others; `take` as for `answer`."""
 
     def answer(self, take: Callable[[int], Any]) -> tuple[int, Any]:
-        """The next one's kind, and its bytes in what `take` gives for so many; raises as `Talking.ask`."""
+        """The next one's kind, and its bytes in what `take` gives for so many; raises as `Communicator.ask`."""
 
 
-class Talking(ABC):
+class Communicator(ABC):
     """One replica among the others of its stage; averages follow each other with ascending rounds.
 
     Args:
@@ -75,14 +75,14 @@ class Talking(ABC):
         """Whether the connection on which parts go to this peer is gone."""
 
     @abstractmethod
-    def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> AbstractContextManager[PeerLine]:
+    def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> AbstractContextManager[RpcConnection]:
         """For this caller alone, who reads all answers to what it asks; raises as `ask`.
 
         within_s: the deadline on it, if it has to be made; else that of everything.
         """
 
     @abstractmethod
-    def _line_at(self, peer: Peer, address: str) -> AbstractContextManager[PeerLine]:
+    def _line_at(self, peer: Peer, address: str) -> AbstractContextManager[RpcConnection]:
         """The same, to one who need not be known yet; the connection is of no use to anybody else."""
 
     def count_sent(self, nbytes: int) -> None:
@@ -226,7 +226,7 @@ class Talking(ABC):
             answers = (self._read_payload(peer, lines[peer]) for peer, _ in questions)
             return [None if answer is None else keep(answer) for answer in answers]
 
-    def _read_payload(self, peer: Peer, line: PeerLine) -> Payload | None:
+    def _read_payload(self, peer: Peer, line: RpcConnection) -> Payload | None:
         kind, memory = line.answer(self.memory.take)
         if kind == FrameKind.REFUSED:
             _refused(peer, bytes(frames.view_of(memory)))

@@ -1,4 +1,4 @@
-"""Connections between replicas: one that goes out, `OutgoingConnections`, and one that came in, `Incoming`.
+"""Connections between replicas: one that goes out, `OutgoingConnection`, and one that came in, `Incoming`.
 
 Answers to one who asks much at once: a thread sends them, so that questions go on coming in meanwhile.
 
@@ -54,7 +54,7 @@ class Answers:
                     self.send(*answer)
                 except Exception as error:  # raised by the reader, whose connection ends now
                     self._failure = error
-                    frames.hang_up(self._sock)
+                    frames.shutdown(self._sock)
 
     def __enter__(self) -> Answers:
         return self
@@ -62,7 +62,7 @@ class Answers:
     def __exit__(self, error: object, *_: object) -> None:
         """When all have left; those that cannot any more are dropped, and why is the error."""
         if error is not None:
-            frames.hang_up(self._sock)
+            frames.shutdown(self._sock)
         if self._sender is not None:
             self._waiting.put(None)
             self._sender.join()
@@ -70,7 +70,7 @@ class Answers:
             raise self._failure
 
 
-class OutgoingConnections:
+class OutgoingConnection:
     """An outgoing connection, made when it is first used, by one thread at a time."""
 
     def __init__(self, address: str, key: bytes, timeout_s: float, generation: int, once: bool) -> None:
@@ -115,12 +115,12 @@ class OutgoingConnections:
         if self._sock is None:
             return
         if not self._using.acquire(blocking=False):
-            frames.hang_up(self._sock)
+            frames.shutdown(self._sock)
             return
         try:
             if self._ready:
                 frames.say_bye(self._sock)
-            frames.hang_up(self._sock)
+            frames.shutdown(self._sock)
             self._sock.close()
         finally:
             self._using.release()
@@ -139,8 +139,8 @@ class Incoming:
         self.sender, self.generation, self.kind = header.sender, header.generation, header.kind
 
 
-def end_all(links: Iterable[OutgoingConnections], callers: Iterable[Incoming]) -> None:
+def end_all(links: Iterable[OutgoingConnection], callers: Iterable[Incoming]) -> None:
     for link in links:
         link.end()
     for caller in callers:
-        frames.hang_up(caller.sock)
+        frames.shutdown(caller.sock)

@@ -28,7 +28,7 @@ from pipeline.transport.protocol import DTYPES
 
 SOCKET_BYTES = 4 << 20  # a buffer that takes a whole small model, so that its sender need not wait for its receiver
 MAX_BYTES = 1 << 40  # that may follow a header
-MOST_PIECES = 512  # of one system call; Linux takes 1024
+MAX_PIECES = 512  # of one system call; Linux takes 1024
 ALIGNED = 64  # bytes, where a tensor of a state begins
 DTYPES_BY_NAME = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES}
 _OF_NUMPY = frozenset({torch.uint8, torch.int32, torch.int64, torch.float32, torch.float64})
@@ -103,7 +103,7 @@ def send_frame(sock: socket.socket, header: Header, *payload: View | bytes) -> S
     left = total = _HEADER.size + nbytes
     with _deadlines_are_timeouts():
         while left:
-            sent = sock.sendmsg(pieces[:MOST_PIECES])
+            sent = sock.sendmsg(pieces[:MAX_PIECES])
             left -= sent
             if left:
                 pieces = _rest(pieces, sent)
@@ -155,7 +155,7 @@ def _deadlines_are_timeouts() -> Iterator[None]:
         raise TimeoutError("no progress before the deadline") from error
 
 
-def mesh_key(key: bytes) -> bytes:
+def p2p_key(key: bytes) -> bytes:
     """The job's key as it is used here: who may speak to the launcher does not thereby speak to replicas."""
     return hmac.digest(key, b"mesh", "sha256")
 
@@ -229,7 +229,7 @@ def say_bye(sock: socket.socket) -> None:
         sock.send(_HEADER.pack(*Header(FrameKind.BYE, 0, 0)), socket.MSG_DONTWAIT)
 
 
-def hang_up(sock: socket.socket) -> None:
+def shutdown(sock: socket.socket) -> None:
     """Ends a connection whoever uses it: blocked calls return."""
     with contextlib.suppress(OSError):  # it was not connected any more
         sock.shutdown(socket.SHUT_RDWR)

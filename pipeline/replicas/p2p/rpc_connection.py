@@ -22,8 +22,8 @@ from pipeline.replicas.p2p.flow_control import Credit
 from pipeline.replicas.p2p.frames import Header, Sent
 
 
-class SocketLine:
-    """`talking.PeerLine` over a connected socket that nobody else uses meanwhile.
+class SocketRpcConnection:
+    """`talking.RpcConnection` over a connected socket that nobody else uses meanwhile.
 
     Args:
         blaming: what fails inside is the other end's fault. count: is told of bytes that were sent.
@@ -58,7 +58,7 @@ class SocketLine:
             self._send(header, questions)
         except Exception as error:  # raised by whoever waits for the answer, which will not come
             self._failure = error
-            frames.hang_up(self._sock)
+            frames.shutdown(self._sock)
 
     def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:
         self._came = SimpleQueue()

@@ -17,16 +17,16 @@ from pipeline.cluster.pending_connections import Porch
 from pipeline.core.peers import Peer, named
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
-from pipeline.replicas.p2p.communicator import PeerLine, Talking
-from pipeline.replicas.p2p.connections import Incoming, OutgoingConnections, end_all
+from pipeline.replicas.p2p.communicator import Communicator, RpcConnection
+from pipeline.replicas.p2p.connections import Incoming, OutgoingConnection, end_all
 from pipeline.replicas.p2p.frames import FrameKind, Header, Sent
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
-from pipeline.replicas.p2p.rpc_connection import SocketLine
+from pipeline.replicas.p2p.rpc_connection import SocketRpcConnection
 
 CONNECTED = 16  # connections made before they are needed
 
 
-class Mesh(Talking):
+class TcpCommunicator(Communicator):
     """One replica's connections to the others of its stage; every method may be called by any thread.
 
     Args:
@@ -48,10 +48,10 @@ class Mesh(Talking):
     ) -> None:
         super().__init__(pipeline, Mailbox(pipeline), timeout_s=timeout_s)
         self.on_broken = on_broken
-        self._key = frames.mesh_key(key)
+        self._key = frames.p2p_key(key)
         self._lock = threading.Lock()
         self._peers: dict[int, str] = {}
-        self._links: dict[tuple[int, str], OutgoingConnections] = {}
+        self._links: dict[tuple[int, str], OutgoingConnection] = {}
         self._callers: dict[socket.socket, Incoming] = {}
         self._closed = False
         listener = frames.listen(address)
@@ -103,7 +103,7 @@ class Mesh(Talking):
                 pass  # whoever cannot be reached will be found out when it is needed
 
     @contextlib.contextmanager
-    def _line_at(self, peer: Peer, address: str) -> Iterator[PeerLine]:
+    def _line_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
         with self._lock:
             if self._closed:
                 raise GroupBroken(self.pipeline)
@@ -118,8 +118,8 @@ class Mesh(Talking):
 
     @contextlib.contextmanager
     def _line(
-        self, peer: Peer, purpose: str, within_s: float | None = None, *, link: OutgoingConnections | None = None
-    ) -> Iterator[PeerLine]:
+        self, peer: Peer, purpose: str, within_s: float | None = None, *, link: OutgoingConnection | None = None
+    ) -> Iterator[RpcConnection]:
         if link is None:
             link = self._link(peer, purpose, within_s)
         blaming = partial(self._blaming, peer, link, self._mailbox.generation)
@@ -127,13 +127,13 @@ class Mesh(Talking):
             with contextlib.ExitStack() as using:
                 with blaming():
                     sock = using.enter_context(link.use())
-                yield using.enter_context(contextlib.closing(SocketLine(sock, blaming, self._count)))
+                yield using.enter_context(contextlib.closing(SocketRpcConnection(sock, blaming, self._count)))
         except Exception:  # an answer was not read to its end, and the next one begins behind it
             self._drop(peer, purpose, link)
             raise
 
     @contextlib.contextmanager
-    def _blaming(self, peer: Peer, link: OutgoingConnections, own: int) -> Iterator[None]:
+    def _blaming(self, peer: Peer, link: OutgoingConnection, own: int) -> Iterator[None]:
         """A connection that fails inside is this peer's."""
         try:
             yield
@@ -169,7 +169,7 @@ class Mesh(Talking):
             link = self._links.get((peer, "parts"))
         return link is not None and link.is_cut
 
-    def _link(self, peer: int, purpose: str, within_s: float | None = None) -> OutgoingConnections:
+    def _link(self, peer: int, purpose: str, within_s: float | None = None) -> OutgoingConnection:
         with self._lock:  # so that whoever is lost from now on finds this link, and ends it
             if self._closed or self._mailbox.is_gone(peer) or peer not in self._peers:
                 raise GroupBroken(peer)
@@ -179,11 +179,11 @@ class Mesh(Talking):
 
     def _new_link(
         self, peer: int, address: str, *, once: bool = False, within_s: float | None = None
-    ) -> OutgoingConnections:
+    ) -> OutgoingConnection:
         generation = self._mailbox.generation_of(peer)
-        return OutgoingConnections(address, self._key, within_s or self.timeout_s, generation, once)
+        return OutgoingConnection(address, self._key, within_s or self.timeout_s, generation, once)
 
-    def _drop(self, peer: int, purpose: str, link: OutgoingConnections) -> None:
+    def _drop(self, peer: int, purpose: str, link: OutgoingConnection) -> None:
         with self._lock:
             if self._links.get((peer, purpose)) is link:
                 del self._links[peer, purpose]

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from pipeline.core.peers import returning, server
 from pipeline.errors import GroupBroken, PeerLost
-from pipeline.replicas.p2p.communicator import Talking
+from pipeline.replicas.p2p.communicator import Communicator
 
 THERE = "there"  # the stream of these questions
 MOST_PAUSE_S = 0.5
@@ -36,7 +36,7 @@ class Judge(Protocol):
         """It answered."""
 
 
-def watch(wires: Talking, judge: Judge, number: int, *, limit_s: float, pause: Callable[[float], object]) -> None:
+def watch(wires: Communicator, judge: Judge, number: int, *, limit_s: float, pause: Callable[[float], object]) -> None:
     """Says when a server answers, and when it has not for `limit_s`, or has ended.
 
     Args:

@@ -21,7 +21,7 @@ from pipeline.cluster.launcher_client import Control
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.core.peers import server
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import Store, serve
 from pipeline.report.event_log import Diary
 
@@ -40,7 +40,7 @@ def main() -> None:
     number = re.search(r"\d*$", name)
     assert number is not None
     timeout_s = float(os.environ.get("HETURUN_TIMEOUT") or TIMEOUT_S)
-    mesh = Mesh(
+    mesh = TcpCommunicator(
         server(int(number[0] or 0)),
         bytes.fromhex(os.environ["HETURUN_KEY"]),
         address=options.address,
@@ -67,7 +67,7 @@ def main() -> None:
         control.close()
 
 
-def _end_on_signals(mesh: Mesh, ended: threading.Event) -> None:
+def _end_on_signals(mesh: TcpCommunicator, ended: threading.Event) -> None:
     """Ended from outside while workers still need it, it has failed them."""
 
     def end(number: int, frame: FrameType | None) -> None:

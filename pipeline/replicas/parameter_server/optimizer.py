@@ -28,7 +28,7 @@ COMPENSATION, ADAPTIVE_COMPENSATION, REMEMBERS, TINY = 0.04, 2.0, 0.95, 1e-7
 STEP = "step"
 
 
-class ServerRule:
+class ShardOptimizer:
     """`rules`: "optimizer" (arguments of `make_optimizer`), "keys" of its state, "async": which rule of the above,
     "parts": [start, *shape] of every parameter, "spares_norms" from weight decay, "whole": it measures parameters.
     """

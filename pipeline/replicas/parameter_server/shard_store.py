@@ -25,9 +25,9 @@ import torch
 from torch import Tensor
 
 from pipeline.core.peers import Peer
-from pipeline.replicas.p2p.communicator import Talking
+from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.parameter_server.health_check import THERE
-from pipeline.replicas.parameter_server.optimizer import ServerRule
+from pipeline.replicas.parameter_server.optimizer import ShardOptimizer
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.parameter_server.client import SliceHeading
@@ -42,7 +42,7 @@ class Made(NamedTuple):
     changes: int = 0
 
 
-class Shelf:
+class Shard:
     """One slice, x: (n,); every method is called under `lock`.
 
     Args:
@@ -58,7 +58,7 @@ class Shelf:
         rules: Mapping[str, Any] = json.loads(bytes(told.numpy()).decode())
         given = rules.get("compressor")
         self._coder = None if given is None else make_compressor(given, SimpleNamespace())
-        self._rule = ServerRule(rules, self.x, state, start=start) if "optimizer" in rules else None
+        self._rule = ShardOptimizer(rules, self.x, state, start=start) if "optimizer" in rules else None
         self.made: dict[tuple[Peer, int], Made] = {}
         self._slows = rules.get("async") == "staleness-lr"  # updates that come with their rates in them
         self._added, self._seen = 0, dict[Peer, int]()  # in all, and when each pipeline was last given w
@@ -182,16 +182,16 @@ def _starts(numbers: Tensor) -> frozenset[int]:
 
 STREAMS: Mapping[str, Callable[..., Payload]] = {
     "start": lambda shelf, peer, heading, *told: shelf.give(peer),
-    "read": Shelf.read,
-    "copy": Shelf.copy,
-    "add": Shelf.add,
-    "add only": Shelf.add_only,
-    "step": Shelf.step,
-    "offer": Shelf.offer,
-    "mean": Shelf.mean,
-    "unused": Shelf.unused,
-    "note": Shelf.note,
-    "waves": Shelf.waves,
+    "read": Shard.read,
+    "copy": Shard.copy,
+    "add": Shard.add,
+    "add only": Shard.add_only,
+    "step": Shard.step,
+    "offer": Shard.offer,
+    "mean": Shard.mean,
+    "unused": Shard.unused,
+    "note": Shard.note,
+    "waves": Shard.waves,
 }
 
 
@@ -205,7 +205,7 @@ class Store:
     streams = (*STREAMS, "fill")
 
     def __init__(self) -> None:
-        self.shelves: dict[tuple[int, int], Shelf] = {}
+        self.shelves: dict[tuple[int, int], Shard] = {}
         self._lock = threading.Lock()
 
     def answer(self, stream: str, peer: Peer, payload: Payload) -> Payload | None:
@@ -222,7 +222,7 @@ class Store:
         if stream == "start":
             with self._lock:
                 if place not in self.shelves:
-                    self.shelves[place] = Shelf(*payload[1:], start=heading.start)
+                    self.shelves[place] = Shard(*payload[1:], start=heading.start)
         shelf = self.shelves.get(place)
         if shelf is None:
             raise LookupError(f"the weights of stage {heading.stage} are not here (any more)")
@@ -244,7 +244,7 @@ class Store:
         self, place: tuple[int, int], peer: Peer, heading: SliceHeading, lives: Tensor, ledger: Tensor, *told: Tensor
     ) -> Payload | None:
         """A shelf as it is elsewhere, in place of what may be here from before this server was lost."""
-        filled = Shelf(*told, start=heading.start)
+        filled = Shard(*told, start=heading.start)
         filled.become(ledger, lives)
         with self._lock:
             before = self.shelves.get(place)
@@ -256,7 +256,7 @@ class Store:
         return ()
 
 
-def serve(mesh: Talking, store: Store) -> None:
+def serve(mesh: Communicator, store: Store) -> None:
     """Lets the store answer whoever asks over the mesh."""
     for stream in store.streams:
         mesh.serve(stream, partial(store.answer, stream))

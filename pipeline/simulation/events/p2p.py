@@ -18,7 +18,7 @@ from torch import Tensor
 from pipeline.core.peers import Peer, named
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
-from pipeline.replicas.p2p.communicator import PeerLine, Pieces, Talking
+from pipeline.replicas.p2p.communicator import Communicator, Pieces, RpcConnection
 from pipeline.replicas.p2p.frames import FrameKind, Header, Sent
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
@@ -54,12 +54,12 @@ class Wires:
                 self.carry(address, other.address, 0, lambda other=other: other.broken(gone))  # type: ignore[misc]
 
 
-class VirtualMesh(Talking):
+class VirtualMesh(Communicator):
     """One replica's end, of the stage that it is of.
 
     Args:
         address: where the others reach it; used once.
-        on_broken: as for `replicas.mesh.mesh.Mesh`.
+        on_broken: as for `replicas.mesh.mesh.TcpCommunicator`.
     """
 
     def __init__(
@@ -126,13 +126,13 @@ class VirtualMesh(Talking):
         return self._peers.get(peer) not in (None, *self._wires.listeners)
 
     @contextmanager
-    def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[PeerLine]:
+    def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[RpcConnection]:
         if self._mailbox.is_gone(peer) or peer not in self._peers:
             raise GroupBroken(peer)
         yield VirtualPeerLine(self, peer, self._peers[peer], within_s)
 
     @contextmanager
-    def _line_at(self, peer: Peer, address: str) -> Iterator[PeerLine]:
+    def _line_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
         yield VirtualPeerLine(self, peer, address)
 
     def question(
@@ -210,7 +210,7 @@ class VirtualMesh(Talking):
 
 
 class VirtualPeerLine:
-    """`talking.PeerLine` on which nothing waits for its sending."""
+    """`talking.RpcConnection` on which nothing waits for its sending."""
 
     def __init__(self, mesh: VirtualMesh, peer: Peer, address: str, within_s: float | None = None) -> None:
         self._mesh, self._peer, self._address, self._within_s = mesh, peer, address, within_s

@@ -8,7 +8,7 @@ from typing import Any
 
 from pipeline.errors import PeerLost
 from pipeline.simulation.events.engine import Engine, VirtualTask, current_task
-from pipeline.transport.protocol import Tensors, Unbuffered
+from pipeline.transport.protocol import BaseTransport, Tensors
 
 Edge = tuple[int, int, str]  # source, destination, channel
 
@@ -46,7 +46,7 @@ class Pipe:
         return self.queues[edge].popleft()
 
 
-class PipeEnd(Unbuffered):
+class PipeEnd(BaseTransport):
     """`Transport` of one worker."""
 
     bytes_sent = 0

@@ -26,7 +26,7 @@ from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_group import Assembly
 from pipeline.replicas.loop import Replicas, go_through
-from pipeline.replicas.mixers import Mixer, NothingToMix
+from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.health_check import watch
@@ -114,7 +114,7 @@ class VirtualWorker:
 
     executor_class = Executor
     replicas: Replicas
-    mixer: Mixer | NothingToMix
+    mixer: Mixer | NullMixer
 
     def __init__(self, run: JobRun, place: Place, pipe: Pipe, incarnation: int) -> None:
         self.run, self.job, self.place, self.incarnation = run, run.job, place, incarnation
@@ -191,7 +191,7 @@ class VirtualWorker:
         job, run, engine = self.job, self.run, self.run.engine
         self.sync = sync = self._make_sync()
         contacts = self.assembly.contacts
-        self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NothingToMix()
+        self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NullMixer()
         self.book = TicketBook(
             self.client,
             self.transport,

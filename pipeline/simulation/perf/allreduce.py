@@ -17,7 +17,7 @@ from torch import Tensor
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import Plan
 from pipeline.replicas.loop import go_through
-from pipeline.replicas.mixers import NothingToMix
+from pipeline.replicas.mixers import NullMixer
 from pipeline.replicas.static import FixedReplicas
 from pipeline.simulation.events.engine import Engine
 from pipeline.simulation.perf.job import TimedJob
@@ -127,7 +127,7 @@ class SharingWorker(TimedWorker):
         )
         segments = Segments(calendar=run.segments.calendar, pipelines=1, tickets_per_epoch=plan.batches_per_epoch)
         self.reducer = SumsOfOne(run.sums[self.place.stage], run.engine.time)
-        self.mixer = NothingToMix()
+        self.mixer = NullMixer()
         self.replicas = SharingReplicas(NoReducer() if alone else self.reducer, plan, segments)
         self._make_executor(job.shape(replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch))
         go_through(self.replicas, self, self, segments=len(segments.stops))

@@ -21,7 +21,7 @@ from pipeline.replicas.background import AtOnce, OwnThread
 from pipeline.replicas.comm_overlap import Arriving, EarlyGradients
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer, ReceivingMixer
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import Store, serve
 from pipeline.replicas.reducer import DialogueReducer
 from pipeline.replicas.sync_driver import Contacts, MixStats
@@ -222,7 +222,10 @@ class Reluctant(Store):
 def contacts_to(store: Store) -> Iterator[tuple[Contacts, OwnThread]]:
     """Those of a replica without others, and a thread beside it."""
     with meshes(1) as (mesh,):
-        there, beside = Mesh(server(0), KEY, timeout_s=PATIENCE_S), OwnThread("exchanging", longest_s=PATIENCE_S)
+        there, beside = (
+            TcpCommunicator(server(0), KEY, timeout_s=PATIENCE_S),
+            OwnThread("exchanging", longest_s=PATIENCE_S),
+        )
         serve(there, store)
         mesh.set_peers({server(0): there.address}, {}, 0)
         yield Contacts(Alone(), mesh, MixStats(), 0, 0, shares=(1.0,)), beside

@@ -27,7 +27,7 @@ from pipeline.replicas.p2p.flow_control import Credit
 from pipeline.replicas.p2p.frames import FrameKind, Header
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.replicas.p2p.packing import pack
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.sync.comm_ops import SWAP, Payload
 from tests.conftest import ROOT
 
@@ -38,17 +38,19 @@ Results = dict[int, Any]
 
 
 @contextlib.contextmanager
-def meshes(count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0.1") -> Iterator[list[Mesh]]:
+def meshes(count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0.1") -> Iterator[list[TcpCommunicator]]:
     """Replicas that know each other."""
     with contextlib.ExitStack() as stack:
-        made = [Mesh(pipeline, KEY, timeout_s=timeout_s, address=address) for pipeline in range(count)]
+        made = [TcpCommunicator(pipeline, KEY, timeout_s=timeout_s, address=address) for pipeline in range(count)]
         for mesh in made:
             stack.callback(mesh.close)
         introduce(made)
         yield made
 
 
-def introduce(made: Sequence[Mesh], generations: Mapping[int, int] | None = None, without: Sequence[int] = ()) -> None:
+def introduce(
+    made: Sequence[TcpCommunicator], generations: Mapping[int, int] | None = None, without: Sequence[int] = ()
+) -> None:
     peers = {mesh.pipeline: mesh.address for mesh in made if mesh.pipeline not in without}
     known = dict.fromkeys(peers, 0) | dict(generations or {})
     for mesh in made:
@@ -77,7 +79,7 @@ def at_once(work: Mapping[int, Callable[[], Any]]) -> Results:
     return results
 
 
-def averages(made: Sequence[Mesh], xs: Mapping[int, Tensor], round: int, **options: Any) -> Results:
+def averages(made: Sequence[TcpCommunicator], xs: Mapping[int, Tensor], round: int, **options: Any) -> Results:
     members = sorted(xs)
     return at_once(
         {p: lambda p=p: made[p].average(xs[p], members, round, **options) for p in members}  # type: ignore[misc]
@@ -210,7 +212,7 @@ def test_an_answer_that_cannot_be_taken_leaves_no_rest_to_be_read_as_the_next(mo
 def test_a_frame_that_makes_no_sense_ends_its_connection_and_nothing_else(header: Header) -> None:
     with meshes(2) as made:
         host, _, port = made[1].address.rpartition(":")
-        sock = frames.dial(f"{host}:{port}", frames.mesh_key(KEY), timeout_s=PATIENCE_S, keep=lambda sock: None)
+        sock = frames.dial(f"{host}:{port}", frames.p2p_key(KEY), timeout_s=PATIENCE_S, keep=lambda sock: None)
         sock.sendall(frames._HEADER.pack(*header))
         assert sock.recv(1) == b""
         sock.close()
@@ -303,7 +305,7 @@ def test_a_restarted_pipeline_takes_part_at_its_new_address() -> None:
         averages(made, random_models((0, 1), 4), 0)
         made[1].close()
         made[0].lost(1, 1)
-        made[1] = Mesh(1, KEY, timeout_s=PATIENCE_S)
+        made[1] = TcpCommunicator(1, KEY, timeout_s=PATIENCE_S)
         with contextlib.closing(made[1]):
             introduce(made, {1: 1})
             assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 1)[0] == 0.5
@@ -336,7 +338,7 @@ def frozen_peer() -> Iterator[str]:
         def welcome() -> None:
             sock, _ = server.accept()
             stack.callback(sock.close)
-            admit(sock, frames.mesh_key(KEY))
+            admit(sock, frames.p2p_key(KEY))
 
         threading.Thread(target=welcome, daemon=True).start()
         yield f"127.0.0.1:{server.getsockname()[1]}"
@@ -369,7 +371,7 @@ def test_a_loss_at_any_moment_of_connecting_and_sending_ends_the_average() -> No
                 assert isinstance(got[0], GroupBroken)
 
 
-def wait_until_sending(mesh: Mesh) -> None:
+def wait_until_sending(mesh: TcpCommunicator) -> None:
     deadline = monotonic() + PATIENCE_S
     while not any(link.in_use for link in mesh._links.values()):
         assert monotonic() < deadline
@@ -465,7 +467,7 @@ def test_a_cut_of_an_older_connection_does_not_count() -> None:
 # pairs and state
 
 
-def swap(mesh: Mesh, peer: int, x: Tensor) -> Tensor | None:
+def swap(mesh: TcpCommunicator, peer: int, x: Tensor) -> Tensor | None:
     """As `pipeline.sync.comm_ops.swap` does it."""
     theirs = mesh.exchange({peer: (x,)}, SWAP)[peer]
     return None if theirs is None else theirs[0]
@@ -587,7 +589,7 @@ def test_a_state_on_its_way_exists_once_on_either_end() -> None:
 
 
 def test_a_joiner_needs_no_introduction() -> None:
-    with meshes(1) as (giver,), contextlib.closing(Mesh(1, KEY, timeout_s=PATIENCE_S)) as joiner:
+    with meshes(1) as (giver,), contextlib.closing(TcpCommunicator(1, KEY, timeout_s=PATIENCE_S)) as joiner:
         giver.serve_state(lambda: ({}, {"k": 1}))
         assert joiner.pull_state(0, giver.address) == ({}, {"k": 1})
 
@@ -612,7 +614,7 @@ def test_a_giver_that_is_gone_is_named() -> None:
 
 
 @contextlib.contextmanager
-def averaging_process(made: Sequence[Mesh], size: int) -> Iterator[subprocess.Popen[str]]:
+def averaging_process(made: Sequence[TcpCommunicator], size: int) -> Iterator[subprocess.Popen[str]]:
     """Pipeline len(made) in a process, averaging with all of `made` without end."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
     members = list(range(len(made) + 1))
@@ -633,7 +635,7 @@ def averaging_process(made: Sequence[Mesh], size: int) -> Iterator[subprocess.Po
             process.kill()
 
 
-def average_until_broken(mesh: Mesh, members: Sequence[int], size: int) -> tuple[int, float]:
+def average_until_broken(mesh: TcpCommunicator, members: Sequence[int], size: int) -> tuple[int, float]:
     """Which pipeline broke the group, and when.
 
     Another survivor may have got through that round, and wait in the next for this one alone. So it comes to that one

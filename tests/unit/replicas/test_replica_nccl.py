@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 from pipeline.errors import GroupBroken
 from pipeline.replicas.nccl.carrier import NcclCarrier, _mean_into
 from pipeline.replicas.nccl.pair import WATCHDOG_OFF, TorchPair, nccl_backend
-from pipeline.replicas.p2p.tcp import Mesh
+from pipeline.replicas.p2p.tcp import TcpCommunicator
 from tests import simulated_gpu
 from tests.conftest import thorough
 
@@ -30,7 +30,7 @@ class Replica:
     def __init__(self, folder, gpu, *, unusable="", timeout_s=60.0):
         self.rank, self.gpu, self.timeout_s = int(os.environ["RANK"]), gpu, timeout_s
         self.device = torch.device("cuda", self.rank) if gpu else torch.device("cpu")
-        self.mesh = Mesh(self.rank, b"0123456789abcdef", timeout_s=timeout_s)
+        self.mesh = TcpCommunicator(self.rank, b"0123456789abcdef", timeout_s=timeout_s)
         self.store = dist.FileStore(str(folder / "store"), -1)
         self.store.set(str(self.rank), self.mesh.address)
         self.peers = {rank: self.store.get(str(rank)).decode() for rank in ALL}

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.transport.buffer_pool import MOST_SLOTS, CountingSlot, LendingSlot, Memory, ReceiveSlot, Ring, best_slot
+from pipeline.transport.buffer_pool import MAX_SLOTS, CountingSlot, LendingSlot, Memory, ReceiveSlot, Ring, best_slot
 from pipeline.transport.protocol import Layout, layout_of
 
 LAYOUT = Layout(torch.float32, torch.Size([4, 8]), (8, 1))
@@ -116,9 +116,9 @@ def test_a_ring_gives_up_its_oldest_slot_when_everything_is_kept(kind: Make) -> 
     made: list[ReceiveSlot] = []
     given_up: list[ReceiveSlot] = []
     ring = Ring(LAYOUT, make=kind, prepare=made.append, discard=given_up.append)
-    kept = [ring.take().fresh() for _ in range(MOST_SLOTS + 5)]
-    assert len({place(tensor) for tensor in kept}) == MOST_SLOTS + 5
-    assert len(ring) == MOST_SLOTS and given_up == made[:5]
+    kept = [ring.take().fresh() for _ in range(MAX_SLOTS + 5)]
+    assert len({place(tensor) for tensor in kept}) == MAX_SLOTS + 5
+    assert len(ring) == MAX_SLOTS and given_up == made[:5]
     ring.clear()
     assert len(ring) == 0 and len(given_up) == len(made)
 
