@@ -20,7 +20,7 @@ from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.bert_config import shape_of
 from pipeline.models.criterion import BertPretraining, NextWord
-from pipeline.models.registry import check_reading
+from pipeline.models.registry import check_text_model
 from pipeline.settings import Settings
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
@@ -100,7 +100,7 @@ def main() -> None:
                 )
             return
 
-        check_reading(settings, places=splits.train.places)
+        check_text_model(settings, places=splits.train.places)
         make_task = reading if splits.train.places else pretraining
         train(settings, make_task(settings, splits), world)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from pipeline import datasets
 from pipeline.cli import parse_resnet
 from pipeline.cluster.world import join_world, report_failures
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.models import make_model
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
@@ -63,7 +63,7 @@ def main() -> None:
             init_seed=settings.seed,
             **settings.model_options,
         )
-        ignore_index = IGNORE_INDEX if is_own(settings.dataset) else None  # built-in data label every sample
+        ignore_index = IGNORE_INDEX if is_plugin(settings.dataset) else None  # built-in data label every sample
         criterion = Classification(top_k=(settings.top_k or 1,), ignore_index=ignore_index)
         photos = settings.dataset in datasets.PHOTOS
         task = Task(model=model, criterion=criterion, train=splits.train, val=splits.val, photos=photos)

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 from pipeline.cluster.exit_handler import USER_STATUS, tell_mistake
 from pipeline.core.options.argparser import Parser
 from pipeline.core.options.flags import NAMES, Convert, Flag, option
-from pipeline.core.plugins import FORM
+from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS, TASKS, Settings, default_settings
 
@@ -99,7 +99,7 @@ def _names(flag: Flag, task: str, data_sets: Collection[str]) -> Collection[str]
 
 def _meaning(flag: Flag, names: Collection[str]) -> str:
     """A flag's help with the names that may be given: where it asks for them, else behind it."""
-    listed = ", ".join(names) + (f" or {FORM}" if flag.own else "")
+    listed = ", ".join(names) + (f" or {PLUGIN_SYNTAX}" if flag.own else "")
     if NAMES in flag.help:
         return flag.help.replace(NAMES, listed.removeprefix(" or "))
     return f"{flag.help}: {listed}" if names else flag.help
@@ -129,7 +129,7 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
 
 def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any]:
     shown = _shown(default)
-    text = _meaning(flag, names) if NAMES in flag.help else flag.help + (f", or {FORM}" if flag.own else "")
+    text = _meaning(flag, names) if NAMES in flag.help else flag.help + (f", or {PLUGIN_SYNTAX}" if flag.own else "")
     text = (text + (f" (default: {shown})" if shown else "")).replace("%", "%%")
     if flag.convert is None:
         return {"action": "store_true", "default": default, "help": text}

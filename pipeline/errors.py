@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 T = TypeVar("T")
-LONGEST_WORD, LONGEST_LINE = 300, 1200  # characters, in an error message
+MAX_WORD_LENGTH, MAX_LINE_LENGTH = 300, 1200  # characters, in an error message
 
 
 def shorten(text: str, limit: int = 60) -> str:
@@ -25,9 +25,9 @@ def shorten(text: str, limit: int = 60) -> str:
 def readable(message: str) -> str:
     """Shorten the words and lines of a message that repeats a huge value."""
     lines = (
-        re.sub(rf"(?<!\S)\S{{{LONGEST_WORD},}}", lambda word: shorten(word[0]), line) for line in message.split("\n")
+        re.sub(rf"(?<!\S)\S{{{MAX_WORD_LENGTH},}}", lambda word: shorten(word[0]), line) for line in message.split("\n")
     )
-    return "\n".join(shorten(line, LONGEST_LINE) for line in lines)
+    return "\n".join(shorten(line, MAX_LINE_LENGTH) for line in lines)
 
 
 class UserError(ValueError):
@@ -49,11 +49,11 @@ class PeerLost(RuntimeError):
     """A peer did not answer before the deadline, or its connection broke: this process fails because another did."""
 
 
-class Overdue(PeerLost):
+class PeerOverdue(PeerLost):
     """A peer did not answer before the deadline: where everybody stands may tell why."""
 
 
-class PeerLate(Overdue, TimeoutError):
+class PeerTimeout(PeerOverdue, TimeoutError):
     """The others kept this process waiting for longer than --timeout; its words name whom it waited for."""
 
 
@@ -61,7 +61,7 @@ class CoordinatorLost(PeerLost):
     """The coordinator went away: nobody can form groups or hand out work any more."""
 
 
-class Forged(RuntimeError):
+class UntrustedMessage(RuntimeError):
     """What came over the network cannot be from a process of this job: refused in one line, and nothing of it runs."""
 
 

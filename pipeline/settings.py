@@ -22,10 +22,10 @@ from pipeline.core.options.value_parsers import (
     parse_stepsize,
     parse_wave,
 )
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.core.rate_checks import check_learning_rate
-from pipeline.core.registry import Chosen
-from pipeline.core.topologies.registry import TOPOLOGIES, spelt_as_here
+from pipeline.core.registry import FilteredNames
+from pipeline.core.topologies.registry import TOPOLOGIES, canonical_topology_name
 from pipeline.core.value_checks import check_files, check_values
 from pipeline.models.registry import check_model, models_of, options_of
 from pipeline.schedules.checks import check_schedule
@@ -48,7 +48,7 @@ from pipeline.sync.registry import (
 )
 
 TASKS = ("resnet", "bert")
-SPLITTING = Chosen(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
+SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
 DEFAULT_MICROBATCHES = 4
 BERT_WARMUP_STEPS = 2000
 RESNET_WARMUP_EPOCHS = 1.0
@@ -292,7 +292,7 @@ class Settings:
         numbered=True,
         own=True,
         file=True,
-        convert=spelt_as_here,
+        convert=canonical_topology_name,
         of=GOSSIPING,
     )
     overlap_steps: int = flag(
@@ -476,7 +476,7 @@ class Settings:
 
         One in a file of the user's own may say that none may be lost: `pipeline.sync.registry.is_elastic`.
         """
-        return is_own(self.synchroniser) or self.synchroniser in ELASTIC
+        return is_plugin(self.synchroniser) or self.synchroniser in ELASTIC
 
     @property
     def resume_directory(self) -> str | None:

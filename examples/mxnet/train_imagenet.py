@@ -35,7 +35,7 @@ from pipeline.data.sampler import Plan
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, make_model
 from pipeline.models.criterion import SILENT, Classification
-from pipeline.models.mxnet.initializers import begun_as
+from pipeline.models.mxnet.initializers import with_initializer
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, print_line, train, use_threads
@@ -169,7 +169,7 @@ def read(split: Split, job: MxJob, say: Say) -> None:
 def network(asked: MxAsked, job: MxJob) -> LayeredModel:
     channels, size = job.pictures.channels, job.pictures.height
     model = make_model(job.settings.model, num_classes=asked["num_classes"], image_size=size, channels=channels)
-    return begun_as(model, job.initializer) if job.initializer else model
+    return with_initializer(model, job.initializer) if job.initializer else model
 
 
 def work(asked: MxAsked, job: MxJob, splits: Splits, world: World, say: Say) -> None:

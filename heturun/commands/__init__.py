@@ -5,36 +5,36 @@
 
 from __future__ import annotations
 
-from pipeline.core.registry import CatalogueEntry
+from pipeline.core.registry import RegistryEntry
 
-COMMANDS: dict[str, CatalogueEntry] = {
-    "run": CatalogueEntry(
+COMMANDS: dict[str, RegistryEntry] = {
+    "run": RegistryEntry(
         home="heturun.commands.run:main", help="start a command on every device of a layout; may be left out"
     ),
-    "compare": CatalogueEntry(
+    "compare": RegistryEntry(
         home="heturun.commands.compare:main", help="train in several ways, and say how they differ"
     ),
-    "report": CatalogueEntry(
+    "report": RegistryEntry(
         home="heturun.commands.report:main", help="the page of a comparison, or of any runs, again"
     ),
-    "profile": CatalogueEntry(
+    "profile": RegistryEntry(
         home="heturun.commands.profile:main",
         help="what a model's blocks cost on every device, and messages between hosts",
     ),
-    "simulate": CatalogueEntry(
+    "simulate": RegistryEntry(
         home="heturun.commands.simulate:main", help="how fast a run would be, without running it"
     ),
-    "trace": CatalogueEntry(
+    "trace": RegistryEntry(
         home="heturun.commands.trace:main", help="who waited for whom in a run with --trace, and what would help"
     ),
-    "top": CatalogueEntry(home="heturun.commands.top:main", help="how a running job does, each second"),
-    "doctor": CatalogueEntry(
+    "top": RegistryEntry(home="heturun.commands.top:main", help="how a running job does, each second"),
+    "doctor": RegistryEntry(
         home="heturun.commands.doctor:main", help="what would keep a job from running on these hosts, and the remedy"
     ),
-    "plan": CatalogueEntry(
+    "plan": RegistryEntry(
         home="heturun.commands.plan:main", help="which devices, stages, cut and schedule train a model fastest"
     ),
-    "tune-consensus": CatalogueEntry(
+    "tune-consensus": RegistryEntry(
         home="heturun.commands.tune_consensus:main", help="the step size with which replicas that gossip agree soonest"
     ),
 }

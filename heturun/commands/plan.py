@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands.parser import at_script, machines_of, parser_of, without_dashes
-from pipeline.core.registry import CatalogueEntry, load
+from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ more of micro-batches. Devices that it does not know have a speed in the cluster
 
   gpus: [{name: V100, memory_gb: 16, speed: 1.5}]
 """
-PLANNER = CatalogueEntry(home="pipeline.analysis.plan:propose", help="needs torch, which heturun does not")
+PLANNER = RegistryEntry(home="pipeline.analysis.plan:propose", help="needs torch, which heturun does not")
 OUT = Path("out/plan.py")
 
 

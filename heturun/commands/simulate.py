@@ -10,7 +10,7 @@ from pathlib import Path
 from heturun.commands.parser import at_script, machines_of, parser_of, without_dashes
 from heturun.commands.run import hosts_here, layout_in
 from pipeline.core.limits import MAX_WORKERS
-from pipeline.core.registry import CatalogueEntry, load
+from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
 
 USAGE = "heturun simulate [-c FILE.yml | -w N] [--profile FILE] [options] -- python3 train_resnet.py ..."
@@ -18,7 +18,7 @@ EPILOG = """The command is that of the run. Its programs, synchroniser and coord
 work takes as long as the profile says (or --emulate in the command), and messages as long as their links need.
 With --trace DIR in the command, heturun trace DIR tells who would wait for whom.
 """
-SIMULATOR = CatalogueEntry(home="pipeline.analysis.simulate:simulate", help="needs torch, which heturun does not")
+SIMULATOR = RegistryEntry(home="pipeline.analysis.simulate:simulate", help="needs torch, which heturun does not")
 
 
 def main(words: Sequence[str]) -> int:

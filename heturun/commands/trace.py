@@ -6,15 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from heturun.commands.parser import parser_of
-from pipeline.core.registry import CatalogueEntry, load
+from pipeline.core.registry import RegistryEntry, load
 
 USAGE = "heturun trace DIR [OTHER ...]"
 EPILOG = """DIR is what train_resnet.py or train_bert.py --trace DIR has filled; where hosts share no folder, copy their
 files into one. Several runs stand in columns. Into each DIR go trace.json, for ui.perfetto.dev, and timeline.png.
 """
-TELLER = CatalogueEntry(
-    home="pipeline.analysis.trace_replay:tell", help="draws, and knows jobs, which heturun does not"
-)
+TELLER = RegistryEntry(home="pipeline.analysis.trace_replay:tell", help="draws, and knows jobs, which heturun does not")
 
 
 def main(words: Sequence[str]) -> int:

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from heturun.commands.parser import parser_of
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_ROUNDS, check_limit
-from pipeline.core.registry import CatalogueEntry, load
+from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
 
 USAGE = "heturun tune-consensus [--topology NAME] [-n N] [--compressor NAME] [options]"
 EPILOG = """Replicas begin with random numbers, and gossip in this process as they would in a job. The picture shows how
 far they are apart after every round. The best step size is one for --consensus-stepsize of --sync parallel_choco.
 """
-TUNER = CatalogueEntry(
+TUNER = RegistryEntry(
     home="pipeline.analysis.tune_consensus:tune_consensus", help="needs torch, which heturun does not"
 )
 

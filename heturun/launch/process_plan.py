@@ -20,7 +20,7 @@ from heturun.launch.cluster_config import LOCAL, Cluster, Node
 from heturun.launch.roles import Helper, helpers_of
 from pipeline.cluster.channel import LOST_S, OUTAGE_S
 from pipeline.core.options.flags import option
-from pipeline.core.server_ring import check_copies
+from pipeline.core.server_ring import check_server_replicas
 from pipeline.errors import UserError
 from pipeline.placement import (
     DEFAULT_FILE,
@@ -161,7 +161,7 @@ def plan_job(
     synchroniser = synchroniser_of(command)
     served = synchroniser in SERVED
     copies = _number(command, "--server-replicas") if served else 1
-    check_copies(copies, max(1, cluster.servers))
+    check_server_replicas(copies, max(1, cluster.servers))
     notes = [_servers_note(cluster, served=served)] if cluster.servers or served else []
     if placement is None:
         processes = _without_layout(cluster)

@@ -18,7 +18,7 @@ from pipeline.analysis.scaling import growth
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs, kind_of, profiled_costs
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
@@ -210,7 +210,7 @@ def job_of(
         pace=pace,
         delay_s=pace(server_hosts[0], hosts[0][0]).latency_s,
         early=settings.emulate is not None,
-        alike=not is_own(settings.synchroniser)
+        alike=not is_plugin(settings.synchroniser)
         and sync.partners == "all"
         and sync.at_stops == "average"
         and not hetero.leaving,

@@ -16,7 +16,7 @@ from pipeline.errors import UserError
 from pipeline.hetero.emulator.spec import parse_emulate
 from pipeline.models import make_model
 from pipeline.models.layered import LayeredModel
-from pipeline.models.partition import cut_points, stage_ranges
+from pipeline.models.partition import choose_partition, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.models.profiler import tied_size
 from pipeline.models.registry import find_model, numbers_of, stem_for
@@ -91,7 +91,7 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     model = check_model(settings, profile)
     several, rows = settings.num_stages_per_worker, placement.rows_per_stage
     bandwidth = settings.bandwidth or math.inf
-    counts = cut_points(
+    counts = choose_partition(
         model, settings.partition, rows, profile.costs, bandwidth_bytes_per_s=bandwidth, stages_per_worker=several
     )
     measured = {device.host: device for device in reversed(profile.everywhere)}
@@ -162,8 +162,8 @@ def _model_of(settings: Settings, profile: Profile) -> LayeredModel:
 def _guessed_data(settings: Settings, profile: Profile) -> ProfiledData:
     """Stand in for the data of a profile that has none: only the size of a tied parameter depends on it."""
     known = find_model(settings.model)
-    reads_on = known.reads_on if known else settings.dataset in ("wikitext2", "ptb")
-    if settings.task != "bert" or not reads_on:
+    is_stateful = known.is_stateful if known else settings.dataset in ("wikitext2", "ptb")
+    if settings.task != "bert" or not is_stateful:
         return ProfiledData((), num_classes=10)
     width = numbers_of(settings.model)[-1] if known else 0  # an LSTM's first block is a float32 embedding
     vocab_size = max(1, profile.costs[0].parameter_bytes // (4 * width)) if width else 10_000

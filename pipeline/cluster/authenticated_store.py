@@ -18,7 +18,7 @@ from typing import Any
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from pipeline.errors import Forged, UserError
+from pipeline.errors import UntrustedMessage, UserError
 
 DIGEST_BYTES = 32
 LEAST_KEY_BYTES = 16
@@ -62,11 +62,13 @@ def unseal(key: bytes, name: str, sealed: bytes) -> bytes:
     """The inverse of `seal`.
 
     Raises:
-        Forged: nobody who holds the key wrote this under this name.
+        UntrustedMessage: nobody who holds the key wrote this under this name.
     """
     digest, value = sealed[:DIGEST_BYTES], sealed[DIGEST_BYTES:]
     if not hmac.compare_digest(digest, _digest(key, name, value)):
-        raise Forged(f"{len(sealed)} bytes in the store under {name!r} are not sealed with this job's key: refused")
+        raise UntrustedMessage(
+            f"{len(sealed)} bytes in the store under {name!r} are not sealed with this job's key: refused"
+        )
     return value
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from pipeline.errors import Forged, Overdue, PeerLost, UserError
+from pipeline.errors import PeerLost, PeerOverdue, UntrustedMessage, UserError
 
 if TYPE_CHECKING:
     from pipeline.cluster.launcher_client import Control
@@ -58,13 +58,13 @@ def report_failures(control: ControlLine | None = None) -> Iterator[None]:
     except UserError as error:
         line = " ".join(str(error).split())
         _end("" if tell_mistake(line, control) else f"error: {line}\n", status=USER_STATUS)
-    except Forged as error:
+    except UntrustedMessage as error:
         line = f"error: {' '.join(str(error).split())}"
         _tell(control, lambda channel: channel.failed(line, secondary=False, status=ERROR_STATUS))
         _end(f"{line}\n", status=ERROR_STATUS)
     except Exception as error:
         text = traceback.format_exc()
-        if isinstance(error, Overdue):
+        if isinstance(error, PeerOverdue):
             _tell(control, lambda channel: channel.overdue())
         secondary = is_secondary(error)
         _tell(control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS))

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.errors import Forged, UserError
+from pipeline.errors import UntrustedMessage, UserError
 
 MAX_BYTES = 64 << 20  # of one value
 _CPU = torch.device("cpu")
@@ -37,7 +37,7 @@ def gather_values(value: Any, group: dist.ProcessGroup | None, *, device: torch.
     Raises:
         UserError: the one that a rank gave; of several the first rank's.
         TypeError: a rank's value is no JSON, or is longer than MAX_BYTES.
-        Forged: what came is no such value.
+        UntrustedMessage: what came is no such value.
     """
     mine = _encoded(value)
     if group is None:
@@ -117,7 +117,9 @@ def _bytes(tensor: Tensor) -> bytes:
 
 def _checked(length: int, rank: int) -> int:
     if not 0 < length <= MAX_BYTES:
-        raise Forged(f"rank {rank} of the group announced a value of {length} bytes; at most {MAX_BYTES} are taken")
+        raise UntrustedMessage(
+            f"rank {rank} of the group announced a value of {length} bytes; at most {MAX_BYTES} are taken"
+        )
     return length
 
 
@@ -141,7 +143,7 @@ def unpacked(message: Any, sender: str) -> Any:
         if word not in ("value", "mistake", "fault"):
             raise ValueError(f"no word that is known: {word!r:.20}")
     except (ValueError, TypeError) as error:
-        raise Forged(f"{sender} sent what is no value of this job ({error})") from None
+        raise UntrustedMessage(f"{sender} sent what is no value of this job ({error})") from None
     if word == "mistake":
         raise UserError(str(value))
     if word == "fault":
@@ -175,5 +177,5 @@ def _decoded(text: bytes, rank: int) -> Any:
     try:
         message = parse_json(text)
     except ValueError as error:
-        raise Forged(f"{sender} sent {len(text)} bytes that are no value of this job ({error})") from None
+        raise UntrustedMessage(f"{sender} sent {len(text)} bytes that are no value of this job ({error})") from None
     return unpacked(message, sender)

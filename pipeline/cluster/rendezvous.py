@@ -27,7 +27,7 @@ from pipeline.cluster.authenticated_store import job_key, sealed
 from pipeline.cluster.rank_info import Identity, import_mpi
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.errors import Forged, PeerLost, UserError
+from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 STORE_KEY = "store"
 _EXCHANGE_BYTES = 4096
@@ -216,12 +216,12 @@ def read_value(store: Store, name: str) -> Any:
     """The JSON value under a name that is there.
 
     Raises:
-        Forged: what is there is no JSON, or not sealed with the job's key.
+        UntrustedMessage: what is there is no JSON, or not sealed with the job's key.
     """
     try:
         return parse_json(store.get(name))
     except ValueError as error:
-        raise Forged(f"no process of this job wrote what the store has under {name!r}: {error}") from None
+        raise UntrustedMessage(f"no process of this job wrote what the store has under {name!r}: {error}") from None
 
 
 def _agreed_store(

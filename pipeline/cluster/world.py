@@ -39,7 +39,7 @@ from pipeline.cluster.rendezvous import (
     pipeline_store,
     read_value,
 )
-from pipeline.errors import Forged, PeerLost, UserError
+from pipeline.errors import PeerLost, UntrustedMessage, UserError
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
 
 __all__ = ["World", "abort_mpi", "control_channel", "join_world", "report_failures"]
@@ -107,7 +107,9 @@ class Introduction:
             host, cuda, shares_gpu, cores = values
             return Introduction(str(host), bool(cuda), bool(shares_gpu), tuple(int(core) for core in cores))
         except (TypeError, ValueError):
-            raise Forged(f"what joined as rank {rank} is no process of this job: it said {values!r:.60}") from None
+            raise UntrustedMessage(
+                f"what joined as rank {rank} is no process of this job: it said {values!r:.60}"
+            ) from None
 
 
 def nccl_fails(peers: Sequence[Introduction]) -> bool:
@@ -292,7 +294,7 @@ class World:
             store.set(keys[self.rank], self._peer().to_text())
             store.wait(list(keys.values()), timedelta(seconds=self.timeout_s))
             return [Introduction.of(read_value(store, key), rank) for rank, key in keys.items()]
-        except Forged:
+        except UntrustedMessage:
             raise
         except RuntimeError as error:
             missing = self._missing(lambda rank: bool(store.check([keys[rank]])), ranks)

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.cluster.json_collectives import gather_values
-from pipeline.errors import Forged, PeerLost, UserError
+from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 
 class Team:
@@ -89,7 +89,7 @@ class Team:
     def _waiting(self, what: str) -> Iterator[None]:
         try:
             yield
-        except Forged:
+        except UntrustedMessage:
             raise
         except RuntimeError as error:
             raise PeerLost(f"rank {self.rank} waited for {what} of ranks {list(self.ranks)}: {error}") from error

@@ -22,11 +22,11 @@ from typing import Any, TypeVar
 from pipeline.errors import UserError
 
 T = TypeVar("T")
-FORM = "FILE.py:NAME"
+PLUGIN_SYNTAX = "FILE.py:NAME"
 _ONE_AT_A_TIME = threading.RLock()  # a file that runs changes sys.path for its while, and a worker may be a thread
 
 
-def is_own(given: str) -> bool:
+def is_plugin(given: str) -> bool:
     """Whether this is FILE.py:NAME, and no name of a table."""
     return re.fullmatch(r".+\.py:\w+", given) is not None
 
@@ -63,7 +63,7 @@ def find(file: str, folders: Sequence[Path], *, given: str, option: str) -> Path
     """The same; it is a mistake if none has it, and `given` begins the complaint."""
     path = search(file, folders)
     if path is None:
-        raise UserError(f"{given}: there is no file {folders[-1] / file}; give {option} {FORM}")
+        raise UserError(f"{given}: there is no file {folders[-1] / file}; give {option} {PLUGIN_SYNTAX}")
     return path
 
 
@@ -103,7 +103,7 @@ def _line_in(path: Path, error: Exception) -> str:
     return f", line {lines[-1]}" if lines else ""
 
 
-def own_function(given: str, *, option: str, offered: Mapping[str, Any]) -> Callable[[], Any]:
+def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Callable[[], Any]:
     """A function, or class, of a file of the user's own, with those values that it asks for by name.
 
     Args:

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any
 
 from pipeline.core.options.flags import Flag, option
-from pipeline.core.options.piecewise_lr import read_pieces
+from pipeline.core.options.piecewise_lr import parse_lr_pieces
 from pipeline.errors import UserError
 
 OF_SCHEDULES = {
@@ -41,7 +41,7 @@ def check_learning_rate(settings: Any, flags: Iterable[Flag]) -> None:
     if settings.lr_schedule == "pieces":
         if settings.lr_pieces is None:
             raise UserError("--lr-schedule pieces needs --lr-pieces; give e.g. 23:0.15:3/46:3:0.15")
-        read_pieces(settings.lr_pieces)
+        parse_lr_pieces(settings.lr_pieces)
     milestones = settings.lr_milestones
     if milestones is None:
         return

@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 
 
 @dataclass(frozen=True, kw_only=True)
-class CatalogueEntry:
+class RegistryEntry:
     """Where something lives, "module:object", and what it is in a few words, for a table."""
 
     home: str
@@ -24,7 +24,7 @@ class CatalogueEntry:
 E = TypeVar("E")
 
 
-class Chosen(Collection[str], Generic[E]):
+class FilteredNames(Collection[str], Generic[E]):
     """Those names of a table whose entries are fit, whenever it is looked at: tables may grow.
 
     >>> list(Chosen({"one": 1, "two": 2}, lambda number: number > 1))
@@ -44,7 +44,7 @@ class Chosen(Collection[str], Generic[E]):
         return sum(1 for _ in self)
 
 
-def load(entry: CatalogueEntry) -> Any:
+def load(entry: RegistryEntry) -> Any:
     """The thing itself; its module is imported now."""
     module, name = entry.home.split(":")
     return getattr(import_module(module), name)
@@ -67,7 +67,7 @@ def meant(word: str, known: Iterable[str]) -> str:
     return f"; did you mean {near}?" if near else ""
 
 
-def as_markdown(heading: str, entries: Iterable[tuple[str, CatalogueEntry]]) -> str:
+def as_markdown(heading: str, entries: Iterable[tuple[str, RegistryEntry]]) -> str:
     """A table of names and what they are; those of which the same is said share a row."""
     rows: dict[str, list[str]] = {}
     for name, entry in entries:

@@ -41,12 +41,12 @@ class ServerRing(NamedTuple):
         """The same when this server is lost, too."""
         return self._replace(lost=self.lost | {number})
 
-    def again_with(self, number: int) -> ServerRing:
+    def with_restored(self, number: int) -> ServerRing:
         """The same when this server counts again."""
         return self._replace(lost=self.lost - {number})
 
 
-def check_copies(copies: int, servers: int) -> None:
+def check_server_replicas(copies: int, servers: int) -> None:
     """Raises `UserError` where there are more copies than servers."""
     if copies > servers:
         there = f"{servers} server{'' if servers == 1 else 's'}"

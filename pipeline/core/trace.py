@@ -110,7 +110,7 @@ def stages_held(spans: Iterable[Span]) -> dict[tuple[int, int], list[int]]:
     return {place: sorted(found[place] or {place[1]}) for place in sorted(found)}
 
 
-def name_of_stages(stages: Sequence[int]) -> str:
+def format_stages(stages: Sequence[int]) -> str:
     """ "stage 1", or "stages 1, 3"."""
     return f"stage{'s' if len(stages) > 1 else ''} {', '.join(map(str, stages))}"
 
@@ -146,7 +146,7 @@ def chrome_trace(spans: Sequence[Span]) -> dict[str, Any]:
     first = min((span.start for span in spans), default=0.0)
     held = stages_held(spans)
     names = [_name("process_name", pipeline, 0, f"pipeline {pipeline}") for pipeline in sorted({p for p, _ in held})]
-    names += [_name("thread_name", *place, name_of_stages(stages)) for place, stages in held.items()]
+    names += [_name("thread_name", *place, format_stages(stages)) for place, stages in held.items()]
     events = names + [_event(span, first) for span in spans]
     return {"format": CHROME_TRACE_FORMAT, "traceEvents": events, "displayTimeUnit": "ms"}
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten
 from pipeline.core.options.flags import Flag, option
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 
 
@@ -17,7 +17,7 @@ def check_values(settings: Any, flags: Iterable[Flag], *, tasks: Sequence[str]) 
     if settings.task not in tasks:
         raise UserError(f"--task {settings.task}: choose from {', '.join(tasks)}")
     model = settings.model
-    if not is_own(model) and any(float(each) > MAX_NUMBER_IN_MODEL_NAME for each in re.findall(r"\d+", model)):
+    if not is_plugin(model) and any(float(each) > MAX_NUMBER_IN_MODEL_NAME for each in re.findall(r"\d+", model)):
         limit = f"{MAX_NUMBER_IN_MODEL_NAME:,}"
         raise UserError(f"--model {shorten(model)}: a depth or width past the limit of {limit}; give a smaller one")
     for each in flags:

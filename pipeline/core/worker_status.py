@@ -7,7 +7,7 @@ from typing import NamedTuple
 LAST = 10  # actions that are told
 
 
-class Whereabouts(NamedTuple):
+class WorkerStatus(NamedTuple):
     """One worker; `before`: its last actions, the newest last."""
 
     doing: str

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from pipeline.core import registry as core_registry
 from pipeline.core.lazy_import import exports
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.datasets.registry import DATASETS, PHOTOS
 from pipeline.errors import UserError
 
@@ -41,7 +41,7 @@ def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None,
 
     folder = None if data_dir is None else Path(data_dir)
     asked = Options(data_dir=folder, **options)
-    if is_own(name):
+    if is_plugin(name):
         from pipeline.datasets.user_dataset import own_splits
 
         return own_splits(name, asked)

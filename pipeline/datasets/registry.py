@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from pipeline.core.registry import CatalogueEntry, Chosen, as_markdown
+from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataSet(CatalogueEntry):
+class DataSet(RegistryEntry):
     """photos: files that take time to decode; trained on at the rates of ImageNet, where none are asked for."""
 
     photos: bool = False
@@ -71,7 +71,7 @@ DATASETS: Mapping[str, dict[str, DataSet]] = {  # by what a sample is
         ),
     },
 }
-PHOTOS = Chosen(DATASETS["images"], lambda data: data.photos)
+PHOTOS = FilteredNames(DATASETS["images"], lambda data: data.photos)
 
 
 def datasets_as_markdown() -> str:

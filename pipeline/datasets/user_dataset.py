@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
-from pipeline.core.plugins import own_function
+from pipeline.core.plugins import load_plugin
 from pipeline.data.loader import Batch, Key
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index
 from pipeline.errors import UserError
@@ -57,7 +57,7 @@ def own_splits(given: str, options: Options) -> Splits:
     """
     offered = {field.name: getattr(options, field.name) for field in dataclasses.fields(options)}
     with seeded_for_loading(options.seed):  # the file's top level may draw, too
-        made = own_function(given, option="--dataset", offered={**offered, "options": options})()
+        made = load_plugin(given, option="--dataset", offered={**offered, "options": options})()
     if isinstance(made, Splits):
         val = None if made.val is None else _split(given, made.val, options.seed, VALIDATION)
         return Splits(_split(given, made.train, options.seed, TRAIN), val)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from pipeline.core.lazy_import import exports
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import load, meant
 from pipeline.errors import UserError
 from pipeline.models.registry import MODELS, find_model
@@ -60,10 +60,10 @@ def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0,
     Raises:
         UserError: there is none of that name.
     """
-    if is_own(name):
-        from pipeline.models.user_model import own_model
+    if is_plugin(name):
+        from pipeline.models.user_model import load_user_model
 
-        return own_model(name, example=example, options=options, seed=init_seed)
+        return load_user_model(name, example=example, options=options, seed=init_seed)
     known = find_model(name)
     if known is None:
         raise UserError(f"unknown model {name!r}; choose from {sorted(MODELS)}{meant(name, MODELS)}")

@@ -24,7 +24,7 @@ TensorSums = dict[str, Tensor]
 EVAL = "{epoch} EVAL  loss {loss:.4f} acc {acc:.4f}"  # the reference's line after a validation
 
 
-class Wording(NamedTuple):
+class LogFormat(NamedTuple):
     """The log lines of a task, as templates of its means: at the end of an epoch, after a validation, of a window.
 
     Of an empty one there is no line.
@@ -35,17 +35,17 @@ class Wording(NamedTuple):
     window: str  # what stands after the speed
 
 
-OF_IMAGES = Wording(  # the reference's, and MXNet's Speedometer's
+OF_IMAGES = LogFormat(  # the reference's, and MXNet's Speedometer's
     "{epoch} TRAIN loss {loss:.4f} acc {acc:.4f} lr {lr:.2e}, time {seconds:.4f}", EVAL, "accuracy={acc:f}"
 )
 
-OF_TEXT = Wording(
+OF_TEXT = LogFormat(
     "{epoch} TRAIN loss {loss:.4f} ppl {ppl:.2f} lr {lr:.2e}, time {seconds:.4f}",
     "{epoch} EVAL  loss {loss:.4f} ppl {ppl:.2f}",
     "perplexity={ppl:f}",
 )
 
-SILENT = Wording("", "", "")  # where somebody else says the same
+SILENT = LogFormat("", "", "")  # where somebody else says the same
 
 
 class Criterion(Protocol):
@@ -59,7 +59,7 @@ class Criterion(Protocol):
     @property
     def uneven(self) -> bool: ...
     @property
-    def wording(self) -> Wording: ...
+    def wording(self) -> LogFormat: ...
 
     def count(self, targets: Tensors) -> Tensors:
         """The normalisers of a WHOLE batch, as 0-dimensional float tensors on the targets' device."""
@@ -88,7 +88,7 @@ class Classification:
         *,
         label_smoothing: float = 0.0,
         top_k: tuple[int, ...] = (1,),
-        wording: Wording = OF_IMAGES,
+        wording: LogFormat = OF_IMAGES,
         ignore_index: int | None = IGNORE_INDEX,
     ) -> None:
         if not 0.0 <= label_smoothing < 1.0:
@@ -155,7 +155,7 @@ class BertPretraining:
         self.ignore = ignore
         self.names = ("samples", "lm", "masked", "correct", "ns", "ns_correct")
         self.uneven = True
-        self.wording = Wording(  # the reference's; the two blanks after the loss are its own
+        self.wording = LogFormat(  # the reference's; the two blanks after the loss are its own
             "{epoch} TRAIN loss {loss:.4f}  lm {lm:.4e} ns {ns:.4e} lr {lr:.4e}, time {seconds:.4f}",
             EVAL,
             "loss={loss:f}",

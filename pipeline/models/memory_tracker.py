@@ -66,7 +66,7 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
 SILENT = "6"  # a level of the profiler's log; else it tells of every start and stop, and of GPUs that are not there
 
 
-def most_allocated(act: Callable[[], object], device: torch.device) -> int:
+def peak_allocated_bytes(act: Callable[[], object], device: torch.device) -> int:
     """Bytes at the worst moment of `act`, above what was there before; 0 where nobody can tell.
 
     That is on a CPU outside the main thread: a process has one profiler, which complains of every other.

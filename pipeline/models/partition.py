@@ -45,7 +45,7 @@ def balance(costs: Sequence[BlockCost], num_stages: int, *, bandwidth_bytes_per_
     >>> balance([unit] * 7, 3)
     (2, 2, 3)
     """
-    check_enough(len(costs), num_stages)
+    check_enough_blocks(len(costs), num_stages)
     if not bandwidth_bytes_per_s > 0:
         raise UserError(f"a bandwidth of {bandwidth_bytes_per_s} bytes/s moves nothing; give more than 0")
     time = _stage_time(costs, bandwidth_bytes_per_s)
@@ -56,7 +56,7 @@ def balance(costs: Sequence[BlockCost], num_stages: int, *, bandwidth_bytes_per_
     return counts
 
 
-def check_enough(num_blocks: int, num_stages: int, *, stages_per_worker: int = 1) -> None:
+def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: int = 1) -> None:
     """UserError unless every stage can have a block."""
     if num_stages < 1:
         raise UserError(f"a pipeline has at least one stage; got {num_stages}")
@@ -104,14 +104,14 @@ def _best_cut(
 def needs_profile(
     model: LayeredModel, spec: str | None, rows_per_stage: Sequence[int], *, stages_per_worker: int = 1
 ) -> bool:
-    """Whether `cut_points` with the same arguments looks at the costs, so that they have to be measured."""
+    """Whether `choose_partition` with the same arguments looks at the costs, so that they have to be measured."""
     rows_per_stage = _rows(rows_per_stage, stages_per_worker)
     if len(rows_per_stage) == 1:
         return False
     return spec == BALANCED or (spec is None and _reference(model, rows_per_stage) is None)
 
 
-def cut_points(
+def choose_partition(
     model: LayeredModel,
     spec: str | None,
     rows_per_stage: Sequence[int],
@@ -130,7 +130,7 @@ def cut_points(
     stages_per_worker: where it is more than one, there are so many stages, and counts, for each stage of the layout.
     """
     rows_per_stage = _rows(rows_per_stage, stages_per_worker)
-    check_enough(len(model.blocks), len(rows_per_stage), stages_per_worker=stages_per_worker)
+    check_enough_blocks(len(model.blocks), len(rows_per_stage), stages_per_worker=stages_per_worker)
     reference = _reference(model, rows_per_stage)
     if spec == REFERENCE and reference is None:
         raise UserError(
@@ -228,7 +228,9 @@ def block_table(costs: Sequence[BlockCost]) -> str:
     return aligned(_block_rows(costs))
 
 
-def cut_table(costs: Sequence[BlockCost], counts: Sequence[int], *, bandwidth_bytes_per_s: float = math.inf) -> str:
+def partition_table(
+    costs: Sequence[BlockCost], counts: Sequence[int], *, bandwidth_bytes_per_s: float = math.inf
+) -> str:
     """The measured blocks and the stages made of them, as aligned plain text."""
     owner = ["stage", *(str(stage) for stage, count in enumerate(counts) for _ in range(count))]
     blocks = [(*row, stage) for row, stage in zip(_block_rows(costs), owner, strict=True)]
@@ -242,7 +244,7 @@ def cut_table(costs: Sequence[BlockCost], counts: Sequence[int], *, bandwidth_by
 
 def _block_rows(costs: Sequence[BlockCost]) -> list[tuple[str, ...]]:
     rows = [
-        (c.name, shown_bytes(c.parameter_bytes), shown_bytes(c.output_bytes), _ms(c.forward_s), _ms(c.backward_s))
+        (c.name, format_bytes(c.parameter_bytes), format_bytes(c.output_bytes), _ms(c.forward_s), _ms(c.backward_s))
         for c in costs
     ]
     return [("block", "parameters", "output", "forward", "backward"), *rows]
@@ -268,7 +270,7 @@ def _ms(seconds: float) -> str:
     return f"{seconds * 1e3:.2f} ms"
 
 
-def shown_bytes(num_bytes: float) -> str:
+def format_bytes(num_bytes: float) -> str:
     """In the unit that fits: 2 KiB, 3.5 GiB."""
     for unit in ("B", "KiB", "MiB"):
         if num_bytes < 1024:

@@ -32,7 +32,7 @@ from pipeline.core.limits import quoted
 from pipeline.errors import UserError
 
 FORMAT = 2
-MOST_SPREAD = 2
+MAX_SPREAD = 2
 MAX_SECONDS = 1e6  # of one block or one message
 MAX_SAMPLE_SIZE = 10**12  # numbers in one input of one sample
 
@@ -122,8 +122,8 @@ class SharedCores:
     reduce_bytes_per_s: float
 
     def __post_init__(self) -> None:
-        if not 0 <= self.spread <= MOST_SPREAD or not self.reduce_bytes_per_s > 0:
-            raise ValueError(f"cores have a spread from 0 to {MOST_SPREAD}, and reduce more than 0 bytes/s; got {self}")
+        if not 0 <= self.spread <= MAX_SPREAD or not self.reduce_bytes_per_s > 0:
+            raise ValueError(f"cores have a spread from 0 to {MAX_SPREAD}, and reduce more than 0 bytes/s; got {self}")
 
 
 @dataclass(frozen=True)
@@ -331,7 +331,7 @@ def _read_device(device: JsonFields, prefix: str) -> DeviceCosts:
     if "cores" in device:
         shared = JsonFields(device["cores"], f"{prefix}cores", _keys(SharedCores))
         rate = shared.number("reduce_bytes_per_s", most=LARGEST_COUNT)
-        cores = SharedCores(shared.number("spread", most=MOST_SPREAD), rate)
+        cores = SharedCores(shared.number("spread", most=MAX_SPREAD), rate)
     if "data" in device:
         data = _read_data(JsonFields(device["data"], f"{prefix}data", _keys(ProfiledData)), len(conditions.shapes))
     host = device.text("host") if "host" in device else ""

@@ -4,7 +4,7 @@ images --> stem --> layer1.0 --> ... --> head      every block runs on the real 
            F B      F B                  F B       a few times; the medians of its two halves are its cost
 
 On a shared machine the speed of a core moves by half for seconds, which would fall on some blocks and not on others:
-`in_passes` goes through the model several times.
+`measure_passes` goes through the model several times.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from torch.autograd.graph import get_gradient_edge
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
 from pipeline.models.layered import LayeredModel, Tensors, scratch_blocks
-from pipeline.models.memory_tracker import LiveBytes, most_allocated
+from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_costs
 from pipeline.models.shared import shared_parameters
 
@@ -102,7 +102,7 @@ def profile_blocks(
             kept, more = memory()
             tensors, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
             if kernels:  # by now they are chosen
-                more = max(more, most_allocated(memory, device) - kept)
+                more = max(more, peak_allocated_bytes(memory, device) - kept)
             own = [each for name, each in built.named_parameters() if block.prefix + name not in model.ties]
             update_s = 0.0 if make_step is None else _update_s(own, make_step, clock, repeats=repeats)
             sizes = _sizes(block.name, module, tensors, kept, more)
@@ -110,7 +110,7 @@ def profile_blocks(
     return costs
 
 
-def in_passes(
+def measure_passes(
     measure: Callable[[int], Sequence[BlockCost]], *, clock: Callable[[], float], most: int, for_s: float
 ) -> list[Sequence[BlockCost]]:
     """`most` passes, numbered from 0; none is begun when `for_s` seconds are over."""
@@ -120,7 +120,7 @@ def in_passes(
     return passes
 
 
-def spread_of(workers: Sequence[Sequence[Sequence[BlockCost]]]) -> float:
+def relative_spread(workers: Sequence[Sequence[Sequence[BlockCost]]]) -> float:
     """How much two or more workers differ that measured side by side, [worker][pass][block]: a standard deviation.
 
     It is of a block's time as a share of their mean, and long blocks count for more. What slows all of them down at
@@ -131,7 +131,7 @@ def spread_of(workers: Sequence[Sequence[Sequence[BlockCost]]]) -> float:
     return sqrt(sum(variance(seconds) / fmean(seconds) for seconds in alike) / (sum(map(fmean, alike)) or 1.0))
 
 
-def on_average(passes: Sequence[Sequence[BlockCost]]) -> tuple[BlockCost, ...]:
+def average_passes(passes: Sequence[Sequence[BlockCost]]) -> tuple[BlockCost, ...]:
     """The sizes of the first pass, and seconds that add up to the mean pass, shared out as the blocks' medians are.
 
     Busy moments slow a training down as well, but they belong to no block.

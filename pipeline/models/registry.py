@@ -12,25 +12,25 @@ from dataclasses import dataclass
 from typing import Any
 
 from pipeline.core.options.flags import Flag, option
-from pipeline.core.registry import CatalogueEntry, Chosen, as_markdown
+from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 from pipeline.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Model(CatalogueEntry):
+class Model(RegistryEntry):
     """`home` is called with the name, what is known of the data, and its `options`.
 
     Attributes:
         task: whose --model it is, "" = nobody's.
         depths: (a, b) of a family, whose names have other numbers, too: the first is a n + b for n = 1, 2, ...
         options: fields of the settings that it is told.
-        reads_on: a text, and remembers where it was, instead of samples that have nothing to do with each other.
+        is_stateful: a text, and remembers where it was, instead of samples that have nothing to do with each other.
     """
 
     task: str = ""
     depths: tuple[int, int] | None = None
     options: tuple[str, ...] = ()
-    reads_on: bool = False
+    is_stateful: bool = False
 
 
 _RESNET, _BERT = "pipeline.models.resnet:resnet", "pipeline.models.bert:configured"
@@ -176,7 +176,7 @@ MODELS: dict[str, Model] = {
         task="bert",
         depths=(1, 0),
         options=("dropout",),
-        reads_on=True,
+        is_stateful=True,
     ),
     "bert": Model(home=_BERT, help="of the shape in `config`: a name, a JSON file, or JSON"),
     "mlp": Model(home="pipeline.models.mlp:mlp", help="equal linear layers, for benches and tests"),
@@ -220,7 +220,7 @@ def numbers_of(name: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", name)))
 
 
-class WithRelatives(Chosen[Model]):
+class ModelNames(FilteredNames[Model]):
     """Chosen models, where any member of a family is there if one is."""
 
     def __contains__(self, name: object) -> bool:
@@ -230,7 +230,7 @@ class WithRelatives(Chosen[Model]):
 
 def models_of(task: str) -> Collection[str]:
     """The names that `--model` knows in a task."""
-    return WithRelatives(MODELS, lambda model: model.task == task)
+    return ModelNames(MODELS, lambda model: model.task == task)
 
 
 def options_of(name: str) -> tuple[str, ...]:
@@ -250,7 +250,7 @@ def check_model(settings: Any, flags: Iterable[Flag]) -> None:
             )
 
 
-def check_reading(settings: Any, *, places: int) -> None:
+def check_text_model(settings: Any, *, places: int) -> None:
     """UserError for a model that reads a text on, without one, or the other way round; `places` as of a data set.
 
     What such a model remembers has moved on when a forward is run again, and belongs to no compiled graph.
@@ -258,11 +258,11 @@ def check_reading(settings: Any, *, places: int) -> None:
     model = find_model(settings.model)
     if model is None:  # of the user's own, who knows
         return
-    if model.reads_on != (places > 0):
-        remedy = "wikitext2 or ptb" if model.reads_on else "wiki"
+    if model.is_stateful != (places > 0):
+        remedy = "wikitext2 or ptb" if model.is_stateful else "wiki"
         raise UserError(f"--dataset {settings.dataset} with --model {settings.model}: give --dataset {remedy}")
     for name in ("recompute", "compile", "bert_config", "vocab"):
-        if model.reads_on and getattr(settings, name):
+        if model.is_stateful and getattr(settings, name):
             raise UserError(f"{option(name)} with --model {settings.model}, which cannot do with it; leave it out")
 
 

@@ -65,16 +65,16 @@ def resnet(
     build = partial(residual, shape.kind, zero_init_residual=zero_init_residual)
     blocks = (
         Block("stem", "", STEMS[stem]),
-        *in_layers(build, shape.layers, widths, channels=64),
-        Block("head", "", partial(average_and_classify, widths[-1], num_classes)),
+        *residual_layers(build, shape.layers, widths, channels=64),
+        Block("head", "", partial(classifier_head, widths[-1], num_classes)),
     )
     config: dict[str, Any] = {"hidden_act": "relu", "downsample_in_first_stage": False}  # in transformers' terms
     if shape.kind is Bottleneck:
         config["downsample_in_bottleneck"] = False
-    return LayeredModel(name, blocks, 1, 1, partial(made_up_images, side), shape.reference_cut, config=config)
+    return LayeredModel(name, blocks, 1, 1, partial(random_rgb_images, side), shape.reference_cut, config=config)
 
 
-def in_layers(
+def residual_layers(
     build: Callable[[int, int, int], nn.Module], counts: Sequence[int], widths: Sequence[int], *, channels: int
 ) -> list[Block]:
     """Blocks layer1.0, layer1.1, ..., each of which `build(channels in, channels out, stride)` makes.
@@ -136,7 +136,7 @@ def cifar_stem(channels: int = 64, norm: Callable[[int], nn.Module] = nn.BatchNo
 STEMS: dict[str, Callable[[], nn.Module]] = {"imagenet": _imagenet_stem, "cifar": cifar_stem}
 
 
-def average_and_classify(channels: int, num_classes: int) -> nn.Sequential:
+def classifier_head(channels: int, num_classes: int) -> nn.Sequential:
     """(batch, channels, height, width) -> scores (batch, num_classes)."""
     return sequence(avgpool=nn.AdaptiveAvgPool2d((1, 1)), flatten=nn.Flatten(1), fc=nn.Linear(channels, num_classes))
 
@@ -152,6 +152,6 @@ def initialise(module: nn.Module) -> nn.Module:
     return module
 
 
-def made_up_images(side: int, batch: int) -> Tensors:
+def random_rgb_images(side: int, batch: int) -> Tensors:
     """(batch, 3, side, side), the same at every call."""
     return (torch.randn(batch, 3, side, side, generator=torch.Generator().manual_seed(0)),)

@@ -88,7 +88,7 @@ def with_all_ties(model: LayeredModel) -> LayeredModel:
     return model if ties == model.ties else replace(model, ties=ties)
 
 
-def check_statistics_stay_together(model: LayeredModel, workers: Sequence[int]) -> None:
+def check_shared_norms(model: LayeredModel, workers: Sequence[int]) -> None:
     """Refuses a cut between two uses of one norm layer, whose running statistics would part.
 
     Args:

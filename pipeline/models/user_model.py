@@ -23,7 +23,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from pipeline.core.plugins import own_function
+from pipeline.core.plugins import load_plugin
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.model_function import ModelFunction
@@ -31,7 +31,7 @@ from pipeline.models.model_function import ModelFunction
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
 
-def own_model(given: str, *, example: Tensors | None, options: Mapping[str, Any], seed: int = 0) -> LayeredModel:
+def load_user_model(given: str, *, example: Tensors | None, options: Mapping[str, Any], seed: int = 0) -> LayeredModel:
     """The model that FILE.py:NAME makes, with those of the options that it asks for.
 
     Args:
@@ -41,7 +41,7 @@ def own_model(given: str, *, example: Tensors | None, options: Mapping[str, Any]
     Raises:
         UserError: there is no such function, or it gives something else.
     """
-    load = partial(own_function, given, option="--model", offered=options)
+    load = partial(load_plugin, given, option="--model", offered=options)
     function = ModelFunction(load, partial(_blocks, given), seed=seed)
     made, found = function.call()
     blocks = tuple(replace(block, build=partial(function.build, index)) for index, block in enumerate(found))

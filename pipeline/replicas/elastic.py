@@ -169,7 +169,7 @@ class ElasticReplicas:
         """Takes over the state of whoever can give it, in that segment or a later one; the segment it is of.
 
         Raises:
-            PeerLate: nobody could, for as long as this process waits for a peer.
+            PeerTimeout: nobody could, for as long as this process waits for a peer.
         """
         patience = self._patience()
         while True:

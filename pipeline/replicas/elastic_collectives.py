@@ -30,8 +30,8 @@ from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
 from pipeline.coordination.state.gather import add_up
 from pipeline.core.peers import server
-from pipeline.core.server_ring import check_copies
-from pipeline.errors import CoordinatorLost, Fenced, Forged, PeerLost, TooFewReplicas
+from pipeline.core.server_ring import check_server_replicas
+from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage
 from pipeline.replicas.elastic_group import Assembly
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.nccl.pair import TorchPair, nccl_backend
@@ -67,7 +67,7 @@ def rules_of(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers:
     sync = make_synchroniser(settings)
     servers = max(1, servers) if sync.uses_servers else 0
     if servers:
-        check_copies(settings.server_replicas, servers)
+        check_server_replicas(settings.server_replicas, servers)
     return JobRules(
         stages=len(hosts),
         pipelines=len(hosts[0]),
@@ -220,7 +220,7 @@ class CoordinatedCollectives:
             address, text = told
             return str(address), world.job_key or bytes.fromhex(text)
         except (TypeError, ValueError):
-            raise Forged(f"the store names {told!r:.60} as the coordinator, which no rank 0 would") from None
+            raise UntrustedMessage(f"the store names {told!r:.60} as the coordinator, which no rank 0 would") from None
 
     def nccl_carrier(self) -> NcclCarrier:
         """The carrier of `--replica-transport nccl`; a worker that cannot use NCCL needs it to tell its peers so."""

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from pipeline.core.peers import COUNTS, Group
-from pipeline.errors import GroupBroken, Overdue, PeerLost
+from pipeline.errors import GroupBroken, PeerLost, PeerOverdue
 from pipeline.replicas.background import Background
 from pipeline.replicas.comm_overlap import Arriving, MakeEarly
 from pipeline.replicas.flat_params import StageVector
@@ -162,7 +162,7 @@ class GradientReducer:
         except RuntimeError as error:
             gradients = f"the gradients of {self._description}"
             if "timed out" in str(error).lower():
-                raise Overdue(f"waited {self._timeout_s:g} s for {gradients}: {error}") from error
+                raise PeerOverdue(f"waited {self._timeout_s:g} s for {gradients}: {error}") from error
             raise PeerLost(f"{gradients} will not come: {error}") from error
         bucket.work = None
 

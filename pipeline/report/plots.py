@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.core.actions import OTHER, Box, Op
-from pipeline.core.trace import Span, kind, name_of_stages, number, stage_of, stages_held
+from pipeline.core.trace import Span, format_stages, kind, number, stage_of, stages_held
 
 Curve = Sequence[tuple[float, float]]  # (update, loss)
 
@@ -55,7 +55,7 @@ def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
         axes.broken_barh([], (0, 0), facecolors=box.colour, label=box.label)
         if box != OTHER:
             _number_boxes(axes, boxes, ranks, first, ms_per_pixel, ink=_ink(box.colour))
-    names = [f"pipeline {pipeline}\n{name_of_stages(stages)}" for (pipeline, _), stages in held.items()]
+    names = [f"pipeline {pipeline}\n{format_stages(stages)}" for (pipeline, _), stages in held.items()]
     axes.set_yticks(range(len(ranks)), names)
     axes.set_ylim(len(ranks) - 0.5, -0.5)
     axes.set_xlim(0, length_ms)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 
 STALE_SCHEDULES = ("pipedream", "hetpipe")
@@ -14,7 +14,7 @@ SAFE_MOMENTUM, SAFE_LEARNING_RATE = 0.5, 0.01
 
 def check_schedule(settings: Any, *, splits_batches: bool) -> None:
     """Raises `UserError`; `splits_batches` is the schedule's, and one of the user's own may do either."""
-    flushed = splits_batches or is_own(settings.pipeline)
+    flushed = splits_batches or is_plugin(settings.pipeline)
     if not flushed and settings.num_microbatches > 1:
         raise UserError(
             f"--microbatches {settings.microbatches} with --pipeline {settings.pipeline}: it moves whole "

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from itertools import accumulate, islice, pairwise, tee
 
 from pipeline.core.actions import Action, Op
-from pipeline.core.plugins import is_own, take
+from pipeline.core.plugins import is_plugin, take
 from pipeline.errors import UserError
 from pipeline.schedules.pipeline_spec import Shape
 
@@ -152,7 +152,7 @@ def schedule_of(given: str) -> Schedule:
     Raises:
         UserError: an unknown name; no such file or name in it; something that is no schedule.
     """
-    if not is_own(given):
+    if not is_plugin(given):
         return find_schedule(given)
     found = take(given, option="--pipeline")
     if not isinstance(found, Schedule):

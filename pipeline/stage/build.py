@@ -13,7 +13,7 @@ from pipeline.errors import UserError
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, build_selected, tie
 from pipeline.models.module_copies import private_copy
-from pipeline.models.shared import SharedParameter, check_statistics_stay_together, shared_parameters, with_all_ties
+from pipeline.models.shared import SharedParameter, check_shared_norms, shared_parameters, with_all_ties
 from pipeline.schedules.pipeline_spec import Shape, worker_of
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import BlockModule, Chunk, OptimizerFactory, Stage, StageOptions
@@ -40,7 +40,7 @@ def ties_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: in
         UserError: the cut parts two uses of a norm layer.
     """
     workers = [worker_with(block, counts, workers=len(counts) // stages_per_worker) for block in range(sum(counts))]
-    check_statistics_stay_together(model, workers)
+    check_shared_norms(model, workers)
     found = []
     for shared in shared_parameters(model):
         owner = workers[shared.uses[0].block]

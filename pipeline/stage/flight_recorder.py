@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from pipeline.core.actions import Action
-from pipeline.core.worker_status import LAST, Whereabouts
+from pipeline.core.worker_status import LAST, WorkerStatus
 from pipeline.schedules.pipeline_spec import Shape
 
 
@@ -20,16 +20,16 @@ class Logbook:
         self._worker, self._shape = worker, shape
         self.begun: deque[tuple[Action | None, float]] = deque(maxlen=LAST + 1)
 
-    def standing(self, now: float) -> Whereabouts:
+    def standing(self, now: float) -> WorkerStatus:
         """Where the worker stands at this time, on the clock of the entries."""
         begun = self.begun.copy()
         if not begun:
-            return Whereabouts("getting ready", 0.0, "", ())
+            return WorkerStatus("getting ready", 0.0, "", ())
         action, since = begun.pop()
         before = tuple(str(each) for each, _ in begun if each is not None)
         if action is None:
-            return Whereabouts("between two stretches", now - since, "the other pipelines, or its own stages", before)
-        return Whereabouts(str(action), now - since, self.waits_for(action), before)
+            return WorkerStatus("between two stretches", now - since, "the other pipelines, or its own stages", before)
+        return WorkerStatus(str(action), now - since, self.waits_for(action), before)
 
     def waits_for(self, action: Action) -> str:
         """Who has to do something before this action can end; "" where nobody else has a part in it."""

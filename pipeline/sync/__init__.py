@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from pipeline.core.lazy_import import exports
-from pipeline.core.plugins import is_own, own_function
+from pipeline.core.plugins import is_plugin, load_plugin
 from pipeline.core.registry import load, meant
 from pipeline.errors import UserError
 from pipeline.sync.registry import SYNCHRONISERS
@@ -41,8 +41,8 @@ def make_synchroniser(settings: SyncSettings) -> Synchroniser:
 
 
 def _named(name: str, settings: SyncSettings) -> Synchroniser:
-    if is_own(name):
-        made = own_function(name, option="--sync", offered={"settings": settings})()
+    if is_plugin(name):
+        made = load_plugin(name, option="--sync", offered={"settings": settings})()
         if not callable(getattr(made, "mix", None)):
             raise UserError(f"--sync {name} gives {made!r:.60}, which cannot mix; see pipeline/sync/protocol.py")
         synchroniser: Synchroniser = made

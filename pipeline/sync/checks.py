@@ -7,9 +7,9 @@ from typing import Any
 
 from pipeline.core.options.flags import Flag, option
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.plugins import is_own
+from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import meant
-from pipeline.core.topologies.registry import read_name
+from pipeline.core.topologies.registry import parse_topology_name
 from pipeline.errors import UserError
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 from pipeline.sync.registry import (
@@ -34,21 +34,21 @@ def check_replicas(settings: Any, flags: Iterable[Flag], *, splits_batches: bool
     for each in flags:
         if each.field in ignored:
             continue
-        if each.of and sync not in each.of and not is_own(sync) and getattr(settings, each.field) != each.default:
+        if each.of and sync not in each.of and not is_plugin(sync) and getattr(settings, each.field) != each.default:
             raise UserError(f"{option(each.field)} needs {_any_of(each.of)}")
     _check_local_sgd(settings)
     _check_compression(settings)
     if settings.compress_warmup_parts is not None:
         _check_warmup_parts(settings)
-    if settings.topology is not None and not is_own(settings.topology) and not is_path(settings.topology):
-        read_name(settings.topology)
+    if settings.topology is not None and not is_plugin(settings.topology) and not is_path(settings.topology):
+        parse_topology_name(settings.topology)
     if settings.sync_momentum != "keep" and sync == "adpsgd" and settings.adpsgd_matching == "async":
         raise UserError("--sync-momentum with --adpsgd: averaging happens at any time; add --adpsgd-matching sync")
     if settings.sync_momentum in ("reset", "quasi-global") and "sync_momentum" not in ignored:
         _check_led_momentum(settings)
     if sync == "hetpipe":
         _check_hetpipe(settings, splits_batches=splits_batches)
-    if (is_own(sync) or sync in ELASTIC) and settings.amp == "fp16":
+    if (is_plugin(sync) or sync in ELASTIC) and settings.amp == "fp16":
         raise UserError(f"--amp fp16 with {_as_given(sync)}: replicas would scale their losses differently; use bf16")
 
 
@@ -59,7 +59,7 @@ def ignored_options(settings: Any) -> dict[str, tuple[Any, str]]:
         Field of the settings -> (its default, when it has no effect).
     """
     sync, ignored = settings.synchroniser, dict[str, tuple[Any, str]]()
-    if settings.local_steps == 4 and sync not in LOCAL and not is_own(sync):  # 4 was the default in that release
+    if settings.local_steps == 4 and sync not in LOCAL and not is_plugin(sync):  # 4 was the default in that release
         ignored["local_steps"] = None, f"with {_as_given(sync)}; add --local-sgd, or leave it out"
     if settings.sync_momentum == "reset" and settings.overlap_sync and sync == "preduce":
         ignored["sync_momentum"] = "keep", "with --overlap-sync, which keeps the momentum; leave one of them out"
@@ -130,7 +130,7 @@ def _check_local_sgd(settings: Any) -> None:
 
 
 def _check_compression(settings: Any) -> None:
-    if settings.compressor is not None and not is_own(settings.compressor):
+    if settings.compressor is not None and not is_plugin(settings.compressor):
         name, _ = read_compressor(settings.compressor)
         if COMPRESSORS[name].of_matrices and settings.synchroniser in SERVED:
             raise UserError(

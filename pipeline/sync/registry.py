@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pipeline.core.memory_footprint import ALONE, Footprint
-from pipeline.core.plugins import constant, is_own, places
-from pipeline.core.registry import CatalogueEntry, Chosen, as_markdown
+from pipeline.core.plugins import constant, is_plugin, places
+from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 ALLREDUCE = "allreduce"
 USUAL_TREE = "chain"  # the topology of those that need a tree
@@ -21,7 +21,7 @@ Given = Callable[[str], "str | bool | None"]  # field of the settings -> what wa
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sync(CatalogueEntry):
+class Sync(RegistryEntry):
     """`home` makes one from settings.
 
     elastic: a job survives the loss of a pipeline. mixes: it averages weights, not gradients.
@@ -293,14 +293,14 @@ SYNCHRONISERS: dict[str, Sync] = {
 EF_SIGN_SGD = "ef_sign_sgd"  # ef_sgd with momentum before compression
 ALSO = {"sgd": "d_psgd", EF_SIGN_SGD: "ef_sgd"}  # names that ChocoSGD has for them
 SHORTER = {"choco": "parallel_choco"}
-SWITCHES = Chosen(SYNCHRONISERS, lambda sync: sync.short)
-ELASTIC = Chosen(SYNCHRONISERS, lambda sync: sync.elastic)
-MIXING = Chosen(SYNCHRONISERS, lambda sync: sync.mixes)
-SERVED = Chosen(SYNCHRONISERS, lambda sync: sync.servers)
-GOSSIPING = Chosen(SYNCHRONISERS, lambda sync: sync.gossips)
-COMPRESSING = Chosen(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers)
-BUCKETING = Chosen(SYNCHRONISERS, lambda sync: sync.buckets)
-LOCAL = Chosen(SYNCHRONISERS, lambda sync: sync.local)
+SWITCHES = FilteredNames(SYNCHRONISERS, lambda sync: sync.short)
+ELASTIC = FilteredNames(SYNCHRONISERS, lambda sync: sync.elastic)
+MIXING = FilteredNames(SYNCHRONISERS, lambda sync: sync.mixes)
+SERVED = FilteredNames(SYNCHRONISERS, lambda sync: sync.servers)
+GOSSIPING = FilteredNames(SYNCHRONISERS, lambda sync: sync.gossips)
+COMPRESSING = FilteredNames(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers)
+BUCKETING = FilteredNames(SYNCHRONISERS, lambda sync: sync.buckets)
+LOCAL = FilteredNames(SYNCHRONISERS, lambda sync: sync.local)
 LOCAL_STEPS = 4  # of those that do not gossip
 STORE_OPTIONS = ("--kvstore", "--kv-store")
 STORES = ("local", "device", "nccl", "dist")  # MXNet's, by what is in their names
@@ -312,7 +312,7 @@ def spelt(given: str) -> str:
     >>> spelt("local-sgd"), spelt("ef_sign_sgd")
     ('local_sgd', 'ef_sgd')
     """
-    if is_own(given):
+    if is_plugin(given):
         return given
     name = given.replace("-", "_")
     return {**ALSO, **SHORTER}.get(name, name)
@@ -376,7 +376,7 @@ def is_elastic(name: str, *, script: Path | None = None) -> bool:
 
     That file is read, not run, and looked for beside `script`, too. Of what is unknown or wrong the job will complain.
     """
-    if is_own(name):
+    if is_plugin(name):
         return constant(name, "elastic", otherwise=True, folders=places(script))
     return name in ELASTIC
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from pipeline.core.io.atomic_write import why_not_written
+from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.errors import UserError
 from pipeline.settings import Settings, option
 
@@ -61,7 +61,7 @@ def try_outputs(outputs: Iterable[Output], *, rank: int | None = None, host: str
             else:
                 _try_file(path, whole=kind == "whole file")
         except OSError as error:
-            why = why_not_written(error, path.parent)
+            why = describe_write_error(error, path.parent)
             found = "" if rank is None else f", as rank {rank} on {host} found"
             raise UserError(
                 f"{option(name)} {path}: cannot be written ({why}){found}; give a place that can be"

@@ -27,7 +27,7 @@ from pipeline.hetero.load import read_profile
 from pipeline.hetero.preemption import Lease
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.hetero.throttled_transport import throttled
-from pipeline.models.partition import cut_points, cut_table, needs_profile
+from pipeline.models.partition import choose_partition, needs_profile, partition_table
 from pipeline.models.profile_file import BlockCost, profile_of, save_profile
 from pipeline.models.shared import with_all_ties
 from pipeline.placement import Place
@@ -247,7 +247,7 @@ def cut_alone(settings: Settings, task: Task, world: World) -> tuple[int, ...] |
     rows, several = world.rows_per_stage, settings.num_stages_per_worker
     if needs_profile(task.model, settings.partition, rows, stages_per_worker=several):
         return None
-    return cut_points(task.model, settings.partition, rows, stages_per_worker=several)
+    return choose_partition(task.model, settings.partition, rows, stages_per_worker=several)
 
 
 def find_begun_for_all(settings: Settings, others: Collectives, *, samples: int | None) -> Begun | None:
@@ -268,12 +268,12 @@ def _balanced(settings: Settings, task: Task, world: World, say: Say, *, profile
         save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
     costs = profile.costs() or costs_to_cut_by(settings, task, world.device)
     counts = _cut(settings, task, world, costs)
-    say(cut_table(costs, counts, bandwidth_bytes_per_s=settings.bandwidth or math.inf))
+    say(partition_table(costs, counts, bandwidth_bytes_per_s=settings.bandwidth or math.inf))
     return counts
 
 
 def _cut(settings: Settings, task: Task, world: World, costs: Sequence[BlockCost]) -> tuple[int, ...]:
-    return cut_points(
+    return choose_partition(
         task.model,
         settings.partition,
         world.rows_per_stage,

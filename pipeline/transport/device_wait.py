@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from pipeline.errors import Overdue
+from pipeline.errors import PeerOverdue
 
 MAX_POLL_S = 1e-3
 POLL_FRACTION = 1 / 32  # of the time waited so far, so that polling lengthens a wait by about 3 % at most
@@ -31,13 +31,13 @@ class DeviceWaiter:
         """Block until the GPU has reached `event`; `what` names the work before it, such as "an update".
 
         Raises:
-            Overdue: the deadline passed.
+            PeerOverdue: the deadline passed.
         """
         start = time.monotonic()
         while not event.query():
             waited_s = time.monotonic() - start
             if waited_s > self.timeout_s:
-                raise Overdue(
+                raise PeerOverdue(
                     f"{self.who} waited {self.timeout_s:g} s for its GPU to finish {what}; "
                     "a kernel hangs, or an NCCL operation before it is waiting for another worker"
                 )

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.errors import Overdue
+from pipeline.errors import PeerOverdue
 from pipeline.transport.protocol import (
     CHANNELS,
     HOST_CHANNELS,
@@ -196,7 +196,7 @@ class NcclTransport(BaseTransport):
         while self._launched:
             if time.monotonic() > deadline:
                 peer = self._who.name(self._launched[0].peer)
-                raise Overdue(f"{self._who} waited {self._timeout_s:g} s for an NCCL transfer with {peer}")
+                raise PeerOverdue(f"{self._who} waited {self._timeout_s:g} s for an NCCL transfer with {peer}")
             time.sleep(POLL_S)
             self._forget_finished()
 

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from pipeline.errors import Overdue, PeerLost
+from pipeline.errors import PeerLost, PeerOverdue
 
 Tensors = tuple[Tensor, ...]
 
@@ -176,7 +176,7 @@ class Who:
     ) -> PeerLost:
         """The error when a message does not come; not `late`: nor will it, for the connection broke."""
         where = f" ({self.hosts[source]})" if source < len(self.hosts) else ""
-        return (Overdue if late else PeerLost)(
+        return (PeerOverdue if late else PeerLost)(
             f"{self} waited {round(timeout_s, 1):g} s for {CHANNELS[channel[0]]} "
             f"{microbatch} from {self.name(source)}{where}" + (f": {why}" if why else "")
         )

@@ -27,8 +27,8 @@ from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.errors import UserError
 from pipeline.models import build_whole, full_state, load_full_state, make_model
 from pipeline.models.criterion import Classification
-from pipeline.models.mxnet.initializers import INITIALIZERS, begun_as
-from pipeline.models.mxnet.params import from_bytes, named_as_here, named_as_mxnet, to_bytes
+from pipeline.models.mxnet.initializers import INITIALIZERS, with_initializer
+from pipeline.models.mxnet.params import from_bytes, from_mxnet_name, to_bytes, to_mxnet_names
 from pipeline.settings import Settings
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment
@@ -253,7 +253,7 @@ def arrays_of(network: str, depth: int, side: int, classes: int) -> dict[str, to
     """The network's arrays under MXNet's names, without numbers in them."""
     model = make_model(model_of(network, depth, side=side), num_classes=classes, image_size=side)
     with torch.device("meta"):
-        return named_as_mxnet(full_state(model, list(build_whole(model, 0).links)))
+        return to_mxnet_names(full_state(model, list(build_whole(model, 0).links)))
 
 
 @pytest.mark.parametrize("network", SIZES, ids=lambda network: "-".join(map(str, network)))
@@ -327,7 +327,7 @@ def test_first_weights_are_as_large_as_their_name_says() -> None:
                   "uniform": 0.07 / 3**0.5, "orthogonal": (2 / 800) ** 0.5, "one": 0.0, "zero": 0.0}  # fmt: skip
     assert deviations.keys() == INITIALIZERS.keys()
     for name, deviation in deviations.items():
-        changed = begun_as(model, name)
+        changed = with_initializer(model, name)
         state = full_state(changed, list(build_whole(changed, 0).links))
         assert float(state[kernel].std()) == pytest.approx(deviation, rel=0.02), name
         assert not state["fullyconnected0.bias"].any()
@@ -355,7 +355,7 @@ def test_a_params_file_is_the_one_that_mxnet_writes() -> None:
 def test_names_of_weights_go_there_and_back() -> None:
     model = make_model("mxnet-resnet8")
     state = full_state(model, list(build_whole(model, 0).links))
-    assert {named_as_here(name) for name in named_as_mxnet(state)} == {
+    assert {from_mxnet_name(name) for name in to_mxnet_names(state)} == {
         name for name in state if not name.endswith("num_batches_tracked")
     }
 

@@ -16,7 +16,7 @@ from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
 from pipeline.errors import UserError
 from pipeline.models import build_whole, full_state, make_model
 from pipeline.models.criterion import Classification
-from pipeline.models.mxnet.params import named_as_mxnet, to_bytes
+from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.checkpointing.directory import VALUES_FILE, find_latest
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.checkpointing.manifest import from_text, to_text
@@ -91,7 +91,7 @@ def reference(state, x, *, ceil):
 
 @pytest.mark.parametrize(("side", "ceil"), [(61, False), (60, True), (32, True)])
 def test_googlenet_pools_as_mxnet_does_wherever_mxnet_can_run_it(tmp_path, state, side, ceil):
-    (tmp_path / "w.params").write_bytes(to_bytes(named_as_mxnet(state)))
+    (tmp_path / "w.params").write_bytes(to_bytes(to_mxnet_names(state)))
     images = IMAGES[..., :side, :side]
     stages, _ = start(googlenet(side), (4, 7), tmp_path / "w.params")
     torch.testing.assert_close(logits(stages, images)[0], reference(state, images, ceil=ceil), rtol=1e-4, atol=1e-5)

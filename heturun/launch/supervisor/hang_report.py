@@ -15,7 +15,7 @@ from heturun.launch.dryrun import aligned
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.root_cause import Stood
 from heturun.launch.supervisor.status_poll import Looks
-from pipeline.core.worker_status import Whereabouts
+from pipeline.core.worker_status import WorkerStatus
 
 PATIENCE_S = 1.0  # for answers; less than processes wait for their "noted"
 AGAIN_S = 30.0  # deadlines that pass so soon after another tell of the same
@@ -48,16 +48,16 @@ class Inquiry:
         finally:
             then()
 
-    def _ask_all(self) -> dict[int, Whereabouts | None]:
+    def _ask_all(self) -> dict[int, WorkerStatus | None]:
         """By rank; None: no answer. A process answers for one worker as a rule, and for all where they are threads."""
         began = time.monotonic() - PATIENCE_S  # somebody else may have asked just now
         accounts = {rank: told for rank, told in self._looks.look(within_s=PATIENCE_S).items() if told.time >= began}
-        silent: dict[int, Whereabouts | None] = dict.fromkeys(self._looks.ranks - accounts.keys())
+        silent: dict[int, WorkerStatus | None] = dict.fromkeys(self._looks.ranks - accounts.keys())
         return silent | {row["rank"]: _whereabouts(*row["standing"]) for told in accounts.values() for row in told.rows}
 
 
-def _whereabouts(doing: str, seconds: float, whom: str, before: Sequence[str]) -> Whereabouts:
-    return Whereabouts(doing, seconds, whom, tuple(before))
+def _whereabouts(doing: str, seconds: float, whom: str, before: Sequence[str]) -> WorkerStatus:
+    return WorkerStatus(doing, seconds, whom, tuple(before))
 
 
 def where_all_stood(stood: Stood, processes: Sequence[Process]) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from pipeline.core.worker_status import Whereabouts
+from pipeline.core.worker_status import WorkerStatus
 
 SETTLE_S = 1.5  # how long secondary failures wait for a primary one
 USERS_MISTAKE = 2  # the exit status
@@ -129,7 +129,7 @@ class Stood(NamedTuple):
     """
 
     rank: int
-    told: Mapping[int, Whereabouts | None]
+    told: Mapping[int, WorkerStatus | None]
 
 
 class Signalled(NamedTuple):

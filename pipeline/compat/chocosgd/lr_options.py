@@ -12,7 +12,7 @@ from statistics import fmean
 from pipeline.compat.chocosgd.flags import written
 from pipeline.compat.flag_table import Asked
 from pipeline.core.options.piecewise_lr import Piece
-from pipeline.core.topologies.registry import spelt_as_here
+from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.core.topologies.static import Matrices
 from pipeline.core.topologies.topology import read_topology
 from pipeline.errors import UserError
@@ -81,7 +81,7 @@ def graph(asked: Asked) -> Matrices:
     if asked["n_mpi_process"] == 1:
         return (({0: 1.0},),)
     try:
-        return read_topology(spelt_as_here(asked["graph_topology"])).of(asked["n_mpi_process"])
+        return read_topology(canonical_topology_name(asked["graph_topology"])).of(asked["n_mpi_process"])
     except UserError as error:
         raise UserError(str(error).replace("--topology", "--graph_topology")) from None
 

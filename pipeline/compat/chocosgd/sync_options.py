@@ -14,7 +14,7 @@ from pipeline.compat.chocosgd.flags import written
 from pipeline.compat.chocosgd.lr_options import neighbourhoods
 from pipeline.compat.flag_table import Asked
 from pipeline.core.registry import meant
-from pipeline.core.topologies.registry import spelt_as_here
+from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS as OURS
 from pipeline.sync.registry import ALLREDUCE, ALSO, EF_SIGN_SGD, LOCAL, SYNCHRONISERS, spelt, sync_option
@@ -47,7 +47,7 @@ def synchroniser_of(asked: Asked) -> str:
         UserError: there is none, or it does not go with the other flags.
     """
     optimizer, steps = asked["optimizer"], asked["local_step"]
-    complete = spelt_as_here(asked["graph_topology"]) == "complete"
+    complete = canonical_topology_name(asked["graph_topology"]) == "complete"
     if steps < 1:
         raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
     if optimizer in ("sgd", ADAM):
@@ -79,7 +79,7 @@ def together_words(asked: Asked) -> Iterator[str]:
     given = {"--momentum": {"momentum_factor", "use_nesterov"}, "--topology": {"graph_topology"}}
     suits = () if sync.beside and given[sync.beside[0]] & asked.given and name not in VOTING else sync.beside
     if sync.gossips and "--topology" not in suits and neighbourhoods(asked):  # else it is refused
-        yield from ("--topology", spelt_as_here(asked["graph_topology"]))
+        yield from ("--topology", canonical_topology_name(asked["graph_topology"]))
     yield from suits
     if sync.compresses:
         yield from ("--compressor", compressor_of(asked) or "none")

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from pipeline.errors import PeerLost
 from pipeline.models import LayeredModel, build_whole, full_state
-from pipeline.models.mxnet.params import named_as_mxnet
+from pipeline.models.mxnet.params import to_mxnet_names
 from pipeline.replicas.collectives import Collectives, FixedCollectives
 from pipeline.replicas.elastic_collectives import CoordinatedCollectives
 from pipeline.replicas.reducer import GradientReducer
@@ -32,7 +32,7 @@ Arrays = Sequence[Tensor]
 def shapes_of(model: LayeredModel) -> dict[str, torch.Size]:
     """What a kvstore is given of a network: its weights and biases, but nothing of its norms, by MXNet's names."""
     with torch.device("meta"):
-        state = named_as_mxnet(full_state(model, list(build_whole(model, 0).links)))
+        state = to_mxnet_names(full_state(model, list(build_whole(model, 0).links)))
     return {name: array.shape for name, array in state.items() if name.endswith(("_weight", "_bias"))}
 
 

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.params import named_as_mxnet
+from pipeline.models.mxnet.params import to_mxnet_names
 
 
 def root_mean_square(x: Tensor) -> float:
@@ -80,7 +80,7 @@ class Monitor:
             for prefix, module in self._blocks.values()
             for name, tensor in module.state_dict().items()
         }
-        named = sorted(named_as_mxnet(state).items(), key=lambda item: item[0].startswith("aux:"))
+        named = sorted(to_mxnet_names(state).items(), key=lambda item: item[0].startswith("aux:"))
         with torch.no_grad():
             return [(name.partition(":")[2], root_mean_square(tensor)) for name, tensor in named]
 

@@ -20,7 +20,7 @@ from pipeline.core.io.atomic_write import replacing
 from pipeline.core.io.encoding import write_line
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
-from pipeline.models.mxnet.params import named_as_mxnet, to_bytes
+from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.output_paths import Output, try_outputs
 
 DESCRIBES = ("network", "num_layers", "num_classes", "image_shape", "dtype")
@@ -86,7 +86,7 @@ class ParamsFiles:
         epoch = self._first_epoch + epochs
         if epoch % self._period:
             return
-        weights = named_as_mxnet({name.removeprefix("model."): tensor for name, tensor in state.items()})
+        weights = to_mxnet_names({name.removeprefix("model."): tensor for name, tensor in state.items()})
         path = weights_file(self._prefix, epoch)
         files = {Path(path): to_bytes(weights)}
         continued = self._first_epoch > 0 and self._symbol.exists()

@@ -55,7 +55,7 @@ class Client(Questions):
     """One worker's connection; its methods may be called by any thread. A process may have many.
 
     Futures fail with `Fenced` (this pipeline was declared lost: copy from `giver()`, then call `refreshed()`),
-    `CoordinatorLost`, `TooFewReplicas`, `PeerLate` (which names who is missing), `JobOver`, `Replaced` or, for a
+    `CoordinatorLost`, `TooFewReplicas`, `PeerTimeout` (which names who is missing), `JobOver`, `Replaced` or, for a
     call that makes no sense, `ValueError`. No wait for them is without end, whatever becomes of the thread.
 
     Args:
@@ -110,7 +110,7 @@ class Client(Questions):
 
         Raises:
             UserError: this worker's rules are not those of the others.
-            PeerLate: somebody did not come in time.
+            PeerTimeout: somebody did not come in time.
             CoordinatorLost: it cannot be reached, or this process has no means left to reach it.
         """
         future: Future[Welcome] = self.ask(self._session.hello)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.messages import Hello, Refusal
-from pipeline.errors import Fenced, PeerLate, TooFewReplicas, UserError
+from pipeline.errors import Fenced, PeerTimeout, TooFewReplicas, UserError
 
 
 class JobOver(RuntimeError):
@@ -37,7 +37,7 @@ class Welcome(NamedTuple):
 _ERRORS: Mapping[str, Callable[[str], Exception]] = {
     "fenced": Fenced,
     "too few": TooFewReplicas,
-    "timeout": PeerLate,
+    "timeout": PeerTimeout,
     "refused": ValueError,
     "over": JobOver,
     "replaced": Replaced,

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from concurrent.futures import TimeoutError as NotYet
 from typing import TypeVar
 
-from pipeline.errors import PeerLate
+from pipeline.errors import PeerTimeout
 
 SLICE_S = 1.0  # of a wait; time that this whole process stood still counts as one slice at most
 
@@ -31,7 +31,7 @@ class Answer(Future[T]):
         """The answer; raises what it failed with.
 
         Raises:
-            PeerLate: there was none in time.
+            PeerTimeout: there was none in time.
             TimeoutError: nor within `timeout`, if that is given.
         """
         if timeout is None:
@@ -48,7 +48,7 @@ class Answer(Future[T]):
         left_s = self._longest_s
         while not self.done():
             if left_s <= 0:
-                raise PeerLate(f"waited {self._longest_s:g} s for {self._what}")
+                raise PeerTimeout(f"waited {self._longest_s:g} s for {self._what}")
             slice_s = min(left_s, SLICE_S)
             try:
                 super().exception(slice_s)

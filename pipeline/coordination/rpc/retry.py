@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from pipeline.errors import PeerLate
+from pipeline.errors import PeerTimeout
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
 REASONS = 4  # different ones that are told, the most frequent first
@@ -28,12 +28,12 @@ class Patience:
         """How long to wait before the next attempt, now that one came to nothing.
 
         Raises:
-            PeerLate: that was the last one.
+            PeerTimeout: that was the last one.
         """
         self._reasons[refusal] += 1
         left_s = self._began + self._limit_s - now
         if left_s <= 0:
-            raise PeerLate(f"{self._what} was tried in vain for {self._limit_s:g} s: {self._words()}")
+            raise PeerTimeout(f"{self._what} was tried in vain for {self._limit_s:g} s: {self._words()}")
         tries = self._reasons.total()
         return float(min(FIRST_PAUSE_S * 2 ** min(tries - 1, 16), LONGEST_PAUSE_S, left_s))
 

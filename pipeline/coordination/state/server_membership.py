@@ -39,7 +39,7 @@ class Keepers:
         stages = self._filled[number, address] = self._filled.get((number, address), frozenset()) | {stage}
         if stages < self._everybody:
             return False
-        self.ring, self.returned[number] = self.ring.again_with(number), address
+        self.ring, self.returned[number] = self.ring.with_restored(number), address
         return True
 
     def begin(self) -> None:

@@ -19,21 +19,21 @@ _CHUNK_BYTES = 1 << 20
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
-class FileSum(NamedTuple):
+class FileChecksum(NamedTuple):
     """What a file must look like: its size in bytes and its CRC-32."""
 
     size: int
     crc: int
 
 
-def sum_of(path: Path) -> FileSum:
+def file_checksum(path: Path) -> FileChecksum:
     """The sum of a file as it lies there."""
     crc = size = 0
     with open(path, "rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
             crc = zlib.crc32(chunk, crc)
             size += len(chunk)
-    return FileSum(size, crc)
+    return FileChecksum(size, crc)
 
 
 def write_bytes(path: Path, content: bytes) -> None:
@@ -44,7 +44,7 @@ def write_bytes(path: Path, content: bytes) -> None:
         os.fsync(file.fileno())
 
 
-def sync_folder(folder: Path) -> None:
+def fsync_directory(folder: Path) -> None:
     """Waits until the names in a folder have reached the disk."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
@@ -68,15 +68,15 @@ def replacing(what: str, path: Path, *, mark: str = "") -> Iterator[Path]:
         path.parent.mkdir(parents=True, exist_ok=True)
         yield unfinished
         os.replace(unfinished, path)
-        sync_folder(path.parent)
+        fsync_directory(path.parent)
     except Exception as error:
-        why = why_not_written(error, path.parent)
+        why = describe_write_error(error, path.parent)
         with suppress(OSError):  # the first error is the one to tell
             unfinished.unlink()
         raise UserError(f"{what}: cannot be written: {why}") from error
 
 
-def why_not_written(error: BaseException, folder: Path, *, needed_bytes: int = 0) -> str:
+def describe_write_error(error: BaseException, folder: Path, *, needed_bytes: int = 0) -> str:
     """One line: the error, or, where the disk is full, which one, and how many bytes are free.
 
     Args:
@@ -89,13 +89,13 @@ def why_not_written(error: BaseException, folder: Path, *, needed_bytes: int = 0
         free_bytes = shutil.disk_usage(folder).free
     except OSError:
         return first_line(error)
-    if not is_full(error, free_bytes=free_bytes, needed_bytes=needed_bytes):
+    if not is_disk_full(error, free_bytes=free_bytes, needed_bytes=needed_bytes):
         return first_line(error)
     needed = f", {needed_bytes:,} are needed" if needed_bytes else ""
     return f"the disk is full: {free_bytes:,} bytes are free on {_disk_of(folder)}{needed}"
 
 
-def is_full(error: BaseException, *, free_bytes: int, needed_bytes: int) -> bool:
+def is_disk_full(error: BaseException, *, free_bytes: int, needed_bytes: int) -> bool:
     """Whether a full disk (or a quota) explains this error."""
     causes: list[BaseException] = []
     cause: BaseException | None = error

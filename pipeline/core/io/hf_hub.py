@@ -1,6 +1,6 @@
 """Files of models on Hugging Face's hub, for whoever gives a model's name where a file or folder could stand.
 
->>> names_a_model("google-bert/bert-base-uncased"), names_a_model("weights/resnet18.pth"), names_a_model("/data/bert")
+>>> is_hub_model_id("google-bert/bert-base-uncased"), is_hub_model_id("weights/resnet18.pth"), is_hub_model_id("/data/bert")
 (True, False, False)
 """
 
@@ -16,7 +16,7 @@ _NAME = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")  # OWNER/MODEL
 _FILES = (".safetensors", ".pth", ".pt", ".bin", ".params", ".txt")  # that a mistyped path ends with
 
 
-def names_a_model(given: str | Path) -> bool:
+def is_hub_model_id(given: str | Path) -> bool:
     """Whether `given` can be a model's name on the hub, OWNER/MODEL, and is nothing that lies here."""
     text = str(given)
     return _NAME.fullmatch(text) is not None and not text.endswith(_FILES) and not Path(text).exists()

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from pipeline.core.limits import MAX_INTEGER, OPTION_LIMITS, check_limit
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.plugins import FORM, is_own
+from pipeline.core.plugins import PLUGIN_SYNTAX, is_plugin
 from pipeline.core.registry import meant
 from pipeline.errors import UserError
 
@@ -76,9 +76,11 @@ class Flag:
             return
         names = self.names(task)
         name = str(value).partition(":")[0] if self.numbered else value
-        elsewhere = (self.own and is_own(str(value))) or (self.file and is_path(str(value)))
+        elsewhere = (self.own and is_plugin(str(value))) or (self.file and is_path(str(value)))
         if names and name not in names and not elsewhere:
-            listed = ", ".join(names) + (f", or {FORM}" if self.own else "") + (", or a FILE" if self.file else "")
+            listed = (
+                ", ".join(names) + (f", or {PLUGIN_SYNTAX}" if self.own else "") + (", or a FILE" if self.file else "")
+            )
             raise UserError(f"{option(self.field)} {value}: choose from {listed}{meant(str(value), names)}")
         if isinstance(value, str):  # a word in the place of a number has no range
             return

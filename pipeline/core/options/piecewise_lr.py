@@ -25,7 +25,7 @@ SHAPES: Mapping[str, Callable[[float, float, float], float]] = MappingProxyType(
         "convex": lambda a, b, t: 1 / (1 / a + (1 / b - 1 / a) * t),
     }
 )
-OF_RATIOS = ("exponential", "convex")  # which never come to 0
+POSITIVE_SHAPES = ("exponential", "convex")  # which never come to 0
 
 
 class Piece(NamedTuple):
@@ -37,10 +37,10 @@ class Piece(NamedTuple):
     shape: str = "linear"
 
 
-def read_pieces(text: str) -> tuple[Piece, ...]:
+def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
     """What --lr-pieces says.
 
-    >>> read_pieces("5:0:0.1/90:0.1:0.001:exponential")[1]
+    >>> parse_lr_pieces("5:0:0.1/90:0.1:0.001:exponential")[1]
     Piece(end=90.0, first=0.1, last=0.001, shape='exponential')
 
     Raises:
@@ -65,7 +65,7 @@ def read_pieces(text: str) -> tuple[Piece, ...]:
 
 def _is_rate(piece: Piece) -> bool:
     least = min(piece.first, piece.last)
-    return piece.shape in SHAPES and (least > 0 if piece.shape in OF_RATIOS else least >= 0)
+    return piece.shape in SHAPES and (least > 0 if piece.shape in POSITIVE_SHAPES else least >= 0)
 
 
 def rate_at(pieces: Sequence[Piece], epoch: float) -> float:

@@ -47,7 +47,7 @@ def metropolis(graph: Graph) -> Matrix:
     return tuple(rows)
 
 
-def equal_shares(graph: Graph) -> Matrix:
+def column_stochastic(graph: Graph) -> Matrix:
     """Every node gives all who hear it, itself too, as much of what it has: columns sum to 1, rows need not."""
     listeners = [1 + sum(node in heard - {other} for other, heard in enumerate(graph)) for node in range(len(graph))]
     return tuple({other: 1 / listeners[other] for other in sorted(heard | {node})} for node, heard in enumerate(graph))
@@ -72,7 +72,7 @@ def without(graph: Graph, gone: Collection[int]) -> Graph:
     return tuple(frozenset(place[other] for other in heard[node]) for node in left)
 
 
-def goes_both_ways(graph: Graph) -> bool:
+def is_undirected(graph: Graph) -> bool:
     """Whether those who hear each other all do so mutually."""
     return all(node in graph[other] for node, heard in enumerate(graph) for other in heard)
 
@@ -126,4 +126,4 @@ def _is_symmetric(matrix: Matrix) -> bool:
 def _is_tree(matrix: Matrix) -> bool:
     graph = tuple(frozenset(row) - {node} for node, row in enumerate(matrix))
     edges = sum(map(len, graph)) / 2
-    return goes_both_ways(graph) and edges == len(graph) - 1 and len(reachable(graph)) == len(graph)
+    return is_undirected(graph) and edges == len(graph) - 1 and len(reachable(graph)) == len(graph)

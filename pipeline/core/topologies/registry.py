@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.registry import CatalogueEntry, as_markdown, meant
+from pipeline.core.registry import RegistryEntry, as_markdown, meant
 from pipeline.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)
-class KnownGraph(CatalogueEntry):
+class TopologyEntry(RegistryEntry):
     """`home` gives the matrices, by turns, of so many replicas, or None where it has none of them.
 
     number: what a name may have behind it, NAME:NUMBER, and `home` then gets too; it is that of the name alone.
@@ -20,46 +20,46 @@ class KnownGraph(CatalogueEntry):
     number: int | None = None
 
 
-TOPOLOGIES: dict[str, KnownGraph] = {
-    "complete": KnownGraph(home="pipeline.core.topologies.static:complete", help="everybody with everybody"),
-    "ring": KnownGraph(home="pipeline.core.topologies.static:ring", help="each with the two beside it"),
-    "torus": KnownGraph(
+TOPOLOGIES: dict[str, TopologyEntry] = {
+    "complete": TopologyEntry(home="pipeline.core.topologies.static:complete", help="everybody with everybody"),
+    "ring": TopologyEntry(home="pipeline.core.topologies.static:ring", help="each with the two beside it"),
+    "torus": TopologyEntry(
         home="pipeline.core.topologies.static:torus",
         help="each with four on a grid without edges; any number that is not prime",
     ),
-    "star": KnownGraph(home="pipeline.core.topologies.static:star", help="all with the first"),
-    "chain": KnownGraph(home="pipeline.core.topologies.static:chain", help="a ring that is open: a tree"),
-    "binary-trees": KnownGraph(
+    "star": TopologyEntry(home="pipeline.core.topologies.static:star", help="all with the first"),
+    "chain": TopologyEntry(home="pipeline.core.topologies.static:chain", help="a ring that is open: a tree"),
+    "binary-trees": TopologyEntry(
         home="pipeline.core.topologies.time_varying:binary_trees",
         help="two trees by turns, in which each has three others at most",
     ),
-    "exponential": KnownGraph(
+    "exponential": TopologyEntry(
         home="pipeline.core.topologies.static:exponential", help="each hears those 1, 2, 4, 8 ... places before it"
     ),
-    "one-peer-exponential": KnownGraph(
+    "one-peer-exponential": TopologyEntry(
         home="pipeline.core.topologies.time_varying:one_peer_exponential",
         help="one of these after the other: a single peer per step, and all agree after log2 n if n is a power of 2",
     ),
-    "base-k": KnownGraph(
+    "base-k": TopologyEntry(
         home="pipeline.core.topologies.time_varying:base_k",
         help="all agree after a few steps, whatever their number; `base-k:3` has fewer than 3 peers per step, `base-k` "
         "means `base-k:2`",
         number=2,
     ),
-    "hypercube": KnownGraph(
+    "hypercube": TopologyEntry(
         home="pipeline.core.topologies.static:hypercube", help="each with those whose number differs in one bit; 2^k"
     ),
-    "expander": KnownGraph(
+    "expander": TopologyEntry(
         home="pipeline.core.topologies.static:expander",
         help="a ring with a third neighbour, the inverse modulo n; any prime number",
     ),
-    "margulis-expander": KnownGraph(
+    "margulis-expander": TopologyEntry(
         home="pipeline.core.topologies.static:margulis", help="Margulis' graph, of up to 8 neighbours; k^2"
     ),
-    "social": KnownGraph(
+    "social": TopologyEntry(
         home="pipeline.core.topologies.static:social", help="Davis' 18 women and 14 events: 2 to 14 neighbours; 32"
     ),
-    "random-regular": KnownGraph(
+    "random-regular": TopologyEntry(
         home="pipeline.core.topologies.static:random_regular",
         help="each with as many others, drawn at random; `random-regular:4` is what `random-regular` means",
         number=4,
@@ -67,15 +67,15 @@ TOPOLOGIES: dict[str, KnownGraph] = {
 }
 
 
-def spelt_as_here(given: str) -> str:
+def canonical_topology_name(given: str) -> str:
     """A name as the table has it: `margulis_expander` is `margulis-expander`; FILE stays."""
     return given if is_path(given) else given.replace("_", "-")
 
 
-def read_name(given: str) -> tuple[str, int | None]:
+def parse_topology_name(given: str) -> tuple[str, int | None]:
     """The name and the number of a topology of the table.
 
-    >>> read_name("ring"), read_name("base-k"), read_name("base-k:3")
+    >>> parse_topology_name("ring"), parse_topology_name("base-k"), parse_topology_name("base-k:3")
     (('ring', None), ('base-k', 2), ('base-k', 3))
 
     Raises:

@@ -15,18 +15,18 @@ from typing import Protocol
 from pipeline.core.io.text_files import UnreadableFile, content_lines, read_text
 from pipeline.core.limits import quoted
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.plugins import is_own, own_function
+from pipeline.core.plugins import is_plugin, load_plugin
 from pipeline.core.registry import load
 from pipeline.core.topologies.matrices import (
     Graph,
-    equal_shares,
-    goes_both_ways,
+    column_stochastic,
     graph_of,
+    is_undirected,
     metropolis,
     reachable,
     without,
 )
-from pipeline.core.topologies.registry import TOPOLOGIES, read_name
+from pipeline.core.topologies.registry import TOPOLOGIES, parse_topology_name
 from pipeline.core.topologies.static import Matrices
 from pipeline.errors import UserError
 
@@ -105,7 +105,7 @@ class EdgeList:
 
     def among(self, members: Sequence[int]) -> Matrices:
         graph = _staying(without(self.graph, set(range(len(self.graph))) - set(members)))
-        return (metropolis(graph) if goes_both_ways(graph) else equal_shares(graph),)
+        return (metropolis(graph) if is_undirected(graph) else column_stochastic(graph),)
 
 
 def _staying(graph: Graph) -> Graph:
@@ -121,17 +121,17 @@ def read_topology(given: str) -> Topology:
     Raises:
         UserError: an unknown one, or a mistake in a file.
     """
-    if is_own(given):
+    if is_plugin(given):
         return NamedTopology(given, partial(_own, given))
     if is_path(given):
         return EdgeList(given, read_edges(given))
-    name, number = read_name(given)
+    name, number = parse_topology_name(given)
     make = load(TOPOLOGIES[name])
     return NamedTopology(given, make if number is None else lambda nodes: make(nodes, number))
 
 
 def _own(given: str, pipelines: int) -> Matrices:
-    edges = [tuple(edge) for edge in own_function(given, option="--topology", offered={"pipelines": pipelines})()]
+    edges = [tuple(edge) for edge in load_plugin(given, option="--topology", offered={"pipelines": pipelines})()]
     wrong = [edge for edge in edges if len(edge) != 2 or any(node not in range(pipelines) for node in edge)]
     if wrong:
         raise UserError(f"--topology {given} gives {wrong[0]!r:.40}: expected two pipelines of 0 to {pipelines - 1}")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
-from pipeline.core.io.hf_hub import fetch, names_a_model
+from pipeline.core.io.hf_hub import fetch, is_hub_model_id
 from pipeline.core.io.text_files import open_text
 from pipeline.core.limits import quoted
 from pipeline.errors import UserError
@@ -29,7 +29,7 @@ def read_tokens(path: Path) -> list[str]:
     Raises:
         UserError: no such file, or no text.
     """
-    if names_a_model(path):
+    if is_hub_model_id(path):
         path = fetch(path, [VOCABULARY], option="--vocab") / VOCABULARY
     unreadable, remedy = f"{path}: not a readable vocabulary", "give a vocab.txt, one token a line"
     try:

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.hetero.emulator.spec import Emulation
-from pipeline.models.criterion import TensorSums, Wording, per
+from pipeline.models.criterion import LogFormat, TensorSums, per
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.transport.buffer_pool import Memory
 
@@ -72,7 +72,7 @@ class SumOfShares:
 
     names = ("loss", "samples")
     uneven = False
-    wording = Wording(
+    wording = LogFormat(
         "{epoch} TRAIN loss {loss:.4f} lr {lr:.2e}, time {seconds:.4f}",
         "{epoch} EVAL  loss {loss:.4f}",
         "loss={loss:f}",

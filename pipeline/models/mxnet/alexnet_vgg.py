@@ -14,7 +14,7 @@ from torch import nn
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.mxnet.initializers import network
-from pipeline.models.mxnet.resnet import made_up_pictures
+from pipeline.models.mxnet.resnet import random_images
 from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import sequence
 
@@ -39,7 +39,7 @@ def alexnet(
         {"conv5": partial(nn.Conv2d, 384, 256, 3, padding=1), "relu5": RELU, "pool3": pool},
         *_linear(("fc1", "fc2", "fc3"), _numbers(name, 256, left, side=side), num_classes),
     ]
-    return network(name, _blocks(layers), sample=partial(made_up_pictures, channels, side), initializer="normal")
+    return network(name, _blocks(layers), sample=partial(random_images, channels, side), initializer="normal")
 
 
 def vgg(
@@ -57,7 +57,7 @@ def vgg(
         layers[-1][f"pool{stage}"] = partial(nn.MaxPool2d, 2)
     linear = _linear(("fc6", "fc7", "fc8"), _numbers(name, inputs, side // 32, side=side), num_classes)
     blocks = _blocks([*layers, *linear])
-    return network(name, blocks, sample=partial(made_up_pictures, channels, side), initializer="xavier")
+    return network(name, blocks, sample=partial(random_images, channels, side), initializer="xavier")
 
 
 def lenet(
@@ -74,7 +74,7 @@ def lenet(
         {"flatten0": nn.Flatten, "fullyconnected0": partial(nn.Linear, flat, 500), "activation2": nn.Tanh},
         {"fullyconnected1": partial(nn.Linear, 500, num_classes)},
     ]
-    return network(name, _blocks(layers), sample=partial(made_up_pictures, channels, side))
+    return network(name, _blocks(layers), sample=partial(random_images, channels, side))
 
 
 def mlp(
@@ -87,7 +87,7 @@ def mlp(
         {"fc2": partial(nn.Linear, 128, 64), "relu2": RELU},
         {"fc3": partial(nn.Linear, 64, num_classes)},
     ]
-    return network(name, _blocks(layers), sample=partial(made_up_pictures, channels, side))
+    return network(name, _blocks(layers), sample=partial(random_images, channels, side))
 
 
 def _pooled(side: int, kernel: int) -> int:

@@ -16,7 +16,7 @@ from torchvision.models.inception import BasicConv2d, InceptionA, InceptionB, In
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.mxnet.initializers import network
-from pipeline.models.mxnet.resnet import made_up_pictures
+from pipeline.models.mxnet.resnet import random_images
 from pipeline.models.resnet import sequence
 
 POOL = partial(nn.MaxPool2d, 3, stride=2)  # rounds down, as MXNet's does
@@ -49,7 +49,7 @@ def googlenet(
         inputs = widths[0] + widths[2] + widths[4] + widths[5]
     head = Block("head", "", partial(_average_and_score, "fullyconnected0", inputs, num_classes))
     side = image_size or 224
-    model = network(name, [*blocks, head], sample=partial(made_up_pictures, channels, side))
+    model = network(name, [*blocks, head], sample=partial(random_images, channels, side))
     return model if side >= SMALLEST_SIDE else with_ceil_pooling(model)
 
 
@@ -143,7 +143,7 @@ def inception_v3(
         *(Block(unit, f"{unit}.", build) for unit, build in mixed.items()),
         Block("head", "", partial(_average_and_score, "fc", 2048, num_classes)),
     ]
-    return network(name, blocks, sample=partial(made_up_pictures, channels, image_size or 299))
+    return network(name, blocks, sample=partial(random_images, channels, image_size or 299))
 
 
 def _inceptions_stem(channels: int) -> nn.Module:

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
 
-FirstWeights = Callable[[Tensor], object]
+Initializer = Callable[[Tensor], object]
 
 
 def fans(weight: Tensor) -> tuple[int, int]:
@@ -43,7 +43,7 @@ def _relu(weight: Tensor) -> None:
     nn.init.normal_(weight, std=math.sqrt(2 / fans(weight)[0]))
 
 
-INITIALIZERS: Mapping[str, FirstWeights] = MappingProxyType(
+INITIALIZERS: Mapping[str, Initializer] = MappingProxyType(
     {
         "xavier": _xavier,
         "msra": _msra,
@@ -57,14 +57,14 @@ INITIALIZERS: Mapping[str, FirstWeights] = MappingProxyType(
 )
 
 
-def begun_as(model: LayeredModel, initializer: str) -> LayeredModel:
+def with_initializer(model: LayeredModel, initializer: str) -> LayeredModel:
     """The same model with other first weights, which depend on its seed as ever."""
     begin = INITIALIZERS[initializer]
     blocks = (replace(block, build=partial(_begun, block.build, begin)) for block in model.blocks)
     return replace(model, blocks=tuple(blocks))
 
 
-def _begun(build: Callable[[], nn.Module], begin: FirstWeights) -> nn.Module:
+def _begun(build: Callable[[], nn.Module], begin: Initializer) -> nn.Module:
     module = build()
     for part in module.modules():
         if isinstance(part, nn.Conv2d | nn.Linear):
@@ -81,4 +81,4 @@ def network(
     name: str, blocks: Sequence[Block], *, sample: Callable[[int], Tensors], initializer: str = "relu"
 ) -> LayeredModel:
     """A model whose first block is the stem and whose last one the head, with these first weights."""
-    return begun_as(LayeredModel(name, tuple(blocks), 1, 1, sample), initializer)
+    return with_initializer(LayeredModel(name, tuple(blocks), 1, 1, sample), initializer)

@@ -16,7 +16,7 @@ from torchvision.ops import Conv2dNormActivation
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.mxnet.initializers import network
-from pipeline.models.mxnet.resnet import made_up_pictures
+from pipeline.models.mxnet.resnet import random_images
 from pipeline.models.resnet import sequence
 
 EPS = 1e-3
@@ -40,7 +40,7 @@ def mobilenet(
         blocks.append(Block(f"conv_{number}", "", partial(_pair, number, inputs, outputs, stride)))
         inputs = outputs
     blocks.append(Block("head", "", partial(_scores, inputs, num_classes)))
-    return network(name, blocks, sample=partial(made_up_pictures, channels, image_size or 224))
+    return network(name, blocks, sample=partial(random_images, channels, image_size or 224))
 
 
 def mobilenet_v2(
@@ -57,7 +57,7 @@ def mobilenet_v2(
     builds.append(partial(clipped, inputs, LAST, kernel_size=1))
     blocks = [Block(f"features.{number}", f"features.{number}.", build) for number, build in enumerate(builds)]
     blocks.append(Block("head", "classifier.", partial(_scores, LAST, num_classes, name="1")))
-    return network(name, blocks, sample=partial(made_up_pictures, channels, image_size or 224))
+    return network(name, blocks, sample=partial(random_images, channels, image_size or 224))
 
 
 def _normalised(name: str, convolution: nn.Conv2d) -> dict[str, nn.Module]:

@@ -38,7 +38,7 @@ ENDINGS = {
 }  # _gamma -> .weight
 
 
-def named_as_mxnet(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def to_mxnet_names(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """A state dict under MXNet's names; what MXNet does not have (how many batches a norm has seen) is left out."""
     named = {}
     for name, tensor in state.items():
@@ -49,10 +49,10 @@ def named_as_mxnet(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return named
 
 
-def named_as_here(theirs: str) -> str:
+def from_mxnet_name(theirs: str) -> str:
     """The name in a state dict of what MXNet calls so.
 
-    >>> named_as_here("arg:bn0_gamma"), named_as_here("aux:stage1_unit1_bn1_moving_var")
+    >>> from_mxnet_name("arg:bn0_gamma"), from_mxnet_name("aux:stage1_unit1_bn1_moving_var")
     ('bn0.weight', 'stage1_unit1_bn1.running_var')
     """
     name = theirs.partition(":")[2] or theirs

@@ -88,10 +88,10 @@ def resnet(
         *in_stages(layout, partial(ResidualUnit, bottleneck=layout.bottleneck)),
         Block("head", "", partial(_head, layout.widths[-1], num_classes)),
     ]
-    return network(name, blocks, sample=partial(made_up_pictures, channels, side))
+    return network(name, blocks, sample=partial(random_images, channels, side))
 
 
-def made_up_pictures(channels: int, side: int, batch: int) -> Tensors:
+def random_images(channels: int, side: int, batch: int) -> Tensors:
     """(batch, channels, side, side), the same at every call."""
     return (torch.randn(batch, channels, side, side, generator=torch.Generator().manual_seed(0)),)
 
@@ -150,10 +150,10 @@ def _narrowing(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
 
 
 def _stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
-    return sequence(bn_data=norm_of_images(channels), **entrance(channels, width, shrinks=shrinks))
+    return sequence(bn_data=input_batch_norm(channels), **entrance(channels, width, shrinks=shrinks))
 
 
-def norm_of_images(channels: int) -> nn.BatchNorm2d:
+def input_batch_norm(channels: int) -> nn.BatchNorm2d:
     norm = batch_norm(channels)
     norm.weight.requires_grad_(False)
     return norm
@@ -172,9 +172,9 @@ def entrance(channels: int, width: int, *, shrinks: bool) -> dict[str, nn.Module
 
 
 def _head(width: int, num_classes: int) -> nn.Module:
-    return sequence(bn1=batch_norm(width), relu1=nn.ReLU(inplace=True), **exit_of(width, num_classes))
+    return sequence(bn1=batch_norm(width), relu1=nn.ReLU(inplace=True), **head_layers(width, num_classes))
 
 
-def exit_of(width: int, num_classes: int) -> dict[str, nn.Module]:
+def head_layers(width: int, num_classes: int) -> dict[str, nn.Module]:
     """(batch, width, ...) -> scores (batch, num_classes), by name."""
     return {"pool1": nn.AdaptiveAvgPool2d((1, 1)), "flatten": nn.Flatten(1), "fc1": nn.Linear(width, num_classes)}

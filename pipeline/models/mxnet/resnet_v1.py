@@ -25,11 +25,11 @@ from pipeline.models.mxnet.resnet import (
     SMALL_STEM,
     batch_norm,
     entrance,
-    exit_of,
+    head_layers,
     in_stages,
+    input_batch_norm,
     layout_of,
-    made_up_pictures,
-    norm_of_images,
+    random_images,
 )
 from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import sequence
@@ -45,13 +45,13 @@ def resnet_v1(
     side = image_size or (224 if depth in IMAGENET else SMALL)
     layout = layout_of(depth, side)
     widths = layout.widths
-    unit = partial(LastActivatedUnit, narrows=4 if layout.bottleneck else 1, shortcut=("conv1sc", "sc"))
+    unit = partial(PostActivationUnit, narrows=4 if layout.bottleneck else 1, shortcut=("conv1sc", "sc"))
     blocks = [
         Block("stem", "", partial(_plain_stem, channels, widths[0], shrinks=side > SMALL_STEM)),
         *in_stages(layout, unit),
         Block("head", "", partial(_head, widths[-1], num_classes)),
     ]
-    return network(name, blocks, sample=partial(made_up_pictures, channels, side))
+    return network(name, blocks, sample=partial(random_images, channels, side))
 
 
 def resnext(
@@ -63,17 +63,17 @@ def resnext(
     layout = layout_of(depth, SMALL if side <= SMALL_STEM else side)
     widths, narrows = layout.widths, 2 if layout.bottleneck else 1
     unit = partial(
-        LastActivatedUnit, narrows=narrows, groups=GROUPS if layout.bottleneck else 1, shortcut=("sc", "sc_bn")
+        PostActivationUnit, narrows=narrows, groups=GROUPS if layout.bottleneck else 1, shortcut=("sc", "sc_bn")
     )
     blocks = [
         Block("stem", "", partial(_normalising_stem, channels, widths[0], shrinks=side > SMALL_STEM)),
         *in_stages(layout, unit),
         Block("head", "", partial(_head, widths[-1], num_classes)),
     ]
-    return network(name, blocks, sample=partial(made_up_pictures, channels, side))
+    return network(name, blocks, sample=partial(random_images, channels, side))
 
 
-class LastActivatedUnit(nn.Module):
+class PostActivationUnit(nn.Module):
     """(batch, inputs, height, width) -> (batch, outputs, height / stride, width / stride).
 
     narrows: what a bottleneck divides the channels by; 1: there is none. groups: of its middle convolution; where it
@@ -132,8 +132,8 @@ def _plain_stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
 
 
 def _normalising_stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
-    return sequence(bn_data=norm_of_images(channels), **entrance(channels, width, shrinks=shrinks))
+    return sequence(bn_data=input_batch_norm(channels), **entrance(channels, width, shrinks=shrinks))
 
 
 def _head(width: int, num_classes: int) -> nn.Module:
-    return sequence(**exit_of(width, num_classes))
+    return sequence(**head_layers(width, num_classes))

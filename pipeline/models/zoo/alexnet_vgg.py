@@ -18,7 +18,7 @@ from torch import nn
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import initialise, sequence
-from pipeline.models.zoo.common import for_small_images
+from pipeline.models.zoo.common import small_image_model
 
 MakeLayer = Callable[[], nn.Module]
 
@@ -28,7 +28,7 @@ VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19:
 
 
 def alexnet(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
-    """Images (batch, 3, side, side) -> scores (batch, num_classes); `images`: the options of `for_small_images`."""
+    """Images (batch, 3, side, side) -> scores (batch, num_classes); `images`: the options of `small_image_model`."""
     features: list[list[MakeLayer]] = [
         [partial(nn.Conv2d, 3, 64, kernel_size=11, stride=4, padding=5), RELU, POOL],
         [partial(nn.Conv2d, 64, 192, kernel_size=5, padding=2), RELU, POOL],
@@ -37,7 +37,7 @@ def alexnet(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
         [partial(nn.Conv2d, 256, 256, kernel_size=3, padding=1), RELU, POOL],
     ]
     head = Block("head", "", partial(_classifier, 256, num_classes))
-    return for_small_images(name, [*_numbered(features), head], **images)
+    return small_image_model(name, [*_numbered(features), head], **images)
 
 
 def vgg(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
@@ -59,7 +59,7 @@ def _vgg(name: str, head: MakeLayer, **images: Any) -> LayeredModel:
             features.append([partial(_convolution, channels, width), *norm, RELU])
             channels = width
         features[-1].append(POOL)
-    return for_small_images(name, [*_numbered(features), Block("head", "", head)], **images)
+    return small_image_model(name, [*_numbered(features), Block("head", "", head)], **images)
 
 
 def _numbered(features: Iterable[Sequence[MakeLayer]]) -> Iterable[Block]:

@@ -24,7 +24,7 @@ from torchvision.models.resnet import conv1x1, conv3x3
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import initialise, sequence
-from pipeline.models.zoo.common import for_small_images
+from pipeline.models.zoo.common import small_image_model
 
 BOTTLENECK = 4  # times the growth: channels between the convolutions of a layer
 COMPRESSION = 2  # what a transition divides the channels by
@@ -35,7 +35,7 @@ def densenet(
 ) -> LayeredModel:
     """densenet-bc-100-12, ...: images (batch, 3, side, side) -> scores (batch, num_classes).
 
-    dropout: the share that each layer drops of what it adds; images: the options of `for_small_images`.
+    dropout: the share that each layer drops of what it adds; images: the options of `small_image_model`.
     """
     depth, growth = numbers_of(name)
     layer = partial(DenseLayer, growth=growth, dropout=dropout, memory_efficient=memory_efficient)
@@ -49,7 +49,7 @@ def densenet(
             blocks.append(_named(f"denseblock{number}.denselayer{index}", partial(layer, channels)))
             channels += growth
     blocks.append(Block("head", "", partial(_head, channels, num_classes)))
-    return for_small_images(name, blocks, **images)
+    return small_image_model(name, blocks, **images)
 
 
 def _named(name: str, build: Callable[[], nn.Module]) -> Block:

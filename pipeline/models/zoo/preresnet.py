@@ -18,8 +18,8 @@ from torchvision.models.resnet import conv1x1, conv3x3
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import in_layers, initialise, sequence
-from pipeline.models.zoo.common import activate_and_classify, convolution, for_small_images
+from pipeline.models.resnet import initialise, residual_layers, sequence
+from pipeline.models.zoo.common import convolution, preactivation_head, small_image_model
 
 WIDTHS = (16, 32, 64)
 EXPANSION = 4  # of bottlenecks
@@ -46,10 +46,10 @@ def _layered(
 ) -> LayeredModel:
     blocks = [
         Block("stem", "", partial(convolution, WIDTHS[0])),
-        *in_layers(build, (count,) * 3, widths, channels=WIDTHS[0]),
-        Block("head", "", partial(activate_and_classify, widths[-1], num_classes)),
+        *residual_layers(build, (count,) * 3, widths, channels=WIDTHS[0]),
+        Block("head", "", partial(preactivation_head, widths[-1], num_classes)),
     ]
-    return for_small_images(name, blocks, **images)
+    return small_image_model(name, blocks, **images)
 
 
 class PreActivated(nn.Module):

@@ -18,8 +18,8 @@ from torchvision.models.resnet import BasicBlock, Bottleneck
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import average_and_classify, cifar_stem, in_layers, residual
-from pipeline.models.zoo.common import for_small_images
+from pipeline.models.resnet import cifar_stem, classifier_head, residual, residual_layers
+from pipeline.models.zoo.common import small_image_model
 
 WIDTHS = (16, 32, 64)
 FIRST_CHOCO_BOTTLENECK = 44
@@ -53,17 +53,17 @@ def layered(
 ) -> LayeredModel:
     """Three layers of `count` blocks: images (batch, 3, side, side) -> scores (batch, num_classes).
 
-    norm: "batch" or "group"; images: the options of `for_small_images`.
+    norm: "batch" or "group"; images: the options of `small_image_model`.
     """
     if norm not in NORMS:
         raise ValueError(f"unknown norm {norm!r}; choose from {sorted(NORMS)}")
     widths = [width * kind.expansion for width in WIDTHS]
     blocks = [
         Block("stem", "", partial(cifar_stem, WIDTHS[0], NORMS[norm])),
-        *in_layers(partial(residual, kind, norm=NORMS[norm]), (count,) * 3, widths, channels=WIDTHS[0]),
-        Block("head", "", partial(average_and_classify, widths[-1], num_classes)),
+        *residual_layers(partial(residual, kind, norm=NORMS[norm]), (count,) * 3, widths, channels=WIDTHS[0]),
+        Block("head", "", partial(classifier_head, widths[-1], num_classes)),
     ]
-    return for_small_images(name, blocks, **images)
+    return small_image_model(name, blocks, **images)
 
 
 def _group_norm(channels: int) -> nn.Module:

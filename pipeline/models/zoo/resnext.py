@@ -14,26 +14,26 @@ from torchvision.models.resnet import Bottleneck
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import average_and_classify, cifar_stem, in_layers, residual
-from pipeline.models.zoo.common import for_small_images
+from pipeline.models.resnet import cifar_stem, classifier_head, residual, residual_layers
+from pipeline.models.zoo.common import small_image_model
 
 WIDTHS = (256, 512, 1024)
 
 
 def resnext(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
-    """Images (batch, 3, side, side) -> scores (batch, num_classes); `images`: the options of `for_small_images`."""
+    """Images (batch, 3, side, side) -> scores (batch, num_classes); `images`: the options of `small_image_model`."""
     depth, cardinality, group_width = numbers_of(name)
     build = partial(residual, Bottleneck, groups=cardinality, base_width=group_width)
     blocks = [
         Block("stem", "", cifar_stem),
-        *in_layers(build, (depth // 9,) * 3, WIDTHS, channels=64),
+        *residual_layers(build, (depth // 9,) * 3, WIDTHS, channels=64),
         Block("head", "", partial(_head, num_classes)),
     ]
-    return for_small_images(name, blocks, **images)
+    return small_image_model(name, blocks, **images)
 
 
 def _head(num_classes: int) -> nn.Module:
-    head = average_and_classify(WIDTHS[-1], num_classes)
+    head = classifier_head(WIDTHS[-1], num_classes)
     nn.init.kaiming_normal_(head.get_parameter("fc.weight"))
     nn.init.zeros_(head.get_parameter("fc.bias"))
     return head

@@ -16,8 +16,8 @@ from torchvision.models.resnet import conv1x1, conv3x3
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import in_layers, initialise, sequence
-from pipeline.models.zoo.common import activate_and_classify, convolution, for_small_images
+from pipeline.models.resnet import initialise, residual_layers, sequence
+from pipeline.models.zoo.common import convolution, preactivation_head, small_image_model
 
 WIDTHS = (16, 32, 64)
 
@@ -47,19 +47,19 @@ class WideBlock(nn.Module):
 def wide_resnet(name: str, *, num_classes: int = 10, dropout: float = 0.0, **images: Any) -> LayeredModel:
     """wrn-28-10, wrn-16-4, ...: images (batch, 3, side, side) -> scores (batch, num_classes).
 
-    dropout: the share that each block drops between its convolutions; images: the options of `for_small_images`.
+    dropout: the share that each block drops between its convolutions; images: the options of `small_image_model`.
     """
     depth, widening = numbers_of(name)
     widths = [width * widening for width in WIDTHS]
     blocks = [
         Block("stem", "", partial(convolution, WIDTHS[0])),
-        *in_layers(partial(WideBlock, dropout=dropout), (depth // 6,) * 3, widths, channels=WIDTHS[0]),
+        *residual_layers(partial(WideBlock, dropout=dropout), (depth // 6,) * 3, widths, channels=WIDTHS[0]),
         Block("head", "", partial(_head, widths[-1], num_classes)),
     ]
-    return for_small_images(name, blocks, **images)
+    return small_image_model(name, blocks, **images)
 
 
 def _head(channels: int, num_classes: int) -> nn.Module:
-    head = activate_and_classify(channels, num_classes)
+    head = preactivation_head(channels, num_classes)
     nn.init.zeros_(head.get_parameter("fc.bias"))
     return head

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor
 
 from pipeline.core.peers import is_server, named
-from pipeline.errors import GroupBroken, Overdue
+from pipeline.errors import GroupBroken, PeerOverdue
 
 PROBE_S = 0.05  # how often a waiting average looks whether connections to those it waits for still stand
 
@@ -212,7 +212,7 @@ class Mailbox:
 
         Raises:
             GroupBroken: a missing part's sender is gone, or a member gave up since another was.
-            Overdue: the deadline passed.
+            PeerOverdue: the deadline passed.
             RuntimeError: a thread that reads has failed.
         """
         started = self._now()
@@ -226,7 +226,7 @@ class Mailbox:
                 self._check(missing, members)
                 now = self._now()
                 if now >= deadline:
-                    raise Overdue(self._complaint(missing, now - started))
+                    raise PeerOverdue(self._complaint(missing, now - started))
                 if self._wait(missing, min(PROBE_S, deadline - now)):
                     continue
             for sender in {key.sender for key in missing}:

@@ -9,7 +9,7 @@ from subprocess import Popen
 from pipeline.cluster.rendezvous import read_value
 from pipeline.cluster.spawn import spawn
 from pipeline.cluster.world import World
-from pipeline.errors import Forged, PeerLost
+from pipeline.errors import PeerLost, UntrustedMessage
 
 MODULE = "pipeline.replicas.parameter_server.main"
 OWN = "the server of rank 0"
@@ -54,5 +54,5 @@ def _of_rank_0(world: World) -> tuple[str, str]:
     try:
         host, address = map(str, told)
     except (TypeError, ValueError):
-        raise Forged(f"the store names {told!r:.60} as a server, which no rank 0 would") from None
+        raise UntrustedMessage(f"the store names {told!r:.60} as a server, which no rank 0 would") from None
     return host, address

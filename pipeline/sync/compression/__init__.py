@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pipeline.core.plugins import is_own, own_function
+from pipeline.core.plugins import is_plugin, load_plugin
 from pipeline.core.registry import load
 from pipeline.errors import UserError
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
@@ -24,8 +24,8 @@ def make_compressor(given: str, settings: SyncSettings) -> Compressor:
     Raises:
         UserError: an unknown one, a number that it cannot have, or something else in a file of the user's own.
     """
-    if is_own(given):
-        made = own_function(given, option="--compressor", offered={"settings": settings})()
+    if is_plugin(given):
+        made = load_plugin(given, option="--compressor", offered={"settings": settings})()
         if not callable(getattr(made, "encode", None)):
             raise UserError(
                 f"--compressor {given} gives {made!r:.60}, which cannot encode; see "

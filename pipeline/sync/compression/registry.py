@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pipeline.core.registry import CatalogueEntry, as_markdown, meant
+from pipeline.core.registry import RegistryEntry, as_markdown, meant
 from pipeline.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Compression(CatalogueEntry):
+class Compression(RegistryEntry):
     """`home` makes one: of nothing, or of a number where it has one: NAME:NUMBER; `number` is that of NAME alone.
 
     of_matrices: it needs the shapes of parameters, which servers do not keep.

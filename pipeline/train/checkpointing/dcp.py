@@ -31,8 +31,15 @@ from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 
 from pipeline.cluster.json_collectives import gather_values
-from pipeline.core.io.atomic_write import FileSum, first_line, replacing, sum_of, why_not_written, write_bytes
-from pipeline.errors import CoordinatorLost, Fenced, Forged, PeerLost, TooFewReplicas, UserError
+from pipeline.core.io.atomic_write import (
+    FileChecksum,
+    describe_write_error,
+    file_checksum,
+    first_line,
+    replacing,
+    write_bytes,
+)
+from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError
 from pipeline.train.checkpointing import dcp_metadata
 from pipeline.train.checkpointing.directory import (
     VALUES_FILE,
@@ -52,7 +59,11 @@ _TOLD: Mapping[str, type[Exception]] = {
     kind.__name__: kind for kind in (CoordinatorLost, Fenced, PeerLost, TooFewReplicas)
 }
 
-_CLEAR: tuple[type[Exception], ...] = (UserError, Forged, *_TOLD.values())  # say by themselves what is the matter
+_CLEAR: tuple[type[Exception], ...] = (
+    UserError,
+    UntrustedMessage,
+    *_TOLD.values(),
+)  # say by themselves what is the matter
 
 
 def _nothing() -> None:
@@ -250,7 +261,7 @@ def _begin(directory: Path, step: int, writer: Writer) -> Path:
     try:
         return begin(directory, step, writer)
     except OSError as error:
-        raise UserError(why_not_written(error, directory)) from error
+        raise UserError(describe_write_error(error, directory)) from error
 
 
 def _check_shared(folder: Path, ring: _Ranks) -> None:
@@ -261,7 +272,7 @@ def _check_shared(folder: Path, ring: _Ranks) -> None:
         )
 
 
-def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int) -> dict[str, FileSum]:
+def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int) -> dict[str, FileChecksum]:
     """Writes what this stage has, and its list, as if there were no others; the sums of its files."""
     own = folder / f"stage-{stage}"
     detached = {name: tensor.detach() for name, tensor in tensors.items()}
@@ -272,10 +283,10 @@ def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int) -> d
         for path in list(own.glob("*.distcp")):
             name = dcp_metadata.file_of(stage, path.name)
             os.rename(path, folder / name)
-            sums[name] = sum_of(folder / name)
+            sums[name] = file_checksum(folder / name)
     except (CheckpointException, OSError) as failed:  # the first is not an Exception, and a page long
         error = next(iter(failed.failures.values()))[0] if isinstance(failed, CheckpointException) else failed
-        why = why_not_written(error, folder, needed_bytes=sum(tensor.nbytes for tensor in detached.values()))
+        why = describe_write_error(error, folder, needed_bytes=sum(tensor.nbytes for tensor in detached.values()))
         raise UserError(f"stage {stage} cannot write: {why}") from None
     return sums
 
@@ -290,7 +301,7 @@ def _describe_all(
     writer: Writer,
 ) -> None:
     """Makes one list of the lists of all stages, and describes everything."""
-    files = {name: FileSum(*pair) for part in sums for name, pair in part.items()}
+    files = {name: FileChecksum(*pair) for part in sums for name, pair in part.items()}
     for name, file_sum in files.items():
         path = folder / name
         if not path.is_file() or path.stat().st_size != file_sum.size:
@@ -300,18 +311,18 @@ def _describe_all(
         write_bytes(folder / METADATA_FILE, dcp_metadata.write_list(dcp_metadata.merge(lists)))
         for stage in lists:
             shutil.rmtree(folder / f"stage-{stage}")
-        files[METADATA_FILE] = sum_of(folder / METADATA_FILE)
+        files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
         described = Description(step, dict(values), files, writer.run, writer.job, next_number(directory))
         write_bytes(folder / VALUES_FILE, to_text(described).encode())
     except OSError as error:
-        raise UserError(why_not_written(error, folder)) from error
+        raise UserError(describe_write_error(error, folder)) from error
 
 
 def _publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
     try:
         return publish(folder, directory, step, writer, keep=keep)
     except OSError as error:
-        raise UserError(why_not_written(error, directory)) from error
+        raise UserError(describe_write_error(error, directory)) from error
 
 
 def _describe(checkpoint: Path) -> Description:
@@ -352,7 +363,7 @@ def _check_files(checkpoint: Path, names: set[str]) -> None:
     for name in sorted(names):
         path = checkpoint / name
         try:
-            found = sum_of(path)
+            found = file_checksum(path)
         except OSError as error:
             raise UserError(
                 f"checkpoint {checkpoint}: {name} cannot be read ({error.strerror}); {_remedy(checkpoint)}"

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from pipeline.core.io.atomic_write import replacing, sync_folder, write_bytes
+from pipeline.core.io.atomic_write import fsync_directory, replacing, write_bytes
 from pipeline.train.checkpointing.manifest import HEAD_BYTES, Preamble, head
 
 VALUES_FILE = "checkpoint.json"
@@ -89,9 +89,9 @@ def begin(directory: Path, step: int, writer: Writer) -> Path:
 
 def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
     """Gives an unfinished folder its name, points at it, forgets the run's oldest; returns the name."""
-    sync_folder(folder)
+    fsync_directory(folder)
     name = _give_name(folder, directory, step)
-    sync_folder(directory)
+    fsync_directory(directory)
     if not _is_behind(directory, step, writer):
         _point(directory, name, writer)
     _forget(directory, writer, keep=keep, but=name)

@@ -23,7 +23,7 @@ from typing import Literal, NamedTuple
 
 import psutil
 
-from pipeline.core.io.atomic_write import why_not_written
+from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 
@@ -127,7 +127,7 @@ class FolderLock:
                 if owner is not None:
                     return owner.run
         except OSError as error:
-            why = why_not_written(error, self._directory)
+            why = describe_write_error(error, self._directory)
             raise UserError(f"--checkpoint {self._directory}: cannot be written: {why}") from error
         return run
 

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from pipeline.core.io.atomic_write import FileSum
+from pipeline.core.io.atomic_write import FileChecksum
 from pipeline.core.io.safe_parse import parse_json
 
 FORMAT = 2
@@ -33,7 +33,7 @@ class Description:
 
     step: int
     values: dict[str, Any]
-    files: dict[str, FileSum]
+    files: dict[str, FileChecksum]
     run: str = ""
     job: str = ""
     number: int = 0
@@ -100,10 +100,10 @@ def from_text(text: str | bytes) -> Description:
     return Description(step, values, {name: _file_sum(pair) for name, pair in files.items()}, run, job, number)
 
 
-def _file_sum(pair: Any) -> FileSum:
+def _file_sum(pair: Any) -> FileChecksum:
     if not isinstance(pair, list) or len(pair) != 2 or not all(isinstance(number, int) for number in pair):
         raise ValueError("is damaged")
-    return FileSum(*pair)
+    return FileChecksum(*pair)
 
 
 def _sum(fields: Mapping[str, Any]) -> int:

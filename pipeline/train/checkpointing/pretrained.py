@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from pipeline.core.io.hf_hub import fetch, names_a_model
+from pipeline.core.io.hf_hub import fetch, is_hub_model_id
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
@@ -68,7 +68,7 @@ def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> So
     Raises:
         UserError: it cannot be read, holds no tensors, or is of another configuration.
     """
-    if names_a_model(path):
+    if is_hub_model_id(path):
         return _named(str(path), open_source(_download(str(path)), config))
     path = Path(path)
     try:
@@ -165,10 +165,10 @@ def _open_file(path: Path) -> Source:
 
 
 def _open_params(path: Path) -> Source:
-    from pipeline.models.mxnet.params import from_bytes, named_as_here
+    from pipeline.models.mxnet.params import from_bytes, from_mxnet_name
 
     try:
-        tensors = {named_as_here(name): tensor for name, tensor in from_bytes(path.read_bytes()).items()}
+        tensors = {from_mxnet_name(name): tensor for name, tensor in from_bytes(path.read_bytes()).items()}
     except ValueError as error:
         raise UserError(f"--init {path}: cannot be read as MXNet's .params: {error}") from None
     return Source(str(path), {name: tensor.shape for name, tensor in tensors.items()}, tensors.__getitem__, "mxnet")

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
-from pipeline.core.options.piecewise_lr import Piece, rate_at, read_pieces
+from pipeline.core.options.piecewise_lr import Piece, parse_lr_pieces, rate_at
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
@@ -92,7 +92,7 @@ def make_learning_rate(
         "step": lambda: step(lr, milestones=[m * updates_per_epoch for m in milestones], factor=factor),
         "poly": lambda: poly(lr, start=warmup, end=total, power=settings.lr_power or POLY_POWER),
         "cosine": lambda: cosine(lr, start=warmup, end=total),
-        "pieces": lambda: in_pieces(read_pieces(settings.lr_pieces or ""), updates_per_epoch=updates_per_epoch),
+        "pieces": lambda: in_pieces(parse_lr_pieces(settings.lr_pieces or ""), updates_per_epoch=updates_per_epoch),
     }
     schedule = schedules[settings.lr_schedule]()
     if settings.optimizer != "lbsgd":

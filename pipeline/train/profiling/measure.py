@@ -24,7 +24,7 @@ from pipeline.cluster.cpu_limits import own_share
 from pipeline.cluster.world import World
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
-    MOST_SPREAD,
+    MAX_SPREAD,
     BlockCost,
     DeviceCosts,
     LinkCost,
@@ -38,7 +38,14 @@ from pipeline.models.profile_file import (
     profile_of,
     save_profile,
 )
-from pipeline.models.profiler import conditions_of, device_name, in_passes, on_average, profile_blocks, spread_of
+from pipeline.models.profiler import (
+    average_passes,
+    conditions_of,
+    device_name,
+    measure_passes,
+    profile_blocks,
+    relative_spread,
+)
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
@@ -108,7 +115,7 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     once, optimizer = _one_pass(settings, task, device), optimizer_of(settings)
     if optimizer is not KeptGradients:  # else servers make the updates
         once = partial(once, make_step=lambda parameters: bare_optimizer(optimizer, parameters)[1])
-    passes = in_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
+    passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=samples_at_once(settings), device=device, autocast=AMP[settings.amp])
     dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.sample(1))
     told = {name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")}  # all optional
@@ -122,14 +129,18 @@ def of_all(workers: Sequence[Sequence[DeviceCosts]], *, reduce_bytes_per_s: floa
     reduce_bytes_per_s: among them; None where there is one.
     """
     passes = [[each.costs for each in worker] for worker in workers]
-    cores = None if reduce_bytes_per_s is None else SharedCores(min(spread_of(passes), MOST_SPREAD), reduce_bytes_per_s)
-    return replace(workers[0][0], costs=on_average([costs for each in passes for costs in each]), cores=cores)
+    cores = (
+        None
+        if reduce_bytes_per_s is None
+        else SharedCores(min(relative_spread(passes), MAX_SPREAD), reduce_bytes_per_s)
+    )
+    return replace(workers[0][0], costs=average_passes([costs for each in passes for costs in each]), cores=cores)
 
 
 def costs_to_cut_by(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
     """Forwards and backwards alone, and in a hurry: a job waits for them."""
     once = _one_pass(settings, task, device)
-    return on_average(in_passes(lambda number: once(), clock=perf_counter, most=CUT_PASSES, for_s=CUT_S))
+    return average_passes(measure_passes(lambda number: once(), clock=perf_counter, most=CUT_PASSES, for_s=CUT_S))
 
 
 def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:

@@ -21,7 +21,7 @@ from pipeline.cluster.cpu_limits import host_memory
 from pipeline.cluster.malloc_tuning import ROOM, give_back_freed_memory
 from pipeline.cluster.world import World
 from pipeline.errors import UserError, attempt
-from pipeline.models.partition import aligned, shown_bytes
+from pipeline.models.partition import aligned, format_bytes
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import block_sizes, blocks_and_sizes, guessed_sizes, tied_size
 from pipeline.placement import Place
@@ -79,8 +79,8 @@ def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], N
             check_fits(found, world, say)
     if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _here(world)[0]:
         say(
-            f"memory is scarce on {world.host}: workers need about {shown_bytes(_of_host(found, world))} of "
-            f"{shown_bytes(host_memory())}, and give back what they free, which can halve their speed; for more room, "
+            f"memory is scarce on {world.host}: workers need about {format_bytes(_of_host(found, world))} of "
+            f"{format_bytes(host_memory())}, and give back what they free, which can halve their speed; for more room, "
             f"{REMEDY}"
         )
 
@@ -175,7 +175,9 @@ def memory_table(found: Sequence[WorkerMemory]) -> str:
     """A line per worker of a pipeline, a column per use."""
     rows: list[tuple[str, ...]] = [("stage", *COLUMNS, "total")]
     for worker, memory in enumerate(found):
-        rows.append((str(worker), *(shown_bytes(getattr(memory, name)) for name in COLUMNS), shown_bytes(memory.total)))
+        rows.append(
+            (str(worker), *(format_bytes(getattr(memory, name)) for name in COLUMNS), format_bytes(memory.total))
+        )
     return aligned(rows)
 
 
@@ -208,4 +210,4 @@ def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0
         what, where = f"{len(_here(world))} worker(s) need", world.host
     if needed <= there * (1 + error):
         return ""
-    return f"{what} about {shown_bytes(needed)} of memory, and {where} has {shown_bytes(there)}; {REMEDY}"
+    return f"{what} about {format_bytes(needed)} of memory, and {where} has {format_bytes(there)}; {REMEDY}"

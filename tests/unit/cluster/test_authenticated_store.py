@@ -14,7 +14,7 @@ from torch.distributed import PrefixStore, TCPStore
 from pipeline.cluster.authenticated_store import job_key, seal, sealed, unseal
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.rendezvous import Networks, listening_address, read_value
-from pipeline.errors import Forged, UserError
+from pipeline.errors import UntrustedMessage, UserError
 from tests.unit.cluster.test_json_collectives import Bomb
 from tests.unit.cluster.test_world import finish, ranks_as_torchrun, start
 
@@ -28,7 +28,7 @@ def test_a_seal_holds_for_one_value_under_one_name_with_one_key() -> None:
         (b"K" * 32, "joined/1", written), (KEY, "joined/2", written), (KEY, "joined/1", written + b"!"),
         (KEY, "joined/1", b"\x00value"), (KEY, "joined/1", b""), (KEY, "joined/1\x00", written[:-6] + b"value"),
     ]:  # fmt: skip
-        with pytest.raises(Forged, match="not sealed with this job's key"):
+        with pytest.raises(UntrustedMessage, match="not sealed with this job's key"):
             unseal(key, name, value)
 
 

@@ -18,7 +18,7 @@ from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.json_collectives import MAX_BYTES, broadcast_value, gather_values, gather_values_at
 from pipeline.cluster.json_collectives import _decoded as decoded
 from pipeline.core.io.safe_parse import parse_json, parse_yaml
-from pipeline.errors import Forged, UserError
+from pipeline.errors import UntrustedMessage, UserError
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -132,7 +132,7 @@ def test_a_crafted_pickle_is_refused_in_one_line_and_runs_nothing(
     "text", [b"[" * 100_000, b"{}", b"[]", b'["value"]', b'["else", 1]', b"9" * 5000, b"\xff\0", b""]
 )
 def test_odd_texts_are_forged(text: bytes) -> None:
-    with pytest.raises(Forged, match="rank 1 of the group sent"):
+    with pytest.raises(UntrustedMessage, match="rank 1 of the group sent"):
         decoded(text, 1)
 
 

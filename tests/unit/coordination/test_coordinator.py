@@ -37,7 +37,7 @@ from pipeline.coordination.server import Coordinator, spawn_coordinator
 from pipeline.coordination.state.handlers import HANDLERS
 from pipeline.coordination.state.job import JobState
 from pipeline.coordination.state.membership import Asker
-from pipeline.errors import CoordinatorLost, Fenced, PeerLate, PeerLost, TooFewReplicas, UserError
+from pipeline.errors import CoordinatorLost, Fenced, PeerLost, PeerTimeout, TooFewReplicas, UserError
 
 KEY = bytes(range(32))
 SOON_S = 20.0  # far longer than anything here takes
@@ -187,7 +187,7 @@ def test_a_call_that_makes_no_sense_is_an_error_of_the_caller() -> None:
 def test_the_time_limit_names_who_is_missing() -> None:
     with coordinator() as server, job(server.address) as work:
         lone = work.client(0, timeout_s=0.1)
-        with pytest.raises(PeerLate, match=r"waited 0.1 s \(hello\) for stage 0 of pipeline 1") as late:
+        with pytest.raises(PeerTimeout, match=r"waited 0.1 s \(hello\) for stage 0 of pipeline 1") as late:
             lone.hello()
         assert is_secondary(late.value)  # the one that did not come is the cause, not the one that waited
         assert isinstance(late.value, TimeoutError)
@@ -375,8 +375,8 @@ def test_a_wait_ends_even_if_the_thread_never_answers() -> None:
     for wait in (stuck.result, stuck.exception):
         with pytest.raises(PeerLost, match=r"waited 0.05 s for the coordinator's answer \(ready\)"):
             wait()
-    stuck.set_exception(PeerLate("waited 300 s for stage 1"))
-    with pytest.raises(PeerLate, match="for stage 1"):
+    stuck.set_exception(PeerTimeout("waited 300 s for stage 1"))
+    with pytest.raises(PeerTimeout, match="for stage 1"):
         stuck.result()
 
 

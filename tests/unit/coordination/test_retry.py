@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from pipeline.coordination.rpc.retry import Patience
-from pipeline.errors import PeerLate, PeerLost
+from pipeline.errors import PeerLost, PeerTimeout
 
 
 def test_pauses_grow_and_stay_within_the_limit() -> None:
     patience, now, pauses = Patience("copying", limit_s=20.0, began=0.0), 0.0, []
-    with pytest.raises(PeerLate):
+    with pytest.raises(PeerTimeout):
         while True:
             pauses.append(patience.pause_s("busy", now))
             now += pauses[-1]
@@ -34,5 +34,5 @@ def test_a_thousand_different_reasons_are_not_all_told() -> None:
     patience = Patience("copying", limit_s=1.0, began=0.0)
     for number in range(1000):
         patience.pause_s(f"reason {number}", 0.5)
-    with pytest.raises(PeerLate, match=r"reason 0; reason 1; reason 2; reason 3; 997 other reasons"):
+    with pytest.raises(PeerTimeout, match=r"reason 0; reason 1; reason 2; reason 3; 997 other reasons"):
         patience.pause_s("the last one", 1.0)

@@ -11,7 +11,7 @@ from torchvision.models import resnet18
 
 from datasets.prepare_wiki import Job, prepare
 from pipeline import datasets
-from pipeline.core.io.hf_hub import fetch, names_a_model
+from pipeline.core.io.hf_hub import fetch, is_hub_model_id
 from pipeline.datasets.nlp.bert_samples import Recipe
 from pipeline.datasets.nlp.wordpiece import read_vocabulary
 from pipeline.errors import UserError
@@ -34,16 +34,16 @@ def here(name: str, files: Sequence[str]) -> Path:
 
 def test_a_path_that_is_there_is_no_name_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert names_a_model(RESNET) and names_a_model(Path(BERT))
+    assert is_hub_model_id(RESNET) and is_hub_model_id(Path(BERT))
     Path(RESNET).mkdir(parents=True)
-    assert not names_a_model(RESNET)
+    assert not is_hub_model_id(RESNET)
 
 
 @pytest.mark.parametrize(
     "given", ["weights.pth", "out/model.safetensors", "/data/bert", "a/b/c", "../bert", "", "bert"]
 )
 def test_what_can_only_be_a_path_is_not_looked_for_on_the_hub(given: str) -> None:
-    assert not names_a_model(given)
+    assert not is_hub_model_id(given)
 
 
 def test_without_a_hub_there_is_one_line_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:

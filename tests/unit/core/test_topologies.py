@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from pipeline.core.topologies.matrices import Matrix, equal_shares, graph_of, is_uniform, traits, without
+from pipeline.core.topologies.matrices import Matrix, column_stochastic, graph_of, is_uniform, traits, without
 from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.core.topologies.topology import read_topology
 from pipeline.errors import UserError
@@ -189,7 +189,7 @@ def test_edges_are_read_from_a_file_and_are_those_of_the_pipelines(tmp_path: Pat
     assert topology.among([0, 2, 3]) == read_topology("chain").of(3)
     path.write_text("0>1\n1 > 2\n2 > 0\n0 > 2")
     (matrix,) = read_topology(str(path)).of(3)
-    assert matrix == equal_shares((frozenset({2}), frozenset({0}), frozenset({0, 1})))
+    assert matrix == column_stochastic((frozenset({2}), frozenset({0}), frozenset({0, 1})))
     np.testing.assert_allclose(dense(matrix).sum(0), 1)
     assert traits([matrix]) == {"static"}
 

@@ -19,7 +19,7 @@ from pipeline.hetero.emulator.spec import Emulation, parse_emulate
 from pipeline.hetero.parse import parse_profile
 from pipeline.hetero.straggler import make_straggler, slowed
 from pipeline.models.layered import build_blocks
-from pipeline.models.partition import cut_points, needs_profile
+from pipeline.models.partition import choose_partition, needs_profile
 from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.stage.stage import StageOptions
@@ -198,7 +198,7 @@ def test_weights_are_as_large_as_asked(megabytes: float) -> None:
 def test_a_model_travels_to_other_processes_and_is_cut_one_block_a_stage() -> None:
     model = pickle.loads(pickle.dumps(emulated_model(4, Emulation(1, 2, 0.01))))
     assert not needs_profile(model, None, (1, 1, 1, 1))
-    assert cut_points(model, None, (1, 1, 1, 1)) == (1, 1, 1, 1)
+    assert choose_partition(model, None, (1, 1, 1, 1)) == (1, 1, 1, 1)
     modules = build_blocks(model, 1, 3, 5)
     assert torch.equal(modules[1].weight, build_blocks(model, 0, 4, 5)[2].weight)  # type: ignore[arg-type]
     copy.deepcopy(modules[0])

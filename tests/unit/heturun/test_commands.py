@@ -11,7 +11,7 @@ import pytest
 
 from heturun.__main__ import main
 from heturun.commands import COMMANDS
-from pipeline.core.registry import CatalogueEntry
+from pipeline.core.registry import RegistryEntry
 from pipeline.errors import UserError
 from tests.helpers.heturun_jobs import heturun
 
@@ -25,7 +25,7 @@ def toy(words: Sequence[str]) -> int:
 
 
 def test_a_subcommand_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setitem(COMMANDS, "tinker", CatalogueEntry(home=f"{__name__}:toy", help="does next to nothing"))
+    monkeypatch.setitem(COMMANDS, "tinker", RegistryEntry(home=f"{__name__}:toy", help="does next to nothing"))
     assert main(["tinker", "-w", "3"]) == 7
     assert capsys.readouterr().out == "toy -w 3\n"
     assert main(["tinker", "wrong"]) == 2

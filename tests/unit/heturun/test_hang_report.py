@@ -11,7 +11,7 @@ from heturun.launch.supervisor.hang_report import Inquiry, where_all_stood
 from heturun.launch.supervisor.root_cause import Stood
 from heturun.launch.supervisor.status_poll import Looks
 from pipeline.core.actions import parse
-from pipeline.core.worker_status import LAST, Whereabouts
+from pipeline.core.worker_status import LAST, WorkerStatus
 from pipeline.schedules.pipeline_spec import Shape
 from pipeline.stage.flight_recorder import Logbook
 from tests.conftest import ROOT, thorough
@@ -27,7 +27,7 @@ def logbook(text: str, worker: int = 0) -> Logbook:
 
 
 def test_a_worker_stands_in_the_last_action_that_it_began_and_knows_ten_before() -> None:
-    assert logbook("F0 SA0 RG0").standing(32.0) == Whereabouts("RG0", 30.0, "stage 1", ("F0", "SA0"))
+    assert logbook("F0 SA0 RG0").standing(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
     many = " ".join(f"F{i}" for i in range(40))
     assert logbook(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - LAST, 39))
     assert Logbook(0, Shape(stages=2)).standing(5.0).doing == "getting ready"
@@ -46,7 +46,7 @@ def process(rank: int) -> Process:
 
 
 def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> None:
-    stood = Stood(1, {0: Whereabouts("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
+    stood = Stood(1, {0: WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
     assert where_all_stood(stood, [process(0), process(1), process(2)]) == [
         "a deadline has passed at rank 1; where everybody stood:",
         "rank  where   does                                 for     waits for  did before",
@@ -75,7 +75,7 @@ def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all
     for rank, event in enumerate(noted):
         inquiry.begin(rank, then=event.set)
     assert all(event.wait(60) for event in noted)
-    assert asked == [0, 1] and len(told) == 1 and told[0].told == dict.fromkeys((0, 1), Whereabouts("F0", 1.0, "", ()))
+    assert asked == [0, 1] and len(told) == 1 and told[0].told == dict.fromkeys((0, 1), WorkerStatus("F0", 1.0, "", ()))
 
 
 STUCK = """

@@ -34,7 +34,7 @@ from pipeline.errors import UserError
 from pipeline.models import build_whole, full_state, make_model
 from pipeline.models.criterion import NextWord
 from pipeline.models.lstm import LstmLayer
-from pipeline.models.registry import check_reading
+from pipeline.models.registry import check_text_model
 from pipeline.settings import Settings
 from pipeline.stage.stage import StageOptions
 from tests.conftest import shared_data, thorough
@@ -297,7 +297,7 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
 )
 def test_what_does_not_go_with_reading_on_is_refused(flags: dict[str, object], places: int, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
-        check_reading(Settings(task="bert", **{"model": "lstm-2-200", "dataset": "wiki", **flags}), places=places)  # type: ignore[arg-type]
+        check_text_model(Settings(task="bert", **{"model": "lstm-2-200", "dataset": "wiki", **flags}), places=places)  # type: ignore[arg-type]
 
 
 @thorough

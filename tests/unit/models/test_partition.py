@@ -20,15 +20,15 @@ from pipeline.models.criterion import Classification
 from pipeline.models.partition import (
     BlockCost,
     balance,
-    cut_points,
-    cut_table,
+    choose_partition,
     imbalance,
     needs_profile,
+    partition_table,
     stage_costs,
     stage_ranges,
 )
 from pipeline.models.profile_file import Profile, save_profile
-from pipeline.models.profiler import conditions_of, in_passes, load_profile, on_average, profile_blocks
+from pipeline.models.profiler import average_passes, conditions_of, load_profile, measure_passes, profile_blocks
 
 
 def cost(forward_s: float, output_bytes: int = 0, name: str = "b") -> BlockCost:
@@ -114,14 +114,14 @@ MLP = make_model("mlp", inputs=4, width=4, depth=8, num_classes=4)
     ],
 )
 def test_four_rows_are_cut_as_the_reference_does_with_stem_and_head_at_the_ends(name, cut):
-    assert cut_points(make_model(name), None, (1, 1, 1, 1)) == cut
+    assert choose_partition(make_model(name), None, (1, 1, 1, 1)) == cut
 
 
 @pytest.mark.parametrize(
     ("rows", "cut"), [((1, 1, 1, 1), (5, 4, 4, 5)), ((2, 2), (9, 9)), ((1, 3), (5, 13)), ((4,), (18,))]
 )
 def test_the_reference_cut_follows_the_rows_that_were_merged(rows, cut):
-    assert cut_points(RESNET50, None, rows) == cut
+    assert choose_partition(RESNET50, None, rows) == cut
 
 
 @pytest.mark.parametrize(
@@ -137,21 +137,23 @@ def test_the_reference_cut_follows_the_rows_that_were_merged(rows, cut):
     ],
 )
 def test_counts_may_be_per_row_or_per_stage_and_over_the_body_or_all_blocks(spec, rows, cut):
-    assert cut_points(RESNET50, spec, rows) == cut
+    assert choose_partition(RESNET50, spec, rows) == cut
 
 
 def test_workers_with_several_stages_have_a_count_for_each():
-    assert cut_points(RESNET50, None, (1, 1), stages_per_worker=2) == (5, 4, 4, 5), "the reference's, of four"
-    assert cut_points(RESNET50, "2,4,4,2,2,2", (1, 1, 1), stages_per_worker=2) == (3, 4, 4, 2, 2, 3)
-    assert cut_points(RESNET50, "2,4,4,6", (2, 1), stages_per_worker=2) == (3, 4, 4, 7), "merged rows are one worker"
-    assert cut_points(MLP, None, (1,), [cost(1.0)] * 8, stages_per_worker=4) == (2, 2, 2, 2)
+    assert choose_partition(RESNET50, None, (1, 1), stages_per_worker=2) == (5, 4, 4, 5), "the reference's, of four"
+    assert choose_partition(RESNET50, "2,4,4,2,2,2", (1, 1, 1), stages_per_worker=2) == (3, 4, 4, 2, 2, 3)
+    assert choose_partition(RESNET50, "2,4,4,6", (2, 1), stages_per_worker=2) == (3, 4, 4, 7), (
+        "merged rows are one worker"
+    )
+    assert choose_partition(MLP, None, (1,), [cost(1.0)] * 8, stages_per_worker=4) == (2, 2, 2, 2)
     assert needs_profile(MLP, None, (1,), stages_per_worker=4) and not needs_profile(MLP, None, (1,))
     with pytest.raises(UserError, match=r"8,8 has 2 counts; this layout needs 4 \(one per stage\)$"):
-        cut_points(RESNET50, "8,8", (1, 1), stages_per_worker=2)
+        choose_partition(RESNET50, "8,8", (1, 1), stages_per_worker=2)
     with pytest.raises(
         UserError, match=r"8 blocks cannot fill 9 stages; use fewer than 3 --stages-per-worker, a layout"
     ):
-        cut_points(MLP, None, (1, 1, 1), stages_per_worker=3)
+        choose_partition(MLP, None, (1, 1, 1), stages_per_worker=3)
 
 
 @pytest.mark.parametrize(
@@ -169,14 +171,14 @@ def test_workers_with_several_stages_have_a_count_for_each():
 )
 def test_a_wrong_cut_is_refused_in_one_line_with_the_valid_sums(spec, rows, message):
     with pytest.raises(UserError) as caught:
-        cut_points(RESNET50, spec, rows, None)
+        choose_partition(RESNET50, spec, rows, None)
     assert str(caught.value).startswith(message)
     assert "\n" not in str(caught.value)
 
 
 def test_other_layouts_are_balanced_by_cost_and_only_those_need_a_profile():
     costs = [cost(1.0)] * 4 + [cost(2.0)] * 4
-    assert cut_points(MLP, None, (1, 1), costs) == (5, 3)
+    assert choose_partition(MLP, None, (1, 1), costs) == (5, 3)
     wanted = {
         (None, (1, 1, 1, 1)): False,
         ("balanced", (1, 1, 1, 1)): True,
@@ -190,12 +192,12 @@ def test_other_layouts_are_balanced_by_cost_and_only_those_need_a_profile():
 
 def test_balanced_can_be_asked_for_where_the_reference_has_a_cut():
     costs = [cost(10.0)] + [cost(1.0)] * 17
-    assert cut_points(RESNET50, "balanced", (1, 1, 1, 1), costs)[0] == 1
+    assert choose_partition(RESNET50, "balanced", (1, 1, 1, 1), costs)[0] == 1
 
 
 def test_a_balanced_cut_without_costs_is_the_callers_mistake():
     with pytest.raises(ValueError, match="mlp has 8 blocks; a balanced cut needs the cost of each"):
-        cut_points(MLP, None, (1, 1), [cost(1.0)] * 7)
+        choose_partition(MLP, None, (1, 1), [cost(1.0)] * 7)
 
 
 # ---------------------------------------------------------------- measuring
@@ -258,7 +260,7 @@ def test_a_busy_moment_of_the_machine_does_not_move_the_cut_if_there_is_time_for
         model = slow_model(clock, [1.0], [1.0], [1.0], [3.0 if number == 0 else 1.0])
         return profile_blocks(model, batch=1, device="cpu", clock=clock, repeats=1, warmup=0)
 
-    assert balance(on_average(in_passes(measure, clock=clock, most=3, for_s=for_s)), 2) == cut
+    assert balance(average_passes(measure_passes(measure, clock=clock, most=3, for_s=for_s)), 2) == cut
 
 
 def test_an_update_is_timed_once_the_optimiser_has_its_state_and_by_the_owner_of_a_tied_parameter():
@@ -325,7 +327,7 @@ def test_the_table_shows_blocks_stages_transfers_and_imbalance():
         BlockCost("layer1.0", 0.002, 0.004, 4, 0),
         BlockCost("head", 0.001, 0.001, 4, 3 << 20),
     ]
-    text = cut_table(costs, (1, 2), bandwidth_bytes_per_s=1e6)
+    text = partition_table(costs, (1, 2), bandwidth_bytes_per_s=1e6)
     assert text.splitlines() == [
         "block     parameters  output  forward  backward  stage",
         "stem           2 KiB  1000 B  1.00 ms   2.00 ms      0",

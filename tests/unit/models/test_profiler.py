@@ -24,7 +24,7 @@ from pipeline.core.memory_footprint import Footprint
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining, Classification
-from pipeline.models.memory_tracker import LiveBytes, most_allocated
+from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
 from pipeline.models.profile_file import (
     BlockCost,
     Conditions,
@@ -187,14 +187,14 @@ def test_the_allocator_knows_of_a_copy_that_a_kernel_makes_for_itself() -> None:
     with LiveBytes(x) as live:
         x.median()
     assert live.most == 4
-    assert most_allocated(lambda: (x.median(), x.median()), x.device) == pytest.approx(x.nbytes, rel=0.01)
+    assert peak_allocated_bytes(lambda: (x.median(), x.median()), x.device) == pytest.approx(x.nbytes, rel=0.01)
 
 
 def test_a_worker_that_is_a_thread_leaves_the_profiler_alone() -> None:
     """Under --launcher threads it printed "ERROR: External init callback must run in same thread"."""
     x = torch.rand(1000)
     with ThreadPoolExecutor(1) as worker:
-        assert worker.submit(most_allocated, x.median, x.device).result() == 0
+        assert worker.submit(peak_allocated_bytes, x.median, x.device).result() == 0
 
 
 def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> None:

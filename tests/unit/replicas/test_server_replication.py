@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from pipeline.core.peers import RETURNING, SERVERS, Group, Peer, server
-from pipeline.core.server_ring import ServerRing, check_copies
+from pipeline.core.server_ring import ServerRing, check_server_replicas
 from pipeline.errors import UserError
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.recovery import fill
@@ -71,7 +71,7 @@ def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
     standing = Standing(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
     contacts: Any = SimpleNamespace(wires=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
     assert fill(number, slices, contacts)
-    kept.ring = kept.ring.again_with(number)
+    kept.ring = kept.ring.with_restored(number)
 
 
 @pytest.mark.parametrize("name", [*RULES, "dc-asgd-adaptive", "staleness-lr"])
@@ -110,6 +110,6 @@ def test_a_slow_pipeline_gets_its_mean_from_the_copy_though_the_others_have_gone
 
 
 def test_more_copies_than_servers_are_refused_with_the_remedy() -> None:
-    check_copies(2, 2)
+    check_server_replicas(2, 2)
     with pytest.raises(UserError, match=r"--server-replicas 2 with 1 server: .* give heturun -s 2"):
-        check_copies(2, 1)
+        check_server_replicas(2, 1)

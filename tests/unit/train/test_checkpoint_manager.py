@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from pipeline.cluster.world import join_world
-from pipeline.core.io.atomic_write import is_full, why_not_written
+from pipeline.core.io.atomic_write import describe_write_error, is_disk_full
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.train.checkpointing import dcp
@@ -179,15 +179,15 @@ def test_weights_that_are_not_finite_replace_no_good_ones(tmp_path: Path) -> Non
     ],
 )
 def test_when_a_disk_is_full(error: Exception, free_bytes: int, expected: bool) -> None:
-    assert is_full(error, free_bytes=free_bytes, needed_bytes=100) == expected
+    assert is_disk_full(error, free_bytes=free_bytes, needed_bytes=100) == expected
 
 
 def test_the_cause_of_an_error_says_whether_a_disk_is_full(tmp_path: Path) -> None:
     failed = RuntimeError("it failed")
     failed.__cause__ = OSError(errno.ENOSPC, "No space left on device")
-    text = why_not_written(failed, tmp_path / "not" / "there")
+    text = describe_write_error(failed, tmp_path / "not" / "there")
     assert text.startswith("the disk is full: ") and " bytes are free on " in text
-    assert why_not_written(RuntimeError("other\nlines"), tmp_path) == "other"
+    assert describe_write_error(RuntimeError("other\nlines"), tmp_path) == "other"
 
 
 def test_whoever_failed_is_content_when_another_pipeline_has_saved_since() -> None:

@@ -15,7 +15,7 @@ from torch import nn
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.params import named_as_mxnet, to_bytes
+from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.checkpointing.weight_names import pair_names
 from tests.unit.train.test_pretrained import IMAGES, bert, logits, ours, stages_of, start, tokens, transformers_model
 
@@ -47,7 +47,7 @@ FORMATS = {
     "safetensors": save_file,
     "torch": torch.save,
     "early torch": partial(torch.save, _use_new_zipfile_serialization=False),
-    "mxnet": lambda state, path: path.write_bytes(to_bytes(named_as_mxnet(state))),
+    "mxnet": lambda state, path: path.write_bytes(to_bytes(to_mxnet_names(state))),
 }
 
 
