@@ -32,8 +32,8 @@ from pipeline.models import make_model
 from pipeline.models.layered import build_whole
 from pipeline.settings import Settings
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
-from pipeline.sync.compression.per_parameter import ByParameter, buckets
+from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
+from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 from pipeline.sync.protocol import Part
 
@@ -102,13 +102,13 @@ def row(given: str, x: Tensor, parts: Sequence[Part], race: Race) -> str:
     """A line of the table."""
     name, number = read_compressor(given)
     compressor, total = make_compressor(given, Settings()), torch.zeros_like(x)
-    coder = ByParameter(compressor, x, parts)
+    coder = PerParameterCodec(compressor, x, parts)
     payload = coder.encode(x)
     size = sum(tensor.nbytes for tensor in payload)
     theory = THEORY.get(name)
     expected = sum(theory(part.shape.numel(), number or 0) for part in parts) if theory else None
     encoding = race.against(lambda: coder.encode(x))
-    keeper = WithFeedback(compressor, x, parts)
+    keeper = ErrorFeedbackCodec(compressor, x, parts)
     fed = race.against(lambda: keeper.encode(x)) if is_biased(compressor) else None
     decoding = race.against(lambda: coder.add(payload, total))
     cells = [

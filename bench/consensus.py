@@ -19,7 +19,7 @@ from torch.nn.functional import softplus
 
 from pipeline.settings import Settings
 from pipeline.sync import Synchroniser, make_synchroniser
-from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.decentralized.stepsize_tuning import distances, mix_all
 from pipeline.sync.protocol import Part
 from pipeline.train.lr.schedules import make_learning_rate
@@ -113,7 +113,7 @@ def _combined(syncs: Sequence[Synchroniser], gradients: Tensor, step: int) -> Te
     return torch.stack([_end(sync.combine(g, step, None)) for sync, g in zip(syncs, gradients, strict=True)])
 
 
-def _end(dialogue: Dialogue[Tensor]) -> Tensor:
+def _end(dialogue: CommGenerator[Tensor]) -> Tensor:
     try:
         asked = next(dialogue)
     except StopIteration as end:

@@ -40,10 +40,10 @@ from pipeline.models import build_blocks, build_whole, make_model, tie
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.models.layered import LayeredModel
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.schedules.program import most_in_flight, program
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import make_stage, tie_of
-from pipeline.stage.cuda_timer import cuda_clock
+from pipeline.stage.cuda_timer import make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
@@ -196,10 +196,10 @@ def our_way(
     counts = case.counts if stages > 1 else (len(model.blocks),)
     parts = MICROBATCHES if plan.splits_batches and stages > 1 else 1
     lent = tie_of(model, counts)
-    shape = Shape(stages=stages, microbatches=parts, tie=(lent.owner, lent.borrower) if lent else None)
+    shape = PipelineSpec(stages=stages, microbatches=parts, tie=(lent.owner, lent.borrower) if lent else None)
     here = make_stage(
         model, counts, stage, case.optimizer, seed=0, criterion=case.criterion, device=device,
-        in_flight=most_in_flight(plan, shape, stage),
+        in_flight=max_in_flight(plan, shape, stage),
         options=StageOptions(amp=torch.bfloat16, channels_last=True, compile=compiled),
     )  # fmt: skip
     hooks = Hooks(learning_rate=lambda update: 1e-5)
@@ -236,7 +236,7 @@ def timed_executor(
     recorder = Recorder(pipeline=0, stage=position, steps=4)
     clock = None
     if device.type == "cuda":
-        clock = cuda_clock(device, record=recorder.record, end_step=recorder.end_step)
+        clock = make_cuda_timer(device, record=recorder.record, end_step=recorder.end_step)
     else:
         hooks.record = recorder.record
     end_step = recorder.end_step if clock is None else clock.end_step

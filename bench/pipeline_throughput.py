@@ -35,8 +35,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from pipeline.models import make_model
 from pipeline.models.layered import LayeredModel, build_blocks
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.schedules.program import most_in_flight, program
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import bounds, make_stage
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.transport import Who
@@ -174,10 +174,10 @@ def our_way(case: Case, name: str, rank: int, transport: Any) -> tuple[Run, Exec
     """This project's executor over one of its transports."""
     schedule = SCHEDULES[name]
     microbatches = MICROBATCHES if schedule.splits_batches else 1
-    shape = Shape(stages=STAGES, microbatches=microbatches)
+    shape = PipelineSpec(stages=STAGES, microbatches=microbatches)
     stage = make_stage(
         case.model(), case.counts, rank, sgd,
-        seed=0, criterion=MeanSquare(), in_flight=most_in_flight(schedule, shape, rank),
+        seed=0, criterion=MeanSquare(), in_flight=max_in_flight(schedule, shape, rank),
     )  # fmt: skip
     data = [case.inputs(n) for n in range(MICROBATCHES)]
     hooks = Hooks(

@@ -205,11 +205,11 @@ def served(way: Way, x: Any, mesh: Any, stage: int) -> Callable[[], object]:
     from pipeline.replicas.parameter_server import sharding
     from pipeline.replicas.sync_driver import Contacts, MixStats, converse
     from pipeline.sync.compression import make_compressor
-    from pipeline.sync.parameter_server.client import ServedWeights
+    from pipeline.sync.parameter_server.client import ParameterServerClient
 
     contacts = Contacts(Alone(), mesh, MixStats(), stage, 0, shares=sharding.even(way.servers))
     compressor = None if way.compressor is None else make_compressor(way.compressor, None)
-    weights = ServedWeights(compressor=compressor, rules={"compressor": way.compressor})
+    weights = ParameterServerClient(compressor=compressor, rules={"compressor": way.compressor})
     weights.begin(())
     assert converse(weights.start(x), contacts) is not None, "the servers did not answer"
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from pipeline.schedules.orders import Schedule, compute_order
-from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 
 
@@ -50,6 +50,6 @@ class HalfWay(PartialReduce):
 
     elastic = True  # a lost pipeline is no end of the job; heturun reads this line
 
-    def mix(self, x: Tensor, *more: object, **rest: object) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, *more: object, **rest: object) -> CommGenerator[Tensor]:
         mean = yield from super().mix(x, *more, **rest)
         return (x + mean) / 2

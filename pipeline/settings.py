@@ -36,12 +36,12 @@ from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import (
     BUCKETING,
     COMPRESSING,
+    DEFAULT_TREE,
     ELASTIC,
     GOSSIPING,
     LOCAL,
     MIXING,
     SERVED,
-    USUAL_TREE,
     chosen,
     sync_choices,
     sync_option,
@@ -287,7 +287,7 @@ class Settings:
     )
     topology: str | None = flag(
         None,
-        f"whom replicas gossip with: {NAMES}, or a FILE of edges (default: ring; of relaysum {USUAL_TREE})",
+        f"whom replicas gossip with: {NAMES}, or a FILE of edges (default: ring; of relaysum {DEFAULT_TREE})",
         choices=TOPOLOGIES,
         numbered=True,
         own=True,

@@ -22,7 +22,7 @@ from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import SLOWED
 from pipeline.models.profile_file import BlockCost
 from pipeline.placement import Device, Placement
-from pipeline.schedules.validator import Seat
+from pipeline.schedules.validator import WorkerId
 from pipeline.settings import Settings
 from pipeline.simulation.perf.prediction import forecast
 from pipeline.timelines import report as telling
@@ -64,7 +64,7 @@ def _whole(past: Deeds) -> Deeds:
 
 
 def speed_again(
-    settings: Settings, past: Deeds, hosts: Mapping[Seat, str], mend: Mend, *, updates: int | None = None
+    settings: Settings, past: Deeds, hosts: Mapping[WorkerId, str], mend: Mend, *, updates: int | None = None
 ) -> float:
     """Samples per second of so many updates (by default as many as are soon done)."""
     pipelines, workers = sorted({pipeline for pipeline, _ in past}), 1 + max(worker for _, worker in past)
@@ -104,7 +104,7 @@ def _costs(deeds: Sequence[Deed], worker: int, stages: int, pace: float) -> list
     return [{op: times or [0.0] for op, times in stage.items()} for stage in found]
 
 
-def _messages(past: Deeds, hosts: Mapping[Seat, str], settings: Settings, stages: int) -> list[int]:
+def _messages(past: Deeds, hosts: Mapping[WorkerId, str], settings: Settings, stages: int) -> list[int]:
     """The bytes that each stage would have to give the next one for a message to last as long as it usually did."""
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), deeds in past.items():
@@ -115,7 +115,7 @@ def _messages(past: Deeds, hosts: Mapping[Seat, str], settings: Settings, stages
     return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
 
 
-def _averages(past: Deeds, hosts: Mapping[Seat, str], settings: Settings) -> list[int]:
+def _averages(past: Deeds, hosts: Mapping[WorkerId, str], settings: Settings) -> list[int]:
     """The same of the weights that each worker mixes: of the shortest times, in which nobody was waited for."""
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), deeds in past.items():

@@ -12,7 +12,7 @@ from pipeline.report.plots import draw_distances
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.decentralized.neighbor_estimates import part_kept, usual_stepsize
+from pipeline.sync.decentralized.neighbor_estimates import contraction_factor, default_stepsize
 from pipeline.sync.decentralized.stepsize_tuning import GRID, best_stepsize, distances_by_stepsize, proven_stepsize
 from pipeline.train.output_paths import Output, try_outputs
 
@@ -32,14 +32,14 @@ def tune_consensus(
     tried = {gamma: replace(settings, consensus_stepsize=gamma) for gamma in stepsizes or GRID}
     make_synchroniser(settings).says(1, replicas)
     made = make_compressor(compressor, settings)
-    proven = proven_stepsize(read_topology(topology).of(replicas)[0], part_kept(made))
+    proven = proven_stepsize(read_topology(topology).of(replicas)[0], contraction_factor(made))
 
     found = distances_by_stepsize(
         lambda gamma: make_synchroniser(tried[gamma]), replicas, stepsizes=list(tried), rounds=rounds
     )
     best, title = best_stepsize(found), f"{topology} of {replicas}, {compressor}"
     draw_distances(picture, found, best=best, title=title)
-    said = [*_table(found, title), "", _advice(best), f"without --consensus-stepsize: {usual_stepsize(made):g}"]
+    said = [*_table(found, title), "", _advice(best), f"without --consensus-stepsize: {default_stepsize(made):g}"]
     return "\n".join([*said, f"proven to converge: {proven:.2g}", f"picture: {picture}"])
 
 

@@ -133,7 +133,7 @@ class Action(NamedTuple):
 
     @property
     def link(self) -> int:
-        """Of a transfer of tied parameters: its place in `Shape.links`."""
+        """Of a transfer of tied parameters: its place in `PipelineSpec.links`."""
         return self.stage or 0
 
     @property

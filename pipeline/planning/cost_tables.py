@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from pipeline.core.memory_footprint import ALONE
 from pipeline.planning.problem import Manner, Question, Seats, at_once
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import peak_versions, updates_of
 
 Floats = NDArray[np.float64]
@@ -69,7 +69,7 @@ class WayTables:
 
     def held(self, stages: int) -> list[tuple[int, int]]:
         """By stage: versions of the weights, and micro-batches between forward and backward, as programs have them."""
-        shape = Shape(stages=stages, microbatches=self.way.microbatches)
+        shape = PipelineSpec(stages=stages, microbatches=self.way.microbatches)
         return [_held_by(self.way, shape, worker) for worker in range(stages)]
 
     def seated(self, seats: Seats) -> Floats:
@@ -143,7 +143,7 @@ def _before(size: int) -> NDArray[np.bool_]:
     return np.arange(size)[:, None] < np.arange(size)[None, :]
 
 
-def _held_by(way: Manner, shape: Shape, worker: int) -> tuple[int, int]:
+def _held_by(way: Manner, shape: PipelineSpec, worker: int) -> tuple[int, int]:
     batches = -(-2 * shape.stages // shape.microbatches)  # until the pipe is full
     order = list(updates_of(SCHEDULES[way.schedule], shape, worker, range(batches * shape.microbatches)))
     flying = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)

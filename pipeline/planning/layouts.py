@@ -54,9 +54,9 @@ def by_hand(question: Question, stages: int, pipelines: int) -> Iterator[Seats]:
     for number in fastest[: stages * pipelines]:
         by_host[question.devices[number][0].host].append(number)
     hosts = sorted(by_host.values(), key=lambda there: sum(1 / question.kind_of(each).batch_s for each in there))
-    in_turn = [number for host in hosts[::-1] for number in host]
-    yield in_pipelines(in_turn, stages)
-    yield in_stages(in_turn, pipelines)
+    interleaved_order = [number for host in hosts[::-1] for number in host]
+    yield in_pipelines(interleaved_order, stages)
+    yield in_stages(interleaved_order, pipelines)
     yield in_pipelines(_paired(hosts, stages), stages)
 
 

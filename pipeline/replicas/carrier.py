@@ -65,7 +65,7 @@ def mixes_on_device(transport: str, sync: Synchroniser) -> bool:
     """Whether `--replica-transport` gives the rounds of `sync` to NCCL, which serves only those that block the program.
 
     Such a round must not overlap a pipeline transfer. So its group is asked for right before the update
-    (`Shape.first_come`), once the launched transfers are complete.
+    (`PipelineSpec.first_come`), once the launched transfers are complete.
     """
     in_groups = "parameters" in sync.acts_on and sync.partners != "none" and not sync.uses_servers
     return transport == "nccl" and in_groups and sync.timing == "blocking"

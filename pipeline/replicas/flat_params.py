@@ -12,7 +12,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
-from pipeline.stage.optim.gradient_stash import KeptGradients
+from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.state import momenta
 from pipeline.stage.stage import Stage
 from pipeline.sync.protocol import Part
@@ -32,7 +32,7 @@ class StageVector:
         self._stage = stage
         keeper = stage.optimizer
         self._kept: Callable[[], list[Tensor]] = (
-            keeper.kept if gradients and isinstance(keeper, KeptGradients) else list
+            keeper.kept if gradients and isinstance(keeper, GradientStash) else list
         )
         self._state: Callable[[], list[Tensor]] = self._optimizer_state if state else list
         self._buffers = stage.floating_buffers() if buffers else []
@@ -117,7 +117,7 @@ class StageVector:
     def unused(self) -> list[Part]:
         """The parameters for which the last update kept no gradient, where updates are made on servers."""
         keeper = self._stage.optimizer
-        if not isinstance(keeper, KeptGradients) or not keeper.unused:
+        if not isinstance(keeper, GradientStash) or not keeper.unused:
             return []
         names = {slot.name for slot in self._stage.weights.slots if (slot.dtype, slot.offset) in keeper.unused}
         return [part for part in self.parts if part.name in names]

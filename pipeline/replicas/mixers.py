@@ -25,7 +25,7 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.replicas.sync_driver import HARMLESS, Contacts, converse
 from pipeline.stage.executor import NoMixer
-from pipeline.sync.comm_ops import Dialogue, Payload
+from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import Synchroniser
 from pipeline.sync.timing import TIMINGS, Moment, Move
 
@@ -149,7 +149,7 @@ class Mixer:
         for move in self._policy(moment, self._talk is not None and not self._talk.done()):
             self._moves[move]()
 
-    def _at_once(self, talk: Callable[[Tensor], Dialogue[Tensor]]) -> None:
+    def _at_once(self, talk: Callable[[Tensor], CommGenerator[Tensor]]) -> None:
         """Carries a dialogue out while nothing else goes on, and adopts its result."""
         x = self._begin_with()
         result = converse(talk(x), self._contacts)

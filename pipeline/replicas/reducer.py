@@ -29,8 +29,8 @@ from pipeline.replicas.sync_driver import HARMLESS, Contacts, converse
 from pipeline.replicas.unused import UnusedParameters
 from pipeline.stage.executor import WeightMixer
 from pipeline.stage.weights import Slot, Weights
-from pipeline.sync.comm_ops import Dialogue
-from pipeline.sync.hierarchical import BetweenTeams
+from pipeline.sync.comm_ops import CommGenerator
+from pipeline.sync.hierarchical import HierarchicalSynchroniser
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.protocol import Part, Synchroniser
 
@@ -289,7 +289,7 @@ class DialogueReducer:
 
     def _share_in_team(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Where replicas mix weights or vote, only the members of a team average gradients."""
-        if not self._uneven or not isinstance(self._sync, BetweenTeams):
+        if not self._uneven or not isinstance(self._sync, HierarchicalSynchroniser):
             return counts
         mean = converse(self._sync.mean_of_counts(torch.stack(counts)), self._contacts)
         return counts if mean is None else tuple(mean)
@@ -350,7 +350,7 @@ class DialogueReducer:
             found.keep_zeros_of(combined)
         return combined, found.parts
 
-    def _begun(self, talk: Dialogue[Tensor], flat: Tensor, beside: Background) -> Tensor:
+    def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, beside: Background) -> Tensor:
         """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""
         arriving = Arriving(flat)
         arriving.bring(lambda: converse(talk, self._contacts, arriving), beside)

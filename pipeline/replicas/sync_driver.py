@@ -29,16 +29,16 @@ from pipeline.sync.comm_ops import (
     AskServers,
     Average,
     Broadcast,
-    Dialogue,
+    CommGenerator,
     Join,
     Locate,
     Payload,
     ReadClock,
+    ReplicaContext,
     Request,
-    Standing,
     WaveDone,
 )
-from pipeline.sync.parameter_server.client import to_all
+from pipeline.sync.parameter_server.client import fan_out
 
 T = TypeVar("T")
 HARMLESS = (Fenced, CoordinatorLost, TooFewReplicas)  # the training loop meets them again where it can act on them
@@ -150,11 +150,11 @@ class Contacts:
     carrier: Carrier | None = None
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> ReplicaContext:
         live = self.groups.live
         if self.pipeline not in live:
             live = tuple(sorted((*live, self.pipeline)))
-        return Standing(self.stage, self.pipeline, live, self.stages, self.shares, self.groups.generations)
+        return ReplicaContext(self.stage, self.pipeline, live, self.stages, self.shares, self.groups.generations)
 
     @property
     def ring(self) -> ServerRing:
@@ -218,7 +218,7 @@ class Contacts:
         patience = Patience("reaching the servers", limit_s=self.wires.timeout_s, began=self.wires.now())
         while True:
             self._check_live()
-            questions, first = to_all(request.questions, self.ring)
+            questions, first = fan_out(request.questions, self.ring)
             if arriving is not None:
                 arriving.begin()
             try:
@@ -241,7 +241,7 @@ class Contacts:
         return group
 
 
-def converse(dialogue: Dialogue[T], contacts: Contacts, arriving: Arriving | None = None) -> T | None:
+def converse(dialogue: CommGenerator[T], contacts: Contacts, arriving: Arriving | None = None) -> T | None:
     """Carries a dialogue out to its end: the new x, or None where it came to nothing, and weights stay as they are.
 
     arriving: where the vector goes that it asks servers for, of one that comes to that (`Synchroniser.gives_early`).

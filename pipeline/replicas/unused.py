@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from pipeline.sync.comm_ops import Average, Dialogue, Exchange, Request
+from pipeline.sync.comm_ops import Average, CommGenerator, Exchange, Request
 from pipeline.sync.protocol import Part, Synchroniser
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class UnusedParameters:
         """The parameters that are unused as far as is known now."""
         return [self._parts[index] for index in sorted(self._unused)]
 
-    def attach(self, dialogue: Dialogue[T]) -> Dialogue[T]:
+    def attach(self, dialogue: CommGenerator[T]) -> CommGenerator[T]:
         """Runs `dialogue` unchanged, with usage flags appended to its averages and numbered exchanges."""
         try:
             request = next(dialogue)
@@ -52,14 +52,14 @@ class UnusedParameters:
             result: T = end.value
             return result
 
-    def _forward(self, request: Request) -> Dialogue[Any]:
+    def _forward(self, request: Request) -> CommGenerator[Any]:
         if isinstance(request, Average):
             return (yield from self._average(request))
         if isinstance(request, Exchange) and request.number is not None:
             return (yield from self._exchange(request))
         return (yield request)
 
-    def _average(self, request: Average) -> Dialogue[Tensor]:
+    def _average(self, request: Average) -> CommGenerator[Tensor]:
         """Appends 1 for each used parameter and 0 for each other: the mean is 0 only where nobody used it."""
         count, used = request.x.numel(), request.x.new_ones(len(self._parts))
         if self._unused:
@@ -70,7 +70,7 @@ class UnusedParameters:
             self._unused = {index for index in self._unused if not shares[index]}
         return mean[:count]
 
-    def _exchange(self, request: Exchange) -> Dialogue[Mapping[int, Any]]:
+    def _exchange(self, request: Exchange) -> CommGenerator[Mapping[int, Any]]:
         """Appends the indices of the unused parameters, which are usually none."""
         own = torch.tensor(sorted(self._unused), dtype=torch.int32)
         answers = yield request._replace(payloads={peer: (*each, own) for peer, each in request.payloads.items()})

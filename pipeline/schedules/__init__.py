@@ -14,7 +14,7 @@ _HOMES = {
         "with_owned_weights",
         "with_borrowed_weights",
     ),
-    "shape": ("Shape",),
+    "shape": ("PipelineSpec",),
     "program": ("updates_of", "forward_only", "peak_versions"),
 }
 __getattr__ = exports(__name__, {name: f"{__name__}.{home}" for home, names in _HOMES.items() for name in names})

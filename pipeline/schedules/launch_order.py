@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from pipeline.core.actions import Action, Op
 from pipeline.errors import DeadlockError
 from pipeline.schedules.orders import Program
-from pipeline.schedules.pipeline_spec import Partner, Shape
+from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
 WorkerAction = tuple[int, Action]  # a worker, and what it does
 NOMINAL_COST = {Op.FORWARD: 1, Op.BACKWARD: 2}
@@ -56,7 +56,7 @@ class _OrderedWorker:
         self.at = next(self.actions, None)
 
 
-def launch_order(programs: Sequence[Program], shape: Shape) -> Iterator[WorkerAction]:
+def launch_order(programs: Sequence[Program], shape: PipelineSpec) -> Iterator[WorkerAction]:
     """The actions of all workers, with exchanges added, in the one order that they share.
 
     Raises:
@@ -65,12 +65,12 @@ def launch_order(programs: Sequence[Program], shape: Shape) -> Iterator[WorkerAc
     return _VirtualPipeline(programs, shape).events()
 
 
-def with_exchanges(programs: Sequence[Program], worker: int, shape: Shape) -> Program:
+def with_exchanges(programs: Sequence[Program], worker: int, shape: PipelineSpec) -> Program:
     """The program of `worker`, given those of all workers, with its exchanges."""
     return (action for number, action in launch_order(programs, shape) if number == worker)
 
 
-def most_received_ahead(programs: Sequence[Program], worker: int, shape: Shape) -> Counter[Partner]:
+def most_received_ahead(programs: Sequence[Program], worker: int, shape: PipelineSpec) -> Counter[Partner]:
     """How many messages of each peer and channel lie at `worker` at most, launched and not yet used."""
     pipeline = _VirtualPipeline(programs, shape)
     deque(pipeline.events(), maxlen=0)
@@ -78,7 +78,7 @@ def most_received_ahead(programs: Sequence[Program], worker: int, shape: Shape) 
 
 
 class _VirtualPipeline:
-    def __init__(self, programs: Sequence[Program], shape: Shape) -> None:
+    def __init__(self, programs: Sequence[Program], shape: PipelineSpec) -> None:
         self._shape, self._now = shape, 0
         self.workers = [_OrderedWorker(number, actions) for number, actions in enumerate(programs)]
         self._exchanges = Counter[tuple[int, int]]()  # so far, by pair

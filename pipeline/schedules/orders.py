@@ -25,7 +25,7 @@ from itertools import accumulate, islice, pairwise, tee
 from pipeline.core.actions import Action, Op
 from pipeline.core.plugins import is_plugin, take
 from pipeline.errors import UserError
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 
 Program = Iterator[Action]
 
@@ -38,29 +38,29 @@ class Schedule:
     """
 
     name: str
-    order: Callable[[int, Shape, Iterable[int]], Program]
+    order: Callable[[int, PipelineSpec, Iterable[int]], Program]
     splits_batches: bool
     doc: str
 
 
-def gpipe(worker: int, shape: Shape, feed: Iterable[int]) -> Program:
+def gpipe(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
     """All forwards of a batch, then all its backwards."""
     for batch in _batches(feed, shape):
         yield from compute_order(batch, len(batch))
 
 
-def one_forward_one_backward(worker: int, shape: Shape, feed: Iterable[int]) -> Program:
+def one_forward_one_backward(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
     """1F1B, interleaved where a worker holds several stages."""
     for batch in _batches(feed, shape):
-        yield from in_turn(worker, shape, batch)
+        yield from interleaved_order(worker, shape, batch)
 
 
-def pipedream(worker: int, shape: Shape, feed: Iterable[int]) -> Program:
+def pipedream(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
     """1F1B without an end of a batch."""
     return compute_order(feed, shape.workers - worker)
 
 
-def whole_model(worker: int, shape: Shape, feed: Iterable[int]) -> Program:
+def whole_model(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
     """Without a pipeline nothing is gained by waiting."""
     return compute_order(feed, 1)
 
@@ -89,7 +89,7 @@ def find_schedule(name: str) -> Schedule:
     return SCHEDULES[name]
 
 
-def _batches(feed: Iterable[int], shape: Shape) -> Iterator[list[int]]:
+def _batches(feed: Iterable[int], shape: PipelineSpec) -> Iterator[list[int]]:
     """The micro-batches of one batch after the other."""
     numbers = iter(feed)
     while batch := list(islice(numbers, shape.microbatches)):
@@ -106,7 +106,7 @@ def compute_order(feed: Iterable[int], window: int) -> Program:
     )
 
 
-def in_turn(worker: int, shape: Shape, batch: list[int]) -> Program:
+def interleaved_order(worker: int, shape: PipelineSpec, batch: list[int]) -> Program:
     """The stages of a worker in turn, each with a group of at least as many micro-batches as there are workers.
 
     The first of a group has then gone round the others when its next stage is due. With equal groups the bubble is

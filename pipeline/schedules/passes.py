@@ -15,7 +15,7 @@ from itertools import count, repeat
 
 from pipeline.core.actions import Action, Op
 from pipeline.schedules.orders import Program
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 
 ALWAYS = repeat(True)
 
@@ -126,7 +126,7 @@ def _opened(order: Iterable[Action], opening: Op, due: Iterator[bool] = ALWAYS) 
     yield from held
 
 
-def with_transfers(order: Iterable[Action], worker: int, shape: Shape) -> Program:
+def with_transfers(order: Iterable[Action], worker: int, shape: PipelineSpec) -> Program:
     """Adds loading, receiving and sending around forwards and backwards, where there is somebody to exchange with."""
     stages = shape.stages_of(worker)
     loads = {name for name, stage in stages.items() if stage in (0, shape.stages - 1)}

@@ -36,7 +36,7 @@ def worker_of(stage: int, workers: int) -> int:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shape:
+class PipelineSpec:
     """What a program depends on besides the schedule's name.
 
     stages: of the whole model. microbatches: of one batch (1 for pipedream, whose unit is the batch). accumulate:
@@ -105,7 +105,7 @@ class Shape:
         owner, borrower = self.links[action.link]
         return borrower if worker == owner else owner
 
-    def going_on(self, first: int, *, mixed: int) -> Shape:
+    def for_segment(self, first: int, *, mixed: int) -> PipelineSpec:
         """For a stretch of a run that begins with this batch of the pipeline's own, after so many updates.
 
         Where epochs are not counted here, a stretch is a part of one, and its updates are counted from its beginning.

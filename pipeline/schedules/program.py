@@ -26,15 +26,15 @@ from pipeline.schedules.passes import (
     with_transfers,
     with_updates,
 )
-from pipeline.schedules.pipeline_spec import Partner, Shape
+from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
 
-def updates_of(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) -> Program:
+def updates_of(schedule: Schedule, shape: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     """Forwards, backwards and updates of one worker: the schedule before anything is said about communication."""
     return with_updates(schedule.order(worker, shape, feed), shape.ends_update, stages=shape.stages_per_worker)
 
 
-def program(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) -> Program:
+def program(schedule: Schedule, shape: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     """Everything that worker `worker` of a pipeline does for the micro-batches numbered in `feed`, in order.
 
     `feed` may be endless, or end where nobody knew beforehand; it must be iterable more than once.
@@ -47,7 +47,7 @@ def program(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) 
     return _in_launch_order(lambda each: _unordered(schedule, shape, each, feed), shape, worker)
 
 
-def programs(schedule: Schedule, shape: Shape, feed: Sequence[int]) -> list[list[Action]]:
+def programs(schedule: Schedule, shape: PipelineSpec, feed: Sequence[int]) -> list[list[Action]]:
     """`program` of every worker, written out; the shared order is worked out once for all."""
     unordered = [_unordered(schedule, shape, worker, feed) for worker in range(shape.workers)]
     if not shape.ordered:
@@ -58,20 +58,20 @@ def programs(schedule: Schedule, shape: Shape, feed: Sequence[int]) -> list[list
     return found
 
 
-def receive_buffers(schedule: Schedule, shape: Shape, worker: int, feed: Sequence[int]) -> Mapping[Partner, int]:
+def receive_buffers(schedule: Schedule, shape: PipelineSpec, worker: int, feed: Sequence[int]) -> Mapping[Partner, int]:
     """How many messages of each peer and channel an ordered program holds at most before it uses them."""
     return most_received_ahead(
         [_unordered(schedule, shape, each, feed) for each in range(shape.workers)], worker, shape
     )
 
 
-def _in_launch_order(program_of: Callable[[int], Program], shape: Shape, worker: int) -> Program:
+def _in_launch_order(program_of: Callable[[int], Program], shape: PipelineSpec, worker: int) -> Program:
     if not shape.ordered or shape.workers == 1:
         return program_of(worker)
     return with_exchanges([program_of(each) for each in range(shape.workers)], worker, shape)
 
 
-def _unordered(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int]) -> Program:
+def _unordered(schedule: Schedule, shape: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     order = updates_of(schedule, shape, worker, feed)
     for link, (owner, borrower) in enumerate(shape.links):  # sends first: two workers may borrow from each other
         if worker == borrower:
@@ -91,7 +91,7 @@ def _unordered(schedule: Schedule, shape: Shape, worker: int, feed: Iterable[int
     return with_mixing(order, shape.mixing, shape.mixed, first_come=shape.first_come)
 
 
-def forward_only(shape: Shape, worker: int, feed: Sequence[int]) -> Program:
+def forward_only(shape: PipelineSpec, worker: int, feed: Sequence[int]) -> Program:
     """Evaluation: the same 1F1B order, where a backward is only a receipt, so that no worker runs far ahead."""
     whole = replace(shape, microbatches=len(feed))
     return _in_launch_order(
@@ -99,7 +99,7 @@ def forward_only(shape: Shape, worker: int, feed: Sequence[int]) -> Program:
     )
 
 
-def edges(schedule: Schedule, shape: Shape) -> frozenset[tuple[int, int, str]]:
+def edges(schedule: Schedule, shape: PipelineSpec) -> frozenset[tuple[int, int, str]]:
     """(source, destination, channel) of every message between the devices of a pipeline, in training and validation.
 
     Read off the programs of one update and of one micro-batch's validation; longer runs repeat them. Norms and tickets
@@ -115,11 +115,11 @@ def edges(schedule: Schedule, shape: Shape) -> frozenset[tuple[int, int, str]]:
     return frozenset(found)
 
 
-def most_in_flight(schedule: Schedule, shape: Shape, worker: int) -> Mapping[int, int]:
+def max_in_flight(schedule: Schedule, shape: PipelineSpec, worker: int) -> Mapping[int, int]:
     """How many micro-batches stand between their forward and their backward at most, by stage of this worker.
 
     >>> from pipeline.schedules.orders import SCHEDULES
-    >>> most_in_flight(SCHEDULES["1f1b"], Shape(stages=4, microbatches=8), 1)
+    >>> max_in_flight(SCHEDULES["1f1b"], Shape(stages=4, microbatches=8), 1)
     {1: 3}
     """
     now, most = Counter[int](), Counter[int]()
@@ -130,9 +130,9 @@ def most_in_flight(schedule: Schedule, shape: Shape, worker: int) -> Mapping[int
     return dict(most)
 
 
-def worth_recomputing(schedule: Schedule, shape: Shape, worker: int) -> set[int]:
+def recomputed_stages(schedule: Schedule, shape: PipelineSpec, worker: int) -> set[int]:
     """The stages of this worker whose forwards --recompute runs again: those with several micro-batches in flight."""
-    return {stage for stage, most in most_in_flight(schedule, shape, worker).items() if most > 1}
+    return {stage for stage, most in max_in_flight(schedule, shape, worker).items() if most > 1}
 
 
 def peak_versions(order: Iterable[Action]) -> int:

@@ -17,12 +17,22 @@ from pipeline.core.actions import Action, Op
 from pipeline.core.trace import Span
 from pipeline.errors import DeadlockError
 from pipeline.schedules.orders import Program, Schedule
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import programs as programs_of
 
-__all__ = ["Cost", "DeadlockError", "MessageKey", "Seat", "meeting_of", "met", "simulate", "validate", "way_of"]
+__all__ = [
+    "Cost",
+    "DeadlockError",
+    "MessageKey",
+    "WorkerId",
+    "collective_key",
+    "message_key",
+    "met",
+    "simulate",
+    "validate",
+]
 
-Seat = tuple[int, int]  # (pipeline, worker)
+WorkerId = tuple[int, int]  # (pipeline, worker)
 Cost = Callable[[int, int, Action], float]  # (pipeline, worker, action) -> seconds
 MessageKey = tuple[
     int, str, int
@@ -37,7 +47,7 @@ def _free(pipeline: int, worker: int, action: Action) -> float:
 class _Runner:
     """One program on its way: its clock, and the action it stands at."""
 
-    place: Seat
+    place: WorkerId
     actions: Program
     clock: float = 0.0
     at: Action | None = None
@@ -59,12 +69,12 @@ def _names_no_stage(action: Action) -> bool:
 class _Run:
     """All programs, the messages under way, and who has arrived at which meeting."""
 
-    workers: Mapping[Seat, _Runner]
+    workers: Mapping[WorkerId, _Runner]
     cost: Cost
     travel: Cost
     early: bool
     messages: dict[MessageKey, deque[tuple[_Runner, Action, float]]] = field(default_factory=dict)
-    meetings: dict[tuple[Op, int, int], dict[Seat, float]] = field(default_factory=dict)
+    meetings: dict[tuple[Op, int, int], dict[WorkerId, float]] = field(default_factory=dict)
     spans: list[Span] = field(default_factory=list)
 
     def ready_at(self, worker: _Runner, action: Action) -> float | None:
@@ -76,7 +86,7 @@ class _Run:
         return 0.0
 
     def _meet(self, worker: _Runner, action: Action) -> float | None:
-        arrived = self.meetings.setdefault(meeting_of(worker.place, action), {})
+        arrived = self.meetings.setdefault(collective_key(worker.place, action), {})
         early = self.early and action.op is Op.REDUCE
         if not early:  # else it came when it opened the sum
             arrived[worker.place] = worker.clock
@@ -85,7 +95,7 @@ class _Run:
         return max(arrived.values()) + (self.travel(*worker.place, action) if early else 0.0)
 
     def _take_message(self, worker: _Runner, action: Action) -> float | None:
-        queue = self.messages.get(way_of(worker.place, action))
+        queue = self.messages.get(message_key(worker.place, action))
         if not queue:
             return None
         sender, sent, sent_at = queue[0]
@@ -95,7 +105,7 @@ class _Run:
         return sent_at + self.travel(*worker.place, action)
 
     def send(self, worker: _Runner, action: Action) -> None:
-        self.messages.setdefault(way_of(worker.place, action), deque()).append((worker, action, worker.clock))
+        self.messages.setdefault(message_key(worker.place, action), deque()).append((worker, action, worker.clock))
 
     def step(self, worker: _Runner) -> bool:
         """Carries out the action that `worker` stands at, if nothing holds it; says whether it did."""
@@ -107,7 +117,7 @@ class _Run:
             return False
         start = max(worker.clock, ready)
         if self.early and action.op is Op.OPEN_REDUCE:
-            meeting = meeting_of(worker.place, action._replace(op=Op.REDUCE))
+            meeting = collective_key(worker.place, action._replace(op=Op.REDUCE))
             self.meetings.setdefault(meeting, {})[worker.place] = start
         worker.clock = start + self.cost(*worker.place, action)
         if action.op.traits.sends:
@@ -121,9 +131,9 @@ class _Run:
 class _BlockingRun(_Run):
     """The same, where a message is held by its sender until both ends are at an exchange."""
 
-    shape: Shape = field(kw_only=True)
-    held: dict[tuple[Seat, int], list[Action]] = field(default_factory=dict)  # by sender and peer
-    released: dict[Seat, float] = field(default_factory=dict)  # whose exchange has taken place, and when
+    shape: PipelineSpec = field(kw_only=True)
+    held: dict[tuple[WorkerId, int], list[Action]] = field(default_factory=dict)  # by sender and peer
+    released: dict[WorkerId, float] = field(default_factory=dict)  # whose exchange has taken place, and when
 
     def ready_at(self, worker: _Runner, action: Action) -> float | None:
         if action.op.traits.is_exchange:
@@ -152,16 +162,16 @@ class _BlockingRun(_Run):
             if not bool(messages) == sending.op.traits.launches_sends == receiving.op.traits.launches_receives:
                 raise DeadlockError(f"{worker} at {action} finds {theirs} of {peer}")
             for sent in messages:
-                self.messages.setdefault(way_of(sender.place, sent), deque()).append((sender, sent, now))
+                self.messages.setdefault(message_key(sender.place, sent), deque()).append((sender, sent, now))
         return now
 
 
-def meeting_of(place: Seat, action: Action) -> tuple[Op, int, int]:
+def collective_key(place: WorkerId, action: Action) -> tuple[Op, int, int]:
     """The same for all who meet in an action: replicas have their worker in common, others their pipeline."""
     return action.op, place[_common(action)], action.microbatch
 
 
-def met(place: Seat, action: Action, workers: Iterable[Seat]) -> list[Seat]:
+def met(place: WorkerId, action: Action, workers: Iterable[WorkerId]) -> list[WorkerId]:
     """Those of `workers` who meet in an action of the one at `place`, which is one of them."""
     common = _common(action)
     return [other for other in workers if other[common] == place[common]]
@@ -171,7 +181,7 @@ def _common(action: Action) -> int:
     return 1 if action.op.traits.meets == "replicas" else 0
 
 
-def way_of(place: Seat, action: Action) -> MessageKey:
+def message_key(place: WorkerId, action: Action) -> MessageKey:
     """The same for a send and the receive that answers it: a boundary is called like the stage behind it."""
     pipeline, worker = place
     traits, stage = action.op.traits, action.stage_on(worker)
@@ -180,12 +190,12 @@ def way_of(place: Seat, action: Action) -> MessageKey:
 
 
 def simulate(
-    programs: Mapping[Seat, Program],
+    programs: Mapping[WorkerId, Program],
     *,
     cost: Cost = _free,
     travel: Cost = _free,
     early: bool = False,
-    blocking: Shape | None = None,
+    blocking: PipelineSpec | None = None,
 ) -> list[Span]:
     """Runs the programs to their end and returns what happened when, in virtual seconds.
 
@@ -228,7 +238,7 @@ def _check_finished(world: _Run) -> None:
             raise DeadlockError(f"nobody receives {sent} of {sender}, pipeline {sender.place[0]}")
 
 
-def validate(schedule: Schedule, shape: Shape, microbatches: int) -> None:
+def validate(schedule: Schedule, shape: PipelineSpec, microbatches: int) -> None:
     """Runs all programs of a job against each other with every cost 0, before any process group exists.
 
     `microbatches`: how many each pipeline would process; a long run is judged by its first and last few batches,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from pipeline.core.actions import Action, Op
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.transport.protocol import Tensors
 
 Book = dict[int, Tensors]  # by micro-batch
@@ -27,7 +27,7 @@ class Way(NamedTuple):
 
 
 @dataclass
-class Mail:
+class StageBuffers:
     """The books of one stage, `chunk` of those that are held here, and the ways that lead out of them and into them."""
 
     chunk: int
@@ -46,11 +46,11 @@ class Mail:
         return {name: list(getattr(self, name)) for name in names if getattr(self, name)}
 
 
-def mail_of(worker: int, shape: Shape) -> dict[int | None, Mail]:
+def make_buffers(worker: int, shape: PipelineSpec) -> dict[int | None, StageBuffers]:
     """The mail of each stage that `worker` holds, by what its actions call the stage."""
-    mails: dict[int | None, Mail] = {}
+    mails: dict[int | None, StageBuffers] = {}
     for chunk, (name, stage) in enumerate(shape.stages_of(worker).items()):
-        mail = mails[name] = Mail(chunk, first=stage == 0, last=stage == shape.stages - 1)
+        mail = mails[name] = StageBuffers(chunk, first=stage == 0, last=stage == shape.stages - 1)
         before = mails.get(stage - 1)
         if before is not None:
             mail.inputs, before.gradients = before.outputs, mail.input_gradients

@@ -14,7 +14,7 @@ from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, build_selected, tie
 from pipeline.models.module_copies import private_copy
 from pipeline.models.shared import SharedParameter, check_shared_norms, shared_parameters, with_all_ties
-from pipeline.schedules.pipeline_spec import Shape, worker_of
+from pipeline.schedules.pipeline_spec import PipelineSpec, worker_of
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import BlockModule, Chunk, OptimizerFactory, Stage, StageOptions
 from pipeline.stage.tied_weights import Tie
@@ -72,7 +72,7 @@ def make_stage(
     criterion: used on the last stage only. in_flight: stage -> most micro-batches in flight there, else one.
     """
     device = device or torch.device("cpu")
-    shape = Shape(stages=len(counts), stages_per_worker=stages_per_worker)
+    shape = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker)
     held = {stage: range(*bounds(counts, stage)) for stage in shape.stages_of(worker).values()}
     with GENERATOR_LOCK:
         model = with_all_ties(model)

@@ -11,7 +11,7 @@ from torch import nn
 from pipeline.models.boundary import Call
 from pipeline.models.criterion import Criterion
 from pipeline.stage.blocks import BlockModule
-from pipeline.stage.state_dict import KeptBuffers
+from pipeline.stage.state_dict import BufferBackup
 from pipeline.stage.weights import Version
 from pipeline.transport.protocol import Tensors
 
@@ -42,7 +42,7 @@ class Chunk:
     window: int = 1
     in_flight: dict[int, InFlight] = field(default_factory=dict, init=False)
     steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # blocks as they are called
-    statistics: KeptBuffers | None = field(default=None, init=False)  # where forwards are run again
+    statistics: BufferBackup | None = field(default=None, init=False)  # where forwards are run again
 
     @property
     def modules(self) -> list[tuple[str, nn.Module]]:

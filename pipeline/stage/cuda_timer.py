@@ -30,7 +30,7 @@ class StreamEvent(Protocol):
         """Milliseconds from this event to that one; both are over."""
 
 
-class GpuClock:
+class CudaTimer:
     """Hands the spans of a device to `record`, some time after they are over; adds up what was computing.
 
     Args:
@@ -108,12 +108,12 @@ class GpuClock:
         self._record(action, start, self._time_s)
 
 
-def cuda_clock(
+def make_cuda_timer(
     device: torch.device,
     *,
     record: Callable[[Action, float, float], object],
     end_step: Callable[[], object],
-) -> GpuClock:
+) -> CudaTimer:
     """A clock of the stream that is current now on `device`, where stages compute."""
     make_event: Any = torch.cuda.Event  # typed in some versions of torch only
     stream = torch.cuda.current_stream(device)
@@ -123,4 +123,4 @@ def cuda_clock(
         event.record(stream)
         return event
 
-    return GpuClock(stamp=stamp, synchronize=lambda: torch.cuda.synchronize(device), record=record, end_step=end_step)
+    return CudaTimer(stamp=stamp, synchronize=lambda: torch.cuda.synchronize(device), record=record, end_step=end_step)

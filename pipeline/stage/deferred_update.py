@@ -13,7 +13,7 @@ from time import perf_counter
 ForParameters = Callable[[Collection[int]], object]  # done for some of them, by their numbers
 
 
-class LateChange:
+class DeferredUpdate:
     """Of so many parameters; for the thread that computes, and for those that copy the weights.
 
     Args:

@@ -19,12 +19,12 @@ from torch import Tensor
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.schedules.orders import Program
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.stage.buffers import mail_of
-from pipeline.stage.cuda_timer import GpuClock
-from pipeline.stage.flight_recorder import Logbook
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.stage.buffers import make_buffers
+from pipeline.stage.cuda_timer import CudaTimer
+from pipeline.stage.flight_recorder import FlightRecorder
 from pipeline.stage.stage import Stage
-from pipeline.stage.tied_weights import Borrowed, Tie, links_of
+from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of
 from pipeline.transport.protocol import Tensors, Transport
 
 Inputs = Callable[[int], Tensors]
@@ -34,7 +34,7 @@ Record = Callable[[Action, float, float], object]
 LOOK_AHEAD = 6  # actions; a receive that far ahead is posted now
 
 
-def look_ahead_of(workers: int) -> int:
+def look_ahead_for(workers: int) -> int:
     """How many actions a program is read ahead: a single worker receives nothing, and needs no ticket ahead of time."""
     return LOOK_AHEAD if workers > 1 else 1
 
@@ -154,7 +154,7 @@ class Executor:
         transport: Transport,
         *,
         position: int,
-        shape: Shape,
+        shape: PipelineSpec,
         hooks: Hooks,
         reducer: Reducer | None = None,
         tie: Tie | None = None,
@@ -163,7 +163,7 @@ class Executor:
         guard: AbstractContextManager[Any] | None = None,
         wrap: Callable[[Handlers], Handlers] | None = None,
         look_ahead: int = LOOK_AHEAD,
-        clock: GpuClock | None = None,
+        clock: CudaTimer | None = None,
     ) -> None:
         self.stage, self.transport, self.hooks = stage, transport, hooks
         self.position, self.workers = position, shape.workers
@@ -175,8 +175,8 @@ class Executor:
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = shape.ordered
-        self._mail = mail_of(position, shape)
-        self.logbook = Logbook(position, shape)
+        self._mail = make_buffers(position, shape)
+        self.logbook = FlightRecorder(position, shape)
         self._apply = True
         self._clock = clock
         self._busy_s = 0.0
@@ -352,7 +352,7 @@ class Executor:
         hooks = self.hooks
         return hooks.rate_at(microbatch) if hooks.rate_at else hooks.learning_rate(self.stage.updates)
 
-    def _loans(self, link: int) -> list[Borrowed]:
+    def _loans(self, link: int) -> list[BorrowedParameter]:
         return [loan for name in self._lent[link] for loan in self.stage.borrowed if loan.owner_name == name]
 
     def _send_tied_gradient(self, action: Action) -> None:
@@ -403,7 +403,7 @@ class Executor:
             mail.input_gradients[microbatch] = ()
 
 
-def _names_by_link(ties: Sequence[Tie], shape: Shape) -> list[list[str]]:
+def _names_by_link(ties: Sequence[Tie], shape: PipelineSpec) -> list[list[str]]:
     """The names of the parameters that travel over each link of the shape."""
     if not set(links_of(ties)) <= set(shape.links):
         raise ValueError(f"tied parameters need Shape(ties={links_of(ties)}); this shape has {shape.links}")

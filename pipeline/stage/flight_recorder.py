@@ -6,17 +6,17 @@ from collections import deque
 
 from pipeline.core.actions import Action
 from pipeline.core.worker_status import LAST, WorkerStatus
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 
 
-class Logbook:
+class FlightRecorder:
     """The actions of one worker, each written down when it begins; any thread may read.
 
     Attributes:
         begun: (action, when), the newest last; None for an action: the program is over, and what comes next has none.
     """
 
-    def __init__(self, worker: int, shape: Shape) -> None:
+    def __init__(self, worker: int, shape: PipelineSpec) -> None:
         self._worker, self._shape = worker, shape
         self.begun: deque[tuple[Action | None, float]] = deque(maxlen=LAST + 1)
 

@@ -18,8 +18,8 @@ from pipeline.core.actions import Action, Op
 from pipeline.core.memory_footprint import ALONE, Footprint
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
-from pipeline.schedules.pipeline_spec import Partner, Shape, TieLink, worker_of
-from pipeline.schedules.program import peak_versions, receive_buffers, updates_of, worth_recomputing
+from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink, worker_of
+from pipeline.schedules.program import peak_versions, receive_buffers, recomputed_stages, updates_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +74,7 @@ def memory_of(
     costs: Sequence[BlockCost],
     counts: Sequence[int],
     schedule: Schedule,
-    shape: Shape,
+    shape: PipelineSpec,
     worker: int,
     *,
     moments: int = 1,
@@ -97,7 +97,7 @@ def memory_of(
     feed = range(2 * shape.microbatches * shape.accumulate * shape.stages)  # until the pipe has been full for a while
     steady = replace(shape, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
-    again = worth_recomputing(schedule, steady, worker) if recompute else set()
+    again = recomputed_stages(schedule, steady, worker) if recompute else set()
     training = (
         (gradients, activations, weights * (footprint.exchange if op is Op.UPDATE else footprint.kept))
         for op, gradients, activations in _moments(held, schedule, steady, worker, feed, again)
@@ -133,7 +133,7 @@ def bytes_by_link(
 
 
 def _held(
-    costs: Sequence[BlockCost], counts: Sequence[int], shape: Shape, worker: int, input_bytes: int
+    costs: Sequence[BlockCost], counts: Sequence[int], shape: PipelineSpec, worker: int, input_bytes: int
 ) -> dict[int, _HeldStage]:
     """The stages of a worker, by number."""
     found = {}
@@ -147,7 +147,7 @@ def _held(
 
 
 def _moments(
-    held: dict[int, _HeldStage], schedule: Schedule, shape: Shape, worker: int, feed: range, again: set[int]
+    held: dict[int, _HeldStage], schedule: Schedule, shape: PipelineSpec, worker: int, feed: range, again: set[int]
 ) -> Iterator[tuple[Op, int, int]]:
     """(what it does, gradients, activations) at every moment of the worker's program that may be its worst."""
     in_flight, graded = Counter[int](), set[int]()
@@ -174,7 +174,7 @@ def _received_ahead(
     held: dict[int, _HeldStage],
     links: Mapping[TieLink, int],
     schedule: Schedule,
-    shape: Shape,
+    shape: PipelineSpec,
     worker: int,
     feed: range,
 ) -> int:
@@ -189,7 +189,7 @@ def _received_ahead(
     return sum((count - 1) * sizes.get(partner, 0) for partner, count in buffers.items())
 
 
-def _messages(held: dict[int, _HeldStage], shape: Shape) -> int:
+def _messages(held: dict[int, _HeldStage], shape: PipelineSpec) -> int:
     """One at every end of a stage that has a neighbour on another worker: the next that arrives, or the last sent."""
     if shape.workers == 1:
         return 0

@@ -29,7 +29,7 @@ from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import fill_missing, momenta, reset
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK, Draws, generators_of
-from pipeline.stage.state_dict import KeptBuffers, buffer_names, copied, floating_buffers, model_state
+from pipeline.stage.state_dict import BufferBackup, buffer_names, copied, floating_buffers, model_state
 from pipeline.stage.tied_weights import Tie, borrow
 from pipeline.stage.weights import Version, Weights, homes_of
 from pipeline.transport.protocol import Tensors
@@ -124,14 +124,14 @@ class Stage:
             for block in chunk.blocks
         ]
         if options.recompute and chunk.window > 1:
-            chunk.statistics = KeptBuffers(chunk.modules)
+            chunk.statistics = BufferBackup(chunk.modules)
 
     def _parameters_of(self, chosen: Callable[[nn.Module], bool]) -> set[str]:
         """The full names of the parameters of the chosen blocks."""
         return {name for name, _, _ in homes_of(each for each in self.modules if chosen(each[1]))}
 
     @cached_property
-    def late_gradients(self) -> frozenset[str]:
+    def late_gradient_names(self) -> frozenset[str]:
         """Slots whose gradient is not final when autograd first announces it, so that it must not leave early.
 
         Borrowers add to that of a tied parameter, a recomputation may announce one twice, and a sparse one is made
@@ -208,7 +208,7 @@ class Stage:
         ]
         return [out for out, _ in pairs], [grad for _, grad in pairs]
 
-    def _forward_again(self, here: Chunk, statistics: KeptBuffers, microbatch: int, entry: InFlight) -> None:
+    def _forward_again(self, here: Chunk, statistics: BufferBackup, microbatch: int, entry: InFlight) -> None:
         """Recomputes with the weights and random numbers of the first time; statistics are not counted twice."""
         with self._still:
             statistics.keep()

@@ -47,7 +47,7 @@ def copied(tensor: Tensor) -> Tensor:
     return tensor.detach().to("cpu", copy=True)
 
 
-class KeptBuffers:
+class BufferBackup:
     """Buffers of a stage (running statistics), kept and restored around a recomputation; one kernel per dtype."""
 
     def __init__(self, modules: Modules) -> None:

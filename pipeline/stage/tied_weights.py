@@ -36,7 +36,7 @@ def links_of(ties: Iterable[Tie]) -> tuple[TieLink, ...]:
 
 
 @dataclass
-class Borrowed:
+class BorrowedParameter:
     """A parameter whose owner is another worker: the copy in use here, and its gradient since the last update."""
 
     name: str
@@ -60,16 +60,16 @@ class Borrowed:
         return self.leaf.new_empty(0) if gradient is None else gradient.to_dense()
 
 
-def borrow(modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str]) -> list[Borrowed]:
-    """One `Borrowed` per parameter of these modules (prefix, module) that another worker owns.
+def borrow(modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str]) -> list[BorrowedParameter]:
+    """One `BorrowedParameter` per parameter of these modules (prefix, module) that another worker owns.
 
     Args:
         borrowed: full name here -> the owner's name.
     """
-    loans: dict[str, Borrowed] = {}
+    loans: dict[str, BorrowedParameter] = {}
     for name, home, parameter in homes_of(modules):
         if name in borrowed:
-            loans.setdefault(borrowed[name], Borrowed(name, borrowed[name], [], parameter)).homes.append(home)
+            loans.setdefault(borrowed[name], BorrowedParameter(name, borrowed[name], [], parameter)).homes.append(home)
     for loan in loans.values():
         loan.receive(loan.leaf.detach())  # a leaf of its own, since workers that are threads may have the same
     return list(loans.values())

@@ -29,7 +29,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.errors import UserError
-from pipeline.stage.deferred_update import ForParameters, LateChange
+from pipeline.stage.deferred_update import DeferredUpdate, ForParameters
 
 Home = tuple[nn.Module, str]  # where a module looks for a parameter
 
@@ -130,7 +130,7 @@ class Weights:
         self._newest = Version(flats, self.slots, originals)
         self._pinned = False  # whether the modules keep their version, whatever becomes the newest
         self._installing = Lock()
-        self._late: LateChange | None = None
+        self._late: DeferredUpdate | None = None
         self._free: list[Version] = []
         self.versions = 1
         self.coming: Callable[[int], object] | None = None
@@ -178,7 +178,7 @@ class Weights:
         if self.coming is None:
             change(range(len(self.slots)))
         else:
-            self._late = LateChange(len(self.slots), self._take_coming(), change)
+            self._late = DeferredUpdate(len(self.slots), self._take_coming(), change)
 
     def _take_coming(self) -> ForParameters:
         """Waits for what is on its way for some slots."""

@@ -35,9 +35,9 @@ def make_synchroniser(settings: SyncSettings) -> Synchroniser:
     made = _named(settings.synchroniser, settings)
     if settings.team == 1:
         return made
-    from pipeline.sync.hierarchical import in_teams
+    from pipeline.sync.hierarchical import make_hierarchical
 
-    return in_teams(made, settings.team, name=settings.synchroniser)
+    return make_hierarchical(made, settings.team, name=settings.synchroniser)
 
 
 def _named(name: str, settings: SyncSettings) -> Synchroniser:
@@ -58,8 +58,8 @@ def _named(name: str, settings: SyncSettings) -> Synchroniser:
 
         made_here.go_local(exchanges(settings, of=name))
     if entry.buckets and settings.compress_together:
-        from pipeline.sync.bucketing import InBuckets
+        from pipeline.sync.bucketing import BucketedSynchroniser
 
-        made_here = InBuckets(made_here, settings.compress_together)
+        made_here = BucketedSynchroniser(made_here, settings.compress_together)
     known: Synchroniser = made_here
     return known

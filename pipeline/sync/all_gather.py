@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Dialogue, Payload, exchange
+from pipeline.sync.comm_ops import CommGenerator, Payload, exchange
 
 
-def all_gather(group: Group, payload: Payload, stream: str, *, mine: int) -> Dialogue[list[Payload]]:
+def all_gather(group: Group, payload: Payload, stream: str, *, mine: int) -> CommGenerator[list[Payload]]:
     """The payloads of the members, in their order; that of `mine` is the payload itself, others' lie in host memory.
 
     It may stand beside the one `average` of a group, and beside others of other streams.

@@ -13,12 +13,12 @@ from typing import Any
 
 from torch import Tensor
 
-from pipeline.sync.comm_ops import Standing
+from pipeline.sync.comm_ops import ReplicaContext
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.protocol import Part, Synchroniser
 
 
-class InBuckets:
+class BucketedSynchroniser:
     """`sync` in all but this: neighbouring parameters are one to it, until they have `least` numbers."""
 
     def __init__(self, sync: Synchroniser, least: int) -> None:
@@ -27,5 +27,5 @@ class InBuckets:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._sync.begin(x, buckets(parts, least=self._least), standing)

@@ -21,7 +21,7 @@ from pipeline.sync.registry import (
     SWITCHES,
     SYNCHRONISERS,
     chosen,
-    local_steps_of,
+    resolve_local_steps,
     spelt,
 )
 
@@ -77,7 +77,7 @@ def _check_led_momentum(settings: Any) -> None:
         return
     if settings.optimizer != "sgd" or not settings.momentum:
         raise UserError("--sync-momentum quasi-global needs --optimizer sgd and a --momentum")
-    local = local_steps_of(sync, settings.local_steps)
+    local = resolve_local_steps(sync, settings.local_steps)
     for name, steps in (("local_steps", local), ("overlap_steps", settings.overlap_steps)):
         if steps > 1:
             raise UserError(
@@ -121,7 +121,7 @@ def _check_local_sgd(settings: Any) -> None:
                 raise UserError(f"{option(name)} needs --outer slowmo or --outer diloco")
     if (settings.outer_momentum or 0) >= 1:
         raise UserError(f"--outer-momentum {settings.outer_momentum:g}: expected 0 or more and below 1, or steps grow")
-    steps = local_steps_of("local_sgd", settings.local_steps)
+    steps = resolve_local_steps("local_sgd", settings.local_steps)
     if settings.host_steps is not None and steps % settings.host_steps:
         raise UserError(
             f"--host-steps {settings.host_steps} with --local-steps {steps}: "
@@ -132,12 +132,12 @@ def _check_local_sgd(settings: Any) -> None:
 def _check_compression(settings: Any) -> None:
     if settings.compressor is not None and not is_plugin(settings.compressor):
         name, _ = read_compressor(settings.compressor)
-        if COMPRESSORS[name].of_matrices and settings.synchroniser in SERVED:
+        if COMPRESSORS[name].needs_shapes and settings.synchroniser in SERVED:
             raise UserError(
                 f"--compressor {settings.compressor} with {_as_given(settings.synchroniser)}: servers keep slices of a "
                 "vector, which have no rows and columns; choose another, or --sync ef_sgd"
             )
-        if COMPRESSORS[name].of_matrices and settings.compress_together:
+        if COMPRESSORS[name].needs_shapes and settings.compress_together:
             raise UserError(
                 f"--compressor {settings.compressor} with --compress-together: several parameters as one have no rows "
                 "and columns; leave one of them out"

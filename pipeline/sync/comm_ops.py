@@ -25,7 +25,7 @@ T = TypeVar("T")
 Payload: TypeAlias = "tuple[Tensor, ...]"  # dense tensors of any shapes and types
 
 
-class Standing(NamedTuple):
+class ReplicaContext(NamedTuple):
     """Which replica a dialogue speaks for, and which pipelines are alive (ascending, its own among them).
 
     stages: workers of a pipeline. shares: the part of this stage that each server keeps. generations: how often each
@@ -41,7 +41,7 @@ class Standing(NamedTuple):
 
 
 class Locate(NamedTuple):
-    """Asks for this replica's `Standing`."""
+    """Asks for this replica's `ReplicaContext`."""
 
 
 class Average(NamedTuple):
@@ -107,16 +107,16 @@ class WaveDone(NamedTuple):
 
 
 Request: TypeAlias = Locate | Average | Broadcast | Exchange | AskServers | Join | ReadClock | WaveDone
-Dialogue: TypeAlias = Generator[Request, Any, T]
+CommGenerator: TypeAlias = Generator[Request, Any, T]
 
 
-def locate() -> Dialogue[Standing]:
+def locate() -> CommGenerator[ReplicaContext]:
     """Where this replica stands."""
-    standing: Standing = yield Locate()
+    standing: ReplicaContext = yield Locate()
     return standing
 
 
-def average(group: Group, x: Tensor, part: int = 0) -> Dialogue[Tensor]:
+def average(group: Group, x: Tensor, part: int = 0) -> CommGenerator[Tensor]:
     """The mean over the group, in new memory; x itself in a group of one. Another `part` where it wants several.
 
     Raises:
@@ -128,7 +128,7 @@ def average(group: Group, x: Tensor, part: int = 0) -> Dialogue[Tensor]:
     return mean
 
 
-def broadcast(group: Group, root: int, x: Tensor) -> Dialogue[Tensor]:
+def broadcast(group: Group, root: int, x: Tensor) -> CommGenerator[Tensor]:
     """The x of pipeline `root`, in new memory; x itself in a group of one.
 
     Raises:
@@ -146,7 +146,7 @@ def exchange(
     number: int | None = None,
     *,
     generations: Mapping[int, int] | None = None,
-) -> Dialogue[Mapping[Peer, Payload | None]]:
+) -> CommGenerator[Mapping[Peer, Payload | None]]:
     """What the peers give for what they are given; None from one that declines.
 
     Raises:
@@ -156,7 +156,7 @@ def exchange(
     return theirs
 
 
-def ask(questions: Sequence[tuple[Peer, Payload]], stream: str) -> Dialogue[Sequence[Payload]]:
+def ask(questions: Sequence[tuple[Peer, Payload]], stream: str) -> CommGenerator[Sequence[Payload]]:
     """What servers answer, in the order of the questions.
 
     Raises:
@@ -166,31 +166,31 @@ def ask(questions: Sequence[tuple[Peer, Payload]], stream: str) -> Dialogue[Sequ
     return answers
 
 
-def ask_for_vector(questions: Sequence[tuple[Peer, Payload]], stream: str, like: Tensor) -> Dialogue[Tensor]:
+def ask_for_vector(questions: Sequence[tuple[Peer, Payload]], stream: str, like: Tensor) -> CommGenerator[Tensor]:
     """What servers answer, slice after slice, as one vector like this, (n,), in new memory; raises as `ask`."""
     vector: Tensor = yield AskServers(questions, stream, like)
     return vector
 
 
-def join(step: int) -> Dialogue[Group]:
+def join(step: int) -> CommGenerator[Group]:
     """The group to make update `step` with; all of its members have asked for it."""
     group: Group = yield Join(step)
     return group
 
 
-def read_clock(at_least: int = 0) -> Dialogue[int]:
+def read_clock(at_least: int = 0) -> CommGenerator[int]:
     """The clock of waves, when it says at least so much."""
     clock: int = yield ReadClock(at_least)
     return clock
 
 
-def wave_done(wave: int) -> Dialogue[int]:
+def wave_done(wave: int) -> CommGenerator[int]:
     """The clock of waves, now that servers have this wave of this replica's."""
     clock: int = yield WaveDone(wave)
     return clock
 
 
-def swap(peer: Peer, x: Tensor) -> Dialogue[Tensor | None]:
+def swap(peer: Peer, x: Tensor) -> CommGenerator[Tensor | None]:
     """The x of a peer that serves swaps, which gets this one; None when it does not swap now.
 
     Raises:
@@ -203,7 +203,7 @@ def swap(peer: Peer, x: Tensor) -> Dialogue[Tensor | None]:
 SWAP = "swap"  # the stream of `swap`
 
 
-def unless_broken(dialogue: Dialogue[T], otherwise: T) -> Dialogue[T]:
+def unless_broken(dialogue: CommGenerator[T], otherwise: T) -> CommGenerator[T]:
     """What the dialogue comes to, or `otherwise` when a member of its group was lost meanwhile."""
     try:
         return (yield from dialogue)

@@ -14,12 +14,12 @@ from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer, OuterRule, SlowMo
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_async import SQUARES, DistAsync
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import Synchroniser
-from pipeline.sync.registry import local_steps_of, momentum_order
+from pipeline.sync.registry import momentum_order, resolve_local_steps
 
 REFERENCE_WAVE = 10  # updates between two pulls of the SDPipe reference
 NO_RULES: Mapping[str, Any] = MappingProxyType({})
@@ -145,7 +145,7 @@ def adpsgd(settings: SyncSettings) -> Synchroniser:
 
 def local_sgd(settings: SyncSettings) -> Synchroniser:
     plan = LocalSteps(
-        local_steps=local_steps_of("local_sgd", settings.local_steps),
+        local_steps=resolve_local_steps("local_sgd", settings.local_steps),
         initial_steps=settings.initial_steps,
         single_process=settings.initial_step_method == "single_process",
         host_steps=settings.host_steps,
@@ -156,13 +156,13 @@ def local_sgd(settings: SyncSettings) -> Synchroniser:
 
 def ef_sgd(settings: SyncSettings) -> Synchroniser:
     compressor = make_compressor(_compressor(settings) or "sign", settings)
-    momentum = settings.momentum if momentum_comes_first(settings) else 0.0
+    momentum = settings.momentum if momentum_before_compression(settings) else 0.0
     return EfSgd(
         compressor, unit=1 / _of_sums(settings), seed=settings.seed, momentum=momentum, nesterov=settings.nesterov
     )
 
 
-def momentum_comes_first(settings: SyncSettings) -> bool:
+def momentum_before_compression(settings: SyncSettings) -> bool:
     """Whether weight decay and momentum are applied before compression, and so not by the optimiser."""
     return momentum_order(lambda field: getattr(settings, field)) == "before"
 
@@ -213,9 +213,9 @@ def dist_async(settings: SyncSettings) -> Synchroniser:
 
 def _served(
     settings: SyncSettings, rules: Mapping[str, Any] = NO_RULES, keys: tuple[str, ...] = (), *, whole: bool = False
-) -> ServedWeights:
+) -> ParameterServerClient:
     small = _compressor(settings)
-    return ServedWeights(
+    return ParameterServerClient(
         compressor=None if small in (None, "none") else make_compressor(small, settings),
         seed=settings.seed,
         slice_bytes=settings.slice_bytes,

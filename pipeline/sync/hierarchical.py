@@ -25,11 +25,11 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.errors import UserError
-from pipeline.sync.comm_ops import Dialogue, Payload, exchange, locate
+from pipeline.sync.comm_ops import CommGenerator, Payload, exchange, locate
 from pipeline.sync.protocol import ActsOn, Synchroniser
 
 
-class BetweenTeams:
+class HierarchicalSynchroniser:
     """A synchroniser of teams of `size`; whatever is not said here is as `sync` has it."""
 
     def __init__(self, sync: Synchroniser, size: int) -> None:
@@ -47,7 +47,7 @@ class BetweenTeams:
         said = self._sync.says(stages, teams)
         return f"{teams} teams of {self._size}" + (f", {said}" if said else "")
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         row = yield from self._row(group)
         named = None if group is None else (group.members, dict(group.generations or {}))
         if named != self._named:
@@ -55,25 +55,25 @@ class BetweenTeams:
             self._named = named
         return (yield from self._sync.mix(x, step, row, learning_rate=learning_rate))
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         mean = yield from self._mean(gradient)
         row = yield from self._row(group)
         return (yield from self._sync.combine(mean, step, row))
 
-    def mean_of_counts(self, counts: Tensor) -> Dialogue[Tensor]:
+    def mean_of_counts(self, counts: Tensor) -> CommGenerator[Tensor]:
         """The mean over the team of the loss's normalisers, (counts,)."""
         _, mates = yield from self._team()
         told = yield from self._tell(dict.fromkeys(mates, (counts,)), "counts")
         return torch.stack([told[mate][0].to(counts) for mate in mates]).mean(0)
 
-    def _row(self, group: Group | None) -> Dialogue[Group | None]:
+    def _row(self, group: Group | None) -> CommGenerator[Group | None]:
         """Of those in a group the ones who have the same place in their teams."""
         if group is None:
             return None
         mine = (yield from locate()).pipeline
         return group._replace(members=tuple(other for other in group.members if (other - mine) % self._size == 0))
 
-    def _mean(self, x: Tensor) -> Dialogue[Tensor]:
+    def _mean(self, x: Tensor) -> CommGenerator[Tensor]:
         """The mean of the team's x, equal bit for bit: each member adds up a piece, and tells it to all."""
         mine, mates = yield from self._team()
         pieces = dict(zip(mates, x.tensor_split(self._size), strict=True))
@@ -85,19 +85,19 @@ class BetweenTeams:
         told = yield from self._tell(dict.fromkeys(mates, (mean,)), "means of a gradient")
         return torch.cat([told[mate][0].to(mean) for mate in mates])
 
-    def _firsts(self, x: Tensor) -> Dialogue[Tensor]:
+    def _firsts(self, x: Tensor) -> CommGenerator[Tensor]:
         """The x of the first of the team, in new memory."""
         mine, mates = yield from self._team()
         told = yield from self._tell(dict.fromkeys(mates, (x,) if mine == mates[0] else ()), "weights")
         return told[mates[0]][0].to(x, copy=True)
 
-    def _team(self) -> Dialogue[tuple[int, range]]:
+    def _team(self) -> CommGenerator[tuple[int, range]]:
         """This pipeline, and all of its team."""
         mine = (yield from locate()).pipeline
         first = mine - mine % self._size
         return mine, range(first, first + self._size)
 
-    def _tell(self, payloads: Mapping[int, Payload], what: str) -> Dialogue[Mapping[int, Payload]]:
+    def _tell(self, payloads: Mapping[int, Payload], what: str) -> CommGenerator[Mapping[int, Payload]]:
         """Gives every mate its payload, and itself its own; raises as `exchange`.
 
         It is counted when all have come. So whoever comes back begins as a mate that was never here.
@@ -111,7 +111,7 @@ class BetweenTeams:
         return {mine: payloads[mine], **{mate: payload for mate, payload in came.items() if payload is not None}}
 
 
-def in_teams(sync: Synchroniser, size: int, *, name: str) -> Synchroniser:
+def make_hierarchical(sync: Synchroniser, size: int, *, name: str) -> Synchroniser:
     """The same algorithm between teams of `size`; `name` is what it is called.
 
     Raises:
@@ -123,4 +123,4 @@ def in_teams(sync: Synchroniser, size: int, *, name: str) -> Synchroniser:
         raise UserError(
             f"--team {size} with --sync {name}: mates have to make the same steps; choose one where all do, as d_psgd"
         )
-    return cast(Synchroniser, BetweenTeams(sync, size))
+    return cast(Synchroniser, HierarchicalSynchroniser(sync, size))

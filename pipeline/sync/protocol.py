@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 from torch import Size, Tensor
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Dialogue, Payload, Standing, average
+from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average
 from pipeline.sync.timing import Timing
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ class Synchroniser(Protocol):
             UserError: they do not go together.
         """
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         """Hears of the weights that this replica starts from, (weights,), and which parameters lie in them.
 
         Gradients lie alike. What `mix` gets may be longer: optimiser state and statistics follow the weights, which are
@@ -110,7 +110,7 @@ class Synchroniser(Protocol):
     def scope(self, step: int) -> str | None:
         """Whom it wants to meet after update `step`, from 1: "" all replicas, "host" its host's; None: nobody."""
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         """The weights to go on with after update `step`.
 
         Args:
@@ -131,22 +131,22 @@ class Synchroniser(Protocol):
     def notes(self) -> Mapping[str, float]:
         """What the event log says of every update, where this algorithm has more to tell."""
 
-    def renew(self, x: Tensor, step: int) -> Dialogue[Tensor]:
+    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         """The weights for that forward, after `step` updates, as `mix`."""
 
-    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         """After the last update before a stop: what is still to be said; the weights, as `mix`."""
 
-    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """What all live replicas, who have wound up, adopt at a stop, equal bit for bit; raises as `average`."""
 
-    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         """Hears, while the backward runs, that a gradient is final from number `start` on.
 
         `combine` gets all of it; or `mix`, where it `updates_elsewhere`, and only then is the learning rate told.
         """
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         """The gradient to make update `step` with, of this replica's (weights,); as `mix` otherwise."""
 
     def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
@@ -165,7 +165,7 @@ class Synchroniser(Protocol):
         """Takes that over, after `load_state`; {}: the state is not, or not any more, what the others count on."""
 
 
-def begin_anew(sync: Synchroniser, x: Tensor, parts: Sequence[Part], standing: Standing) -> None:
+def begin_anew(sync: Synchroniser, x: Tensor, parts: Sequence[Part], standing: ReplicaContext) -> None:
     """Tells it of the weights, (weights,), and where they lie; what it remembers it keeps."""
     known = {name: tensor.clone() for name, tensor in sync.state().items()}
     sync.begin(x, parts, standing)
@@ -210,13 +210,13 @@ class Plain:
     def says(self, stages: int, pipelines: int) -> str:
         return ""
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         return None
 
     def scope(self, step: int) -> str | None:
         return ""
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         return x
         yield
 
@@ -229,22 +229,22 @@ class Plain:
     def notes(self) -> Mapping[str, float]:
         return {}
 
-    def renew(self, x: Tensor, step: int) -> Dialogue[Tensor]:
+    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         return x
         yield
 
-    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         return x
         yield
 
-    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         return average(group, x)
 
-    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         return None
         yield
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         return gradient
         yield
 

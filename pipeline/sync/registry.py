@@ -14,7 +14,7 @@ from pipeline.core.plugins import constant, is_plugin, places
 from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 ALLREDUCE = "allreduce"
-USUAL_TREE = "chain"  # the topology of those that need a tree
+DEFAULT_TREE = "chain"  # the topology of those that need a tree
 AVERAGING = Footprint(3, 3, 4)  # of those that average weights, and remember nothing
 ONE_VECTOR = Footprint(1, 1, 1)
 Given = Callable[[str], "str | bool | None"]  # field of the settings -> what was given for it, if anything
@@ -270,7 +270,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         home="pipeline.sync.decentralized.relaysum:relaysum",
         help="RelaySGD, for replicas whose data differ: sums of weights are passed on along a tree, so that "
         "everybody's count as much; `--topology chain`, `star` or `binary-trees`",
-        beside=("--topology", USUAL_TREE),
+        beside=("--topology", DEFAULT_TREE),
         gossips=True,
         footprint=Footprint(5, 8.1, 9.1),
         neighbour=Footprint(2, 3, 3),
@@ -338,19 +338,19 @@ def momentum_order(given: Given) -> str:
     return str(given("momentum_order") or usual)
 
 
-def local_steps_of(name: str, given: int | None = None) -> int:
+def resolve_local_steps(name: str, given: int | None = None) -> int:
     """Updates between two exchanges of a synchroniser: as given, or what is usual for it.
 
-    >>> local_steps_of("local_sgd"), local_steps_of("d_psgd"), local_steps_of("preduce"), local_steps_of("sgp", 8)
+    >>> resolve_local_steps("local_sgd"), resolve_local_steps("d_psgd"), resolve_local_steps("preduce"), resolve_local_steps("sgp", 8)
     (4, 1, 1, 8)
     """
     return given or (LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1)
 
 
-def of_store(kvstore: str, *, compressed: bool = False) -> str:
+def sync_for_kvstore(kvstore: str, *, compressed: bool = False) -> str:
     """The synchroniser that does what MXNet's kvstore of this name does; it goes by parts of the name, as MXNet.
 
-    >>> of_store("dist_device_sync"), of_store("dist_async"), of_store("device")
+    >>> sync_for_kvstore("dist_device_sync"), sync_for_kvstore("dist_async"), sync_for_kvstore("device")
     ('dist_sync', 'dist_async', 'allreduce')
     """
     if "dist" in kvstore.lower():
@@ -367,7 +367,7 @@ def chosen(given: Given) -> str:
     if switches:
         return "adpsgd" if "adpsgd" in switches else switches[0]
     if kvstore:
-        return of_store(str(kvstore), compressed=given("gc_type") not in (None, "none"))
+        return sync_for_kvstore(str(kvstore), compressed=given("gc_type") not in (None, "none"))
     return next((name for name, each in SYNCHRONISERS.items() if schedule and each.schedule == schedule), ALLREDUCE)
 
 

@@ -11,7 +11,7 @@ from pipeline.core.trace import Span, bubble_fraction, kind, write_chrome_trace
 from pipeline.errors import UserError
 from pipeline.report.plots import draw_timelines
 from pipeline.report.summary import RankReport
-from pipeline.schedules.validator import Seat
+from pipeline.schedules.validator import WorkerId
 from pipeline.timelines.recording import longest_stretch, read_recordings
 from pipeline.timelines.wait_analysis import Cause, Deed, Deeds, as_done, causes_of_waiting, look_back
 from pipeline.timelines.what_if import Decide, gains, planned_bubble, speed
@@ -32,7 +32,7 @@ class RunAccount:
     settings: Mapping[str, Any] | None = None  # as values, if the run has left them
 
     @property
-    def hosts(self) -> Mapping[Seat, str]:
+    def hosts(self) -> Mapping[WorkerId, str]:
         return {(report.pipeline, report.stage): report.host for report in self.reports}
 
     @property
@@ -41,7 +41,7 @@ class RunAccount:
         done = {(seat[0], deed.action.microbatch) for seat, deeds in self.past.items() for deed in deeds}
         return len(done) // len({pipeline for pipeline, _ in self.past})
 
-    def name_of(self, seat: Seat) -> str:
+    def name_of(self, seat: WorkerId) -> str:
         return f"pipeline {seat[0]} stage {seat[1]} on {self.hosts[seat]}"
 
 
@@ -92,7 +92,7 @@ def read_account(folder: Path) -> RunAccount:
 
 def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:
     """The end of a run, with so many forwards in the row that has most of them in that time."""
-    starts: dict[Seat, list[float]] = {}
+    starts: dict[WorkerId, list[float]] = {}
     for span in spans:
         if kind(span.action) == "F":
             starts.setdefault(span[:2], []).append(span.start)
@@ -126,7 +126,7 @@ def _compared(found: Sequence[float | None]) -> str:
     return f"{found[1] / found[0]:>9.2f}x"
 
 
-def _of(seat: Seat, value: Callable[[Sequence[Deed]], float]) -> Callable[[RunAccount], float | None]:
+def _of(seat: WorkerId, value: Callable[[Sequence[Deed]], float]) -> Callable[[RunAccount], float | None]:
     return lambda account: value(account.past[seat]) if seat in account.past else None
 
 

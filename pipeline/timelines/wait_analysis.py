@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from pipeline.core.actions import Action, Op, parse
 from pipeline.core.trace import Span
-from pipeline.schedules.validator import MessageKey, Seat, meeting_of, met, way_of
+from pipeline.schedules.validator import MessageKey, WorkerId, collective_key, message_key, met
 
 MOST = 500  # micro-batches that are looked at; more would tell nothing new
 CHANCE = 0.01  # of all the time
@@ -46,7 +46,7 @@ class Deed(NamedTuple):
     left: float
     until: float
     travel: float = 0.0
-    whom: Seat | None = None
+    whom: WorkerId | None = None
     early: bool = False  # a sum that needed no more of the others than that they had opened it
 
     @property
@@ -63,7 +63,7 @@ class Deed(NamedTuple):
         return max(0.0, self.over - max(self.start, self.left + self.travel))
 
 
-Deeds = Mapping[Seat, Sequence[Deed]]  # what every worker did, in order
+Deeds = Mapping[WorkerId, Sequence[Deed]]  # what every worker did, in order
 
 
 def look_back(spans: Iterable[Span]) -> Deeds:
@@ -71,19 +71,19 @@ def look_back(spans: Iterable[Span]) -> Deeds:
 
     It is made of whole micro-batches, the last `MOST` of them; empty where there are none.
     """
-    done: defaultdict[Seat, list[Span]] = defaultdict(list)
+    done: defaultdict[WorkerId, list[Span]] = defaultdict(list)
     for span in spans:
         done[span[:2]].append(span._replace(action=parse(str(span.action))[0]))
     over = {(seat, one.action): other.start for seat, spans in done.items() for one, other in pairwise(spans)}
     kept = _with_both_ends(_whole(done))
     sent = _sent(kept)
     typical = _typical_travel(kept, sent)
-    met_at: defaultdict[object, list[tuple[float, Seat]]] = defaultdict(list)
+    met_at: defaultdict[object, list[tuple[float, WorkerId]]] = defaultdict(list)
     for seat, span in _all(kept):
         if span.action.op.traits.meets:
-            met_at[meeting_of(seat, span.action)].append((span.start, seat))
+            met_at[collective_key(seat, span.action)].append((span.start, seat))
 
-    def deed(seat: Seat, span: Span) -> Deed:
+    def deed(seat: WorkerId, span: Span) -> Deed:
         _, _, action, start, end = span
         traits, own = action.op.traits, Deed(action, start, end, over.get((seat, action), end), start, start)
         if (seat, action) in sent:
@@ -94,7 +94,7 @@ def look_back(spans: Iterable[Span]) -> Deeds:
             early = action.op is Op.REDUCE
             return own._replace(whom=whom, left=left, travel=travel, until=min(end, left + travel), early=early)
         if traits.meets:
-            last, whom = max(met_at[meeting_of(seat, action)])
+            last, whom = max(met_at[collective_key(seat, action)])
             return own._replace(whom=whom, left=last, until=end)
         return own._replace(until=end) if traits.needs_others else own
 
@@ -109,14 +109,14 @@ def as_done(past: Deeds) -> list[Span]:
 class _Awaited(NamedTuple):
     """What an action waits for that comes by itself: who has sent it last, when, and which way it comes."""
 
-    whom: Seat
+    whom: WorkerId
     left: float
     way: object
 
 
-def _sent(done: Mapping[Seat, Sequence[Span]]) -> dict[tuple[Seat, Action], _Awaited]:
+def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Action], _Awaited]:
     """By who receives it: messages, and sums that are under way since all have opened them."""
-    messages, opened = {}, defaultdict[object, list[tuple[float, Seat]]](list)
+    messages, opened = {}, defaultdict[object, list[tuple[float, WorkerId]]](list)
     for seat, span in _all(done):
         if span.action.op.traits.sends:
             messages[_message(seat, span.action)] = (seat, span.end)
@@ -126,23 +126,23 @@ def _sent(done: Mapping[Seat, Sequence[Span]]) -> dict[tuple[Seat, Action], _Awa
     for seat, span in _all(done):
         action = span.action
         if action.op.traits.receives:
-            found[seat, action] = _Awaited(*messages[_message(seat, action)], way_of(seat, action))
+            found[seat, action] = _Awaited(*messages[_message(seat, action)], message_key(seat, action))
         elif early and action.op is Op.REDUCE:
             left, whom = max(opened[_sum_of(seat, action)])
             found[seat, action] = _Awaited(whom, left, "sums")
     return found
 
 
-def _all(done: Mapping[Seat, Sequence[Span]]) -> Iterable[tuple[Seat, Span]]:
+def _all(done: Mapping[WorkerId, Sequence[Span]]) -> Iterable[tuple[WorkerId, Span]]:
     return ((seat, span) for seat, spans in done.items() for span in spans)
 
 
-def _sum_of(seat: Seat, action: Action) -> object:
+def _sum_of(seat: WorkerId, action: Action) -> object:
     """The meeting in which the gradients of an action's micro-batch are added up."""
-    return meeting_of(seat, action._replace(op=Op.REDUCE, stage=None))
+    return collective_key(seat, action._replace(op=Op.REDUCE, stage=None))
 
 
-def _are_early(done: Mapping[Seat, Sequence[Span]]) -> bool:
+def _are_early(done: Mapping[WorkerId, Sequence[Span]]) -> bool:
     """Whether sums over replicas did not wait for the backwards that they are of, as on emulated devices.
 
     Then they were there, by more than clocks and chance explain, while somebody still computed.
@@ -161,12 +161,12 @@ def _are_early(done: Mapping[Seat, Sequence[Span]]) -> bool:
     return spared_s > CHANCE * (max(there.values()) - min(there.values()))
 
 
-def _message(seat: Seat, action: Action) -> tuple[MessageKey, int]:
+def _message(seat: WorkerId, action: Action) -> tuple[MessageKey, int]:
     """The same for a send and the receive that answers it."""
-    return way_of(seat, action), action.microbatch
+    return message_key(seat, action), action.microbatch
 
 
-def _whole(done: Mapping[Seat, Sequence[Span]]) -> dict[Seat, list[Span]]:
+def _whole(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]]:
     """What belongs to micro-batches that every worker of a pipeline has taken forward and back.
 
     Of every pipeline, if they meet in sums of gradients: they then count alike.
@@ -186,28 +186,28 @@ def _whole(done: Mapping[Seat, Sequence[Span]]) -> dict[Seat, list[Span]]:
     }
 
 
-def _with_both_ends(done: Mapping[Seat, Sequence[Span]]) -> dict[Seat, list[Span]]:
+def _with_both_ends(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]]:
     """Without messages of which one end is missing, and meetings to which somebody did not come."""
     ends: dict[str, set[object]] = {"sends": set(), "receives": set()}
-    came: defaultdict[object, set[Seat]] = defaultdict(set)
+    came: defaultdict[object, set[WorkerId]] = defaultdict(set)
     for seat, span in _all(done):
         traits = span.action.op.traits
         if traits.sends or traits.receives:
             ends["sends" if traits.sends else "receives"].add(_message(seat, span.action))
         elif traits.meets:
-            came[meeting_of(seat, span.action)].add(seat)
+            came[collective_key(seat, span.action)].add(seat)
     both = ends["sends"] & ends["receives"]
 
-    def is_whole(seat: Seat, action: Action) -> bool:
+    def is_whole(seat: WorkerId, action: Action) -> bool:
         if action.op.traits.meets:
-            return came[meeting_of(seat, action)] == set(met(seat, action, done))
+            return came[collective_key(seat, action)] == set(met(seat, action, done))
         return not (action.op.traits.sends or action.op.traits.receives) or _message(seat, action) in both
 
     return {seat: [span for span in spans if is_whole(seat, span.action)] for seat, spans in done.items()}
 
 
 def _typical_travel(
-    done: Mapping[Seat, Sequence[Span]], sent: Mapping[tuple[Seat, Action], _Awaited]
+    done: Mapping[WorkerId, Sequence[Span]], sent: Mapping[tuple[WorkerId, Action], _Awaited]
 ) -> defaultdict[object, float]:
     """Seconds on each way, by those times when somebody was waiting already when it was sent.
 
@@ -226,7 +226,7 @@ def _typical_travel(
 class Cause(NamedTuple):
     """What was waited for: what somebody did, or what is nobody's doing (`whom` is None)."""
 
-    whom: Seat | None
+    whom: WorkerId | None
     what: str
 
 
@@ -234,7 +234,7 @@ def causes_of_waiting(past: Deeds) -> Mapping[Cause, float]:
     """Seconds that all workers together waited, by their cause, the largest first."""
     starts = {seat: [deed.start for deed in deeds] for seat, deeds in past.items()}
 
-    def of_worker(seat: Seat, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
+    def of_worker(seat: WorkerId, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
         """What it did in that time."""
         deeds = past[seat]
         for place in range(max(0, bisect_right(starts[seat], begin) - 1), len(deeds)):
@@ -242,7 +242,7 @@ def causes_of_waiting(past: Deeds) -> Mapping[Cause, float]:
                 return
             yield from of_deed(seat, deeds[place], begin, end, depth)
 
-    def of_deed(seat: Seat, deed: Deed, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
+    def of_deed(seat: WorkerId, deed: Deed, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
         """Of one action, in that time: waiting for somebody, then for what is on its way, then its own work."""
         begin, end = max(begin, deed.start), min(end, deed.over)
         left, until = min(end, deed.left), min(end, deed.until)

@@ -16,7 +16,7 @@ from statistics import fmean, median, quantiles
 
 from pipeline.core.actions import Action, Op
 from pipeline.core.trace import Span, bubble_fraction
-from pipeline.schedules.validator import Seat, simulate
+from pipeline.schedules.validator import WorkerId, simulate
 from pipeline.timelines.wait_analysis import Deed, Deeds
 
 OF_REPLICAS = frozenset(
@@ -33,7 +33,7 @@ class Mend:
     it did. without: operations that fall away. at_once: messages need no time to arrive.
     """
 
-    pace: Mapping[Seat, float] = field(default_factory=dict)
+    pace: Mapping[WorkerId, float] = field(default_factory=dict)
     without: Collection[Op] = ()
     at_once: bool = False
 
@@ -108,7 +108,7 @@ def speed(spans: Sequence[Span]) -> float:
     return total
 
 
-def gains(past: Deeds, hosts: Mapping[Seat, str], decide: Decide | None = None) -> dict[str, float]:
+def gains(past: Deeds, hosts: Mapping[WorkerId, str], decide: Decide | None = None) -> dict[str, float]:
     """What could be mended, in words -> how much faster the job would be (0.09: by 9 %), the largest gain first.
 
     decide: of a job whose replicas mix weights.
@@ -125,7 +125,7 @@ def gains(past: Deeds, hosts: Mapping[Seat, str], decide: Decide | None = None) 
     return dict(sorted(found.items(), key=lambda item: -item[1]))
 
 
-def _mends(past: Deeds, hosts: Mapping[Seat, str]) -> Iterator[tuple[str, Mend]]:
+def _mends(past: Deeds, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Mend]]:
     if any(worker for _, worker in past):
         yield "stages cut evenly", Mend(pace=even_cut(past))
         yield "messages between stages arrive at once", Mend(at_once=True)
@@ -139,7 +139,7 @@ def _mends(past: Deeds, hosts: Mapping[Seat, str]) -> Iterator[tuple[str, Mend]]
         yield "no wait for averages", Mend(without=OF_REPLICAS)
 
 
-def even_cut(past: Deeds) -> dict[Seat, float]:
+def even_cut(past: Deeds) -> dict[WorkerId, float]:
     """The pace at which all workers of a pipeline compute for as long, and as long together as they did."""
     work = _work(past)
     pipelines = {pipeline for pipeline, _ in past}
@@ -147,7 +147,7 @@ def even_cut(past: Deeds) -> dict[Seat, float]:
     return {seat: mean[seat[0]] / work[seat] for seat in past if work[seat]}
 
 
-def as_the_others(past: Deeds, group: Collection[Seat]) -> dict[Seat, float]:
+def as_the_others(past: Deeds, group: Collection[WorkerId]) -> dict[WorkerId, float]:
     """The pace at which these workers are as fast as others with the same stage; without those that are already."""
     work, found = _work(past), {}
     for seat in group:
@@ -157,7 +157,7 @@ def as_the_others(past: Deeds, group: Collection[Seat]) -> dict[Seat, float]:
     return found
 
 
-def _work(past: Deeds) -> dict[Seat, float]:
+def _work(past: Deeds) -> dict[WorkerId, float]:
     """Seconds that each worker computes for a micro-batch; by medians, for a single hiccup is not its pace."""
 
     def of(deeds: Sequence[Deed]) -> float:

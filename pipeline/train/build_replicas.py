@@ -36,7 +36,7 @@ from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optim.state import state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync import Synchroniser, make_synchroniser
-from pipeline.sync.factory import momentum_comes_first
+from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
 from pipeline.sync.protocol import begin_anew, pushes_early
 from pipeline.train.plan import RunPlan, Task, data_plan, own_shares, samples_read
@@ -116,7 +116,7 @@ def make_companions(
             uneven=uneven,
         )
     assert isinstance(collectives, FixedCollectives)
-    return Companions(FixedReplicas(collectives, stage, batches, segments, late=stage.late_gradients))
+    return Companions(FixedReplicas(collectives, stage, batches, segments, late=stage.late_gradient_names))
 
 
 def _elastic(
@@ -201,7 +201,7 @@ def _make_reducer(
         uneven=uneven,
         ends_epoch=lambda step: plan.calendar.ends_epoch(plan.calendar.batch_after(step)),
     )
-    if momentum_comes_first(plan.settings):
+    if momentum_before_compression(plan.settings):
         return cast(Reducer, DecayFirstReducer(make(), stage, weight_decay=plan.settings.weight_decay))
     if not sync.sends_early:
         return make()
@@ -213,7 +213,7 @@ def _make_reducer(
 
 def _early(stage: Stage, vector: StageVector, background: Background) -> MakeEarly:
     return lambda send: EarlyGradients(
-        stage.weights, vector, late=stage.late_gradients, send=send, background=background
+        stage.weights, vector, late=stage.late_gradient_names, send=send, background=background
     )
 
 

@@ -28,7 +28,7 @@ from pipeline.replicas.carrier import mixes_on_device
 from pipeline.report.writers import ScalarWriter
 from pipeline.schedules.checks import staleness_warning
 from pipeline.schedules.orders import Schedule, schedule_of
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.validator import validate
 from pipeline.settings import Settings
 from pipeline.stage.build import ties_of
@@ -102,7 +102,7 @@ class RunPlan:
     settings: Settings
     counts: tuple[int, ...]  # blocks per stage of the model
     schedule: Schedule
-    shape: Shape
+    shape: PipelineSpec
     calendar: Calendar
     ties: tuple[Tie, ...]
     pipelines: int
@@ -178,7 +178,7 @@ def plan_run(
     )
 
 
-def _prove(schedule: Schedule, shape: Shape, calendar: Calendar) -> None:
+def _prove(schedule: Schedule, shape: PipelineSpec, calendar: Calendar) -> None:
     validate(schedule, shape, (calendar.total_batches - calendar.start) * shape.microbatches)
 
 
@@ -239,11 +239,11 @@ def _shape(
     ties: tuple[Tie, ...],
     pipelines: int,
     elastic: bool,
-) -> Shape:
+) -> PipelineSpec:
     """What the programs of this run are made for."""
     sync = make_synchroniser(settings)
     acts_on = sync.acts_on if elastic else frozenset({"gradients"})
-    return Shape(
+    return PipelineSpec(
         stages=len(counts),
         stages_per_worker=settings.num_stages_per_worker,
         microbatches=settings.num_microbatches,

@@ -28,7 +28,7 @@ from torch import Tensor
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.executor import Executor
 from pipeline.stage.optim.loss_scaler import LossScaler
-from pipeline.stage.optim.state import room_for, state_keys
+from pipeline.stage.optim.state import allocate_state, state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync.protocol import Synchroniser
 from pipeline.train.lr.plateau import Plateau
@@ -74,14 +74,14 @@ class Told(NamedTuple):
 
     taken: tuple[str, ...]
     left_out: tuple[str, ...]
-    begun_anew: tuple[str, ...]
+    refill_zero_columns: tuple[str, ...]
 
     def __str__(self) -> str:
         """
         >>> str(Told(("weights",), ("loss scale",), ()))
         'with weights; left out: loss scale'
         """
-        rest = {"left out": self.left_out, "begun anew": self.begun_anew}
+        rest = {"left out": self.left_out, "begun anew": self.refill_zero_columns}
         parts = [
             f"with {', '.join(self.taken)}",
             *(f"{what}: {', '.join(names)}" for what, names in rest.items() if names),
@@ -215,7 +215,7 @@ class OptimizerState:
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
             if self.takes(kind_of(name)) and parameter in parameters:
                 leaf, group = self._stage.leaf_and_group(parameters[parameter])
-                memory[name] = room_for(key, shape, leaf, group)
+                memory[name] = allocate_state(key, shape, leaf, group)
         return memory
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:

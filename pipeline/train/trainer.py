@@ -39,8 +39,8 @@ from pipeline.report.summary import RankReport, peak_memory_bytes
 from pipeline.report.training_log import InStep, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.stage.build import make_stage
-from pipeline.stage.cuda_timer import GpuClock, cuda_clock
-from pipeline.stage.executor import Executor, Hooks, look_ahead_of
+from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
+from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.build_replicas import make_companions, tickets_of
 from pipeline.train.checkpointing.manager import Archive
@@ -151,11 +151,11 @@ class Trainer:
         """Whether the run that it goes on with was over already."""
         return self.calendar.start >= self.calendar.total_batches
 
-    def _make_clock(self) -> GpuClock | None:
+    def _make_clock(self) -> CudaTimer | None:
         """On a GPU its own clock; elsewhere the host's will do."""
         if self.world.device.type != "cuda":
             return None
-        return cuda_clock(self.world.device, record=self.recorder.record, end_step=self.recorder.end_step)
+        return make_cuda_timer(self.world.device, record=self.recorder.record, end_step=self.recorder.end_step)
 
     def _make_executor(self) -> Executor:
         pace = self.task.pace
@@ -180,7 +180,7 @@ class Trainer:
             guard=self.guard,
             ties=self.plan.ties,
             wrap=partial(_slowed_down, device=device, straggler=straggler),
-            look_ahead=look_ahead_of(self.stages),
+            look_ahead=look_ahead_for(self.stages),
             clock=self.clock,
         )
 
@@ -204,7 +204,7 @@ class Trainer:
             optimizer_of(settings),
             seed=settings.seed,
             criterion=self.task.criterion,
-            in_flight=schedules.most_in_flight(self.plan.schedule, shape, self.position),
+            in_flight=schedules.max_in_flight(self.plan.schedule, shape, self.position),
             stages_per_worker=shape.stages_per_worker,
             device=self.world.device,
             options=options,
@@ -268,7 +268,7 @@ class Trainer:
         started = self._began = perf_counter()
         self.work, self._counted = work, work.first
         self.pulse.begin(self.samples)
-        self._shape = self.plan.shape.going_on(work.first, mixed=self.replicas.mixer.step)
+        self._shape = self.plan.shape.for_segment(work.first, mixed=self.replicas.mixer.step)
         if work.samples is not self._read:
             self._supply_data(work)
         self.executor.run(schedules.program(self.plan.schedule, self._shape, self.position, work))

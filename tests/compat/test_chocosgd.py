@@ -21,7 +21,7 @@ from pipeline.errors import UserError
 from pipeline.placement import load_placement
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
-from pipeline.sync.comm_ops import Exchange, Standing
+from pipeline.sync.comm_ops import Exchange, ReplicaContext
 from pipeline.sync.registry import LOCAL
 from pipeline.train.lr.schedules import make_learning_rate
 from tests.conftest import thorough
@@ -366,7 +366,7 @@ def test_the_warm_up_of_dgc_drops_what_it_is_told_to() -> None:
     for step, sent in ((100, 500), (101, 125), (201, 10)):
         talk = sync.combine(torch.arange(1000.0), step, Group(0, (0, 1)))
         next(talk)
-        request = talk.send(Standing(0, 0, (0, 1)))
+        request = talk.send(ReplicaContext(0, 0, (0, 1)))
         assert isinstance(request, Exchange) and request.payloads[1][0].numel() == sent
 
 

@@ -18,8 +18,8 @@ from pipeline.models import make_model
 from pipeline.models.criterion import Classification
 from pipeline.models.profiler import profile_blocks
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.schedules.program import most_in_flight, program
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.stage.memory_estimate import memory_of
@@ -52,7 +52,7 @@ def main() -> None:
     torch.set_num_threads(1)
     model, batch, counts = make_model(asked["model"], **asked["options"]), asked["batch"], asked["counts"]
     schedule, worker = SCHEDULES[asked["schedule"]], asked["worker"]
-    shape = Shape(stages=len(counts), microbatches=asked["microbatches"])
+    shape = PipelineSpec(stages=len(counts), microbatches=asked["microbatches"])
     criterion = Classification()
     labels = (torch.zeros(batch, dtype=torch.long),)
 
@@ -78,7 +78,7 @@ def main() -> None:
     before = status("VmRSS")
     stage = make_stage(
         model, counts, worker, make_optimizer("sgd", learning_rate=0.1), seed=0, criterion=criterion,
-        in_flight=most_in_flight(schedule, shape, worker),
+        in_flight=max_in_flight(schedule, shape, worker),
     )  # fmt: skip
     hooks = Hooks(inputs=lambda _: model.sample(batch), targets=lambda _: (labels, criterion.count(labels)))
     executor = Executor(stage, transport, position=worker, shape=shape, hooks=hooks)

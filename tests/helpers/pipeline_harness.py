@@ -17,8 +17,8 @@ from pipeline.models.criterion import Classification, Criterion
 from pipeline.models.layered import LayeredModel, build_blocks, tie
 from pipeline.models.mlp import mlp
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.schedules.program import most_in_flight, program, updates_of
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.program import max_in_flight, program, updates_of
 from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.executor import Executor, Hooks, Reducer
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -90,7 +90,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
     """Trains what worker `position` holds of `job`; returns its executor and its final state."""
     with GENERATOR_LOCK:
         ties = ties_of(job.model, job.counts, stages_per_worker=job.stages_per_worker)
-    shape = Shape(
+    shape = PipelineSpec(
         stages=len(job.counts),
         stages_per_worker=job.stages_per_worker,
         microbatches=job.microbatches,
@@ -104,7 +104,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
     stage = make_stage(
         job.model, job.counts, position, OPTIMIZERS[job.optimizer],
         seed=job.seed, criterion=job.criterion, options=job.options, stages_per_worker=job.stages_per_worker,
-        in_flight=most_in_flight(schedule, shape, position),
+        in_flight=max_in_flight(schedule, shape, position),
     )  # fmt: skip
     hooks = Hooks(
         inputs=lambda m: job.batch(m)[0],
@@ -199,7 +199,7 @@ class Unsplit:
         return self.state()
 
     def _versions(self, stage: int) -> list[int]:
-        shape = Shape(stages=len(self.job.counts))
+        shape = PipelineSpec(stages=len(self.job.counts))
         updates, result = 0, []
         for action in updates_of(SCHEDULES[self.job.schedule], shape, stage, range(self.job.count)):
             if action.op.value == "U":

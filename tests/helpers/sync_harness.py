@@ -19,7 +19,7 @@ from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw, shuffled
 from pipeline.errors import GroupBroken
 from pipeline.sync import Synchroniser
-from pipeline.sync.comm_ops import Average, Broadcast, Dialogue, Exchange, Locate, Request, Standing
+from pipeline.sync.comm_ops import Average, Broadcast, CommGenerator, Exchange, Locate, ReplicaContext, Request
 
 Grouping = Callable[[Sequence[int], int], "list[tuple[int, ...]]"]
 
@@ -93,7 +93,7 @@ class Replicas:
         self._carry_out({p: syncs[p].settle(x, group) for p, x in self.models.items()}, settled.__setitem__)
         return [settled[pipeline] for pipeline in self.models]
 
-    def _carry_out(self, talks: Mapping[int, Dialogue[Tensor]], end: Callable[[int, Tensor], None]) -> None:
+    def _carry_out(self, talks: Mapping[int, CommGenerator[Tensor]], end: Callable[[int, Tensor], None]) -> None:
         """All these dialogues to their ends, which are told."""
         asked: dict[int, Request] = {}
 
@@ -118,7 +118,7 @@ class Replicas:
         """The answers that can be given now: to swaps and the like one at a time, to the rest once all have asked."""
         for pipeline, request in asked.items():
             if isinstance(request, Locate):
-                return {pipeline: ("send", Standing(0, pipeline, tuple(self.models)))}
+                return {pipeline: ("send", ReplicaContext(0, pipeline, tuple(self.models)))}
             if isinstance(request, Exchange) and request.number is None:
                 return {pipeline: self._exchange(request)}
         return {p: self._collective(p, asked) for p in asked}

@@ -16,7 +16,7 @@ from bench.fault_injection import longest_pause
 from pipeline.core.peers import server
 from pipeline.simulation.events.fake_weights import FewNumbers
 from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import HEARTBEAT_S, agreed, tiny_job
@@ -59,7 +59,7 @@ class Rounded(FewNumbers):
 def run(*fates: Fate, numbers: Any = Counts, seed: int = 0, **more: Any) -> JobRun:
     values = {"pipelines": 3, "samples": 60, "batch_size": 2, "epochs": 1, "delay_s": 0.002, **more}
     job = VirtualJob(
-        sync=lambda: HetPipe(ServedWeights(slice_bytes=128), mean=False),
+        sync=lambda: HetPipe(ParameterServerClient(slice_bytes=128), mean=False),
         numbers=numbers,
         servers=SERVERS,
         server_replicas=2,

@@ -18,7 +18,7 @@ from pipeline.core.registry import meant
 from pipeline.errors import UserError
 from pipeline.models.registry import find_model
 from pipeline.settings import Settings
-from pipeline.sync.registry import SERVED, of_store
+from pipeline.sync.registry import SERVED, sync_for_kvstore
 
 NETWORKS: Mapping[str, str] = MappingProxyType(  # theirs -> ours, where D stands for the number of layers
     {
@@ -241,7 +241,7 @@ def _on_gpus(asked: MxAsked, gpus: int) -> bool:
 
 
 def _synchroniser(asked: MxAsked) -> str:
-    return of_store(asked["kv_store"], compressed=asked["gc_type"] != "none")
+    return sync_for_kvstore(asked["kv_store"], compressed=asked["gc_type"] != "none")
 
 
 def needs_servers(asked: MxAsked) -> bool:

@@ -28,7 +28,7 @@ from pipeline.data.epochs import Calendar, Segments
 from pipeline.data.sampler import Plan
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.placement import Place
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.fake_weights import FewNumbers
@@ -93,9 +93,9 @@ class VirtualJob:
     seed: int = 0
     timeout_s: float = 60.0
 
-    def shape(self, **more: Any) -> Shape:
+    def shape(self, **more: Any) -> PipelineSpec:
         """What its programs are made for, but for what the synchroniser says."""
-        return Shape(
+        return PipelineSpec(
             stages=self.stages * self.stages_per_worker,
             stages_per_worker=self.stages_per_worker,
             microbatches=self.microbatches,

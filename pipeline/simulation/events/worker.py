@@ -34,14 +34,14 @@ from pipeline.replicas.parameter_server.recovery import Returns
 from pipeline.replicas.reducer import DialogueReducer
 from pipeline.report.event_log import Diary
 from pipeline.schedules.orders import Program, schedule_of
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.fake_weights import FewNumbers
 from pipeline.simulation.events.nccl import VirtualPair
 from pipeline.simulation.events.ordered_transport import CheckedMixer, OrderedPipeEnd
 from pipeline.simulation.events.transport import Pipe, PipeEnd
-from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_of
+from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_for
 from pipeline.sync.protocol import Synchroniser, begin_anew, pushes_early
 
 if TYPE_CHECKING:
@@ -283,7 +283,7 @@ class VirtualWorker:
             now=self.run.engine.time,
         )
 
-    def _make_executor(self, shape: Shape) -> None:
+    def _make_executor(self, shape: PipelineSpec) -> None:
         self.shape = shape
         self.executor = self.executor_class(
             self.numbers,  # type: ignore[arg-type]
@@ -294,7 +294,7 @@ class VirtualWorker:
             reducer=self.replicas.reducer,
             mixer=self.mixer,
             wrap=self._timed,
-            look_ahead=look_ahead_of(self.job.stages),
+            look_ahead=look_ahead_for(self.job.stages),
         )
 
     def _timed(self, handlers: Handlers) -> Handlers:
@@ -309,10 +309,10 @@ class VirtualWorker:
     def execute(self, work: Work) -> None:
         self.position = f"in segment {self.replicas.segment}"
         self.work, self.counted = work, work.first
-        self.executor.run(self._program(self.shape.going_on(work.first, mixed=self.mixer.step), work))
+        self.executor.run(self._program(self.shape.for_segment(work.first, mixed=self.mixer.step), work))
         self.position = f"at the end of segment {self.replicas.segment}"
 
-    def _program(self, shape: Shape, feed: Iterable[int]) -> Program:
+    def _program(self, shape: PipelineSpec, feed: Iterable[int]) -> Program:
         return program(schedule_of(self.job.schedule), shape, self.place.stage, feed)
 
     def _updated(self, microbatch: int) -> None:

@@ -25,10 +25,10 @@ from torch import Tensor
 from pipeline.coordination.state.wave_clock import WaveClock
 from pipeline.core.actions import Action, Op
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
-from pipeline.sync.comm_ops import Dialogue, Locate, ReadClock, Standing, WaveDone
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.comm_ops import CommGenerator, Locate, ReadClock, ReplicaContext, WaveDone
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe, Waves
 from pipeline.sync.timing import Timing
 
@@ -99,24 +99,24 @@ def _get_on(workers: dict[tuple[int, int], Iterator[bool]], job: UnevenPipelines
     return sorted(waiting)
 
 
-class _Sum(ServedWeights):
+class _Sum(ParameterServerClient):
     """One stage's weights on a server to which no wire leads; number q counts the updates of pipeline q."""
 
     def __init__(self, pipelines: int) -> None:
         super().__init__()
         self.x = torch.zeros(pipelines, dtype=torch.float64)
 
-    def start(self, x: Tensor) -> Dialogue[Tensor]:
+    def start(self, x: Tensor) -> CommGenerator[Tensor]:
         return self.x
         yield
 
-    def read(self, like: Tensor) -> Dialogue[Tensor]:
+    def read(self, like: Tensor) -> CommGenerator[Tensor]:
         return self.x
         yield
 
     def add(
         self, delta: Tensor, *, factor: float, unit: float = 1.0, reply: bool = True, update: int = 0
-    ) -> Dialogue[Tensor]:
+    ) -> CommGenerator[Tensor]:
         self.x = self.x + factor * delta
         return self.x
         yield
@@ -124,7 +124,7 @@ class _Sum(ServedWeights):
 
 @lru_cache
 def _actions(stages: int, stage: int, count: int) -> tuple[Action, ...]:
-    return tuple(program(SCHEDULES["hetpipe"], Shape(stages=stages, mixing=1, paced=True), stage, range(count)))
+    return tuple(program(SCHEDULES["hetpipe"], PipelineSpec(stages=stages, mixing=1, paced=True), stage, range(count)))
 
 
 class _Contents:
@@ -164,7 +164,7 @@ class _Course:
         """Gets on until others may notice it, which is true, or it has to wait for them."""
         waves, server, timing = self._job.waves, self.servers[stage], self._job.timing
         sync = self._make(server, length=waves.length, staleness=waves.staleness, mean=False, timing=timing)
-        standing = Standing(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
+        standing = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
         weights, step = _Contents(server.x, sync), 0
         sync.begin(server.x, standing=standing)
         for op, microbatch, _ in _actions(waves.stages, stage, self._job.counts[pipeline]):
@@ -194,7 +194,7 @@ class _Course:
         yield from self._talk(sync.wind_up(weights.x, step), standing)
         self._clock.drained(pipeline, stage)
 
-    def _talk(self, dialogue: Dialogue[Tensor], standing: Standing) -> Generator[bool, None, Tensor]:
+    def _talk(self, dialogue: CommGenerator[Tensor], standing: ReplicaContext) -> Generator[bool, None, Tensor]:
         answer: object = None
         while True:
             try:

@@ -47,12 +47,12 @@ from pipeline.sync.gradient.dgc import Dgc
 from pipeline.sync.gradient.ef_sgd import EfSgd
 from pipeline.sync.gradient.powersgd import PowerSgd
 from pipeline.sync.gradient.signum import Signum
-from pipeline.sync.hierarchical import in_teams
+from pipeline.sync.hierarchical import make_hierarchical
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import Synchroniser
@@ -68,9 +68,9 @@ SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
     "local-sgd": lambda: LocalSgd(LocalSteps(local_steps=3)),
     "local-sgd by hosts": lambda: LocalSgd(LocalSteps(local_steps=4, host_steps=2, initial_steps=3)),
     "diloco": lambda: LocalSgd(LocalSteps(local_steps=2), Outer(DiLoCo())),
-    "hetpipe": lambda: HetPipe(ServedWeights(), checks=True),
-    "hetpipe, D = 0": lambda: HetPipe(ServedWeights(), staleness=0),
-    "hetpipe, D = 4, overlapped": lambda: HetPipe(ServedWeights(), staleness=4, length=3, timing="background"),
+    "hetpipe": lambda: HetPipe(ParameterServerClient(), checks=True),
+    "hetpipe, D = 0": lambda: HetPipe(ParameterServerClient(), staleness=0),
+    "hetpipe, D = 4, overlapped": lambda: HetPipe(ParameterServerClient(), staleness=4, length=3, timing="background"),
 }
 GOSSIPS: Mapping[str, Callable[[], Synchroniser]] = {
     "d-psgd": lambda: DPsgd(read_topology("base-k")),
@@ -87,7 +87,7 @@ OF_GRADIENTS: Mapping[str, Callable[[], Synchroniser]] = {
     "signum": Signum,
     "powersgd": lambda: PowerSgd(LowRank(1)),
     "dgc": lambda: Dgc(TopK(0.5), momentum=0.9, warm_up=5),
-    "dist-sync": lambda: DistSync(ServedWeights()),
+    "dist-sync": lambda: DistSync(ParameterServerClient()),
 }
 EVERY_SYNC = {**SYNCS, **GOSSIPS, **OF_GRADIENTS}
 IN_TEAMS = ("local-sgd", *GOSSIPS, *(name for name in OF_GRADIENTS if name != "dist-sync"))
@@ -105,7 +105,7 @@ class NamedSync:
     team: int
 
     def __call__(self) -> Synchroniser:
-        return in_teams(EVERY_SYNC[self.name](), self.team, name=self.name)
+        return make_hierarchical(EVERY_SYNC[self.name](), self.team, name=self.name)
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import Any
 
 from pipeline.core.actions import Op
 from pipeline.models.profile_file import SharedCores
-from pipeline.schedules.pipeline_spec import Shape, TieLink
+from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.job import VirtualJob
 from pipeline.simulation.perf.network import LinkPace
 
@@ -52,5 +52,5 @@ class TimedJob(VirtualJob):
     alike: bool = False
     timeout_s: float = FOR_EVER_S
 
-    def shape(self, **more: Any) -> Shape:
+    def shape(self, **more: Any) -> PipelineSpec:
         return super().shape(ties=tuple(self.link_bytes), **more)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Average, Dialogue, Exchange, Join, Locate, Request
+from pipeline.sync.comm_ops import Average, CommGenerator, Exchange, Join, Locate, Request
 from pipeline.sync.protocol import Synchroniser
 
 
@@ -36,13 +36,15 @@ class Alike:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         return self._once("mix", self._sync.mix(x, step, group, learning_rate=learning_rate), x, group)
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         return self._once("combine", self._sync.combine(gradient, step, group), gradient, group)
 
-    def _once(self, what: str, dialogue: Dialogue[Tensor], x: Tensor, group: Group | None) -> Dialogue[Tensor]:
+    def _once(
+        self, what: str, dialogue: CommGenerator[Tensor], x: Tensor, group: Group | None
+    ) -> CommGenerator[Tensor]:
         if group is None:
             return (yield from dialogue)
         talk, answers, alike = Talk(self._stage, group.round, what), 0, True

@@ -14,7 +14,7 @@ from functools import partial
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.placement import Place
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.coordinator import PassThroughSerializer, VirtualClient
 from pipeline.simulation.events.engine import Machine
 from pipeline.simulation.events.job import Fate, JobRun, Watched
@@ -47,7 +47,7 @@ class TimedRun(JobRun):
         self._left, self._training = job.stages * job.pipelines, False
         sync = job.sync()
         self.gossips = isinstance(sync, Gossip)  # whoever has all for neighbours may be the only one
-        self.programs: dict[tuple[int, int, Shape], SharedProgram] = {}  # of workers who do the same
+        self.programs: dict[tuple[int, int, PipelineSpec], SharedProgram] = {}  # of workers who do the same
         self.said: dict[Talk, int] = {}  # of dialogues that are the same for all members of a group
         if job.hetero.leaving:
             self.client_class = VirtualClient

@@ -29,8 +29,8 @@ from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.placement import Place
 from pipeline.replicas.sync_driver import MixStats
 from pipeline.schedules.orders import Program, schedule_of
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.schedules.program import worth_recomputing
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.program import recomputed_stages
 from pipeline.simulation.events.fake_weights import FewNumbers
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker
@@ -38,8 +38,8 @@ from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.memoized_sync import Alike
 from pipeline.simulation.perf.program_cache import SharedProgram
 from pipeline.simulation.perf.transport import TimedPipe
-from pipeline.stage.buffers import mail_of
-from pipeline.stage.executor import Executor, look_ahead_of
+from pipeline.stage.buffers import make_buffers
+from pipeline.stage.executor import Executor, look_ahead_for
 from pipeline.sync.protocol import Part, Synchroniser
 
 if TYPE_CHECKING:
@@ -233,7 +233,7 @@ class TimedWorker(VirtualWorker):
     def _messages(self) -> Handlers:
         """Of activations and their gradients."""
         me, found = self.place.stage, defaultdict[Op, dict[int | None, Act]](dict)
-        for name, mail in mail_of(me, self.shape).items():
+        for name, mail in make_buffers(me, self.shape).items():
             for op, (other, channel, _) in mail.ways.items():
                 edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
                 found[op][name] = edge.put if op.traits.sends else edge.take
@@ -244,7 +244,7 @@ class TimedWorker(VirtualWorker):
         job, worker = self.job, self.place.stage
         stages = job.of_places.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
         found = {op: [_in_turn(stage[op]) for stage in stages] for op in SLOWED}
-        for again in worth_recomputing(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
+        for again in recomputed_stages(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
             found[Op.BACKWARD][again] = _together([stages[again][Op.FORWARD], stages[again][Op.BACKWARD]])
         updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
         cores = job.cores.get(self.place.host)
@@ -263,12 +263,12 @@ class TimedWorker(VirtualWorker):
         """That it sends in the all-reduce of an update."""
         return 0.0
 
-    def _program(self, shape: Shape, feed: Iterable[int]) -> Program:
+    def _program(self, shape: PipelineSpec, feed: Iterable[int]) -> Program:
         programs, first = self.run.programs, self.work.first * self.job.microbatches
         key = (self.place.stage, first, shape)
         if key not in programs:
             programs[key] = SharedProgram(partial(super()._program, shape), first)
-        return programs[key].play(feed, ahead=look_ahead_of(self.job.stages))
+        return programs[key].play(feed, ahead=look_ahead_for(self.job.stages))
 
     def execute(self, work: Work) -> None:
         self.began = self.began or self._engine.now

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 
-class OptimizerRule(torch.optim.Optimizer):
+class ForeachOptimizer(torch.optim.Optimizer):
     """Moves all parameters that have a gradient; what it remembers of them begins at zero."""
 
     @torch.no_grad()

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 
-class KeptGradients(torch.optim.Optimizer):
+class GradientStash(torch.optim.Optimizer):
     """`step` changes no weight; the gradients then lie in flat buffers as the weights do in theirs, one per dtype.
 
     Attributes:

@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.stage.optim.base import OptimizerRule
+from pipeline.stage.optim.base import ForeachOptimizer
 from pipeline.stage.optim.lars import lengths
 
 
-class Lamb(OptimizerRule):
+class Lamb(ForeachOptimizer):
     """The rule above. Norms and biases without decay move at rate eta, as in the authors' code."""
 
     def __init__(

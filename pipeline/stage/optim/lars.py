@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.stage.optim.base import OptimizerRule
+from pipeline.stage.optim.base import ForeachOptimizer
 
 PHI, EPS = 0.001, 1e-9
 VELOCITY = "velocity"  # m; it has the rate in it, so it is no momentum_buffer of plain SGD
@@ -40,7 +40,7 @@ def lbsgd_rates(weights: list[Tensor], gradients: list[Tensor], decay: float) ->
     return list((w / (g + decay * w + 1e-18)).sqrt().clamp(0.01, 100))
 
 
-class Lars(OptimizerRule):
+class Lars(ForeachOptimizer):
     """The rule above; `rates` decides which of the two."""
 
     def __init__(

@@ -11,12 +11,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.stage.optim.base import OptimizerRule
+from pipeline.stage.optim.base import ForeachOptimizer
 
 SQUARES, MOMENTUM = "sum", "momentum_buffer"
 
 
-class Adagrad(OptimizerRule):
+class Adagrad(ForeachOptimizer):
     """The first rule above."""
 
     def __init__(self, params: Any, *, lr: float, eps: float = 1e-7, weight_decay: float = 0.0) -> None:
@@ -32,7 +32,7 @@ class Adagrad(OptimizerRule):
         torch._foreach_sub_(weights, moves, alpha=group["lr"])
 
 
-class SignMomentum(OptimizerRule):
+class SignMomentum(ForeachOptimizer):
     """The second one."""
 
     def __init__(self, params: Any, *, lr: float, momentum: float = 0.9, weight_decay: float = 0.0) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.stage.optim.gradient_stash import KeptGradients
+from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.lamb import Lamb
 from pipeline.stage.optim.lars import VELOCITY, Lars
 from pipeline.stage.optim.mxnet import MOMENTUM, SQUARES, Adagrad, SignMomentum
@@ -56,7 +56,7 @@ def fill_missing(states: Sequence[tuple[Tensor, OptimizerDict]]) -> None:
 
 def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:
     """The names of the tensors that this optimiser keeps per parameter; None where nobody knows."""
-    if isinstance(optimizer, KeptGradients):
+    if isinstance(optimizer, GradientStash):
         return frozenset()
     if isinstance(optimizer, torch.optim.SGD):
         return frozenset({"momentum_buffer"} if optimizer.defaults["momentum"] else ())
@@ -77,7 +77,7 @@ def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:
     return None
 
 
-def room_for(key: str, shape: torch.Size, parameter: Tensor, group: Mapping[str, Any]) -> Tensor:
+def allocate_state(key: str, shape: torch.Size, parameter: Tensor, group: Mapping[str, Any]) -> Tensor:
     """Memory for a value of a parameter's state, where torch's own `load_state_dict` would put it.
 
     A step count is float32 and lies beside its parameter where a fused or capturable rule reads it, on the CPU

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.per_parameter import ByParameter, of_part, put_back
+from pipeline.sync.compression.per_parameter import PerParameterCodec, part_view, write_back
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import Part
 
@@ -52,7 +52,7 @@ class ErrorFeedback:
 
 
 @dataclass(frozen=True)
-class SentDifferences:
+class Ef21Feedback:
     """EF21. Memory: h, (n,), and the compressor's. Receivers add up what `decode` gives them; the sum is their h."""
 
     compressor: Compressor
@@ -72,8 +72,8 @@ class SentDifferences:
         return self.compressor.decode(payload, like)
 
 
-class WithFeedback(ByParameter):
-    """`ByParameter` that adds what it left out of every part to the next x, if its compressor is biased (EF14).
+class ErrorFeedbackCodec(PerParameterCodec):
+    """`PerParameterCodec` that adds what it left out of every part to the next x, if its compressor is biased (EF14).
 
     Args:
         error: (n,): what was left out before this began, if anything.
@@ -94,7 +94,7 @@ class WithFeedback(ByParameter):
         self._nothing = partial(torch.zeros, x.shape, dtype=x.dtype, device=x.device)
         if self._biased and error is not None:
             for part, (own, *_) in zip(self.parts, self.memories, strict=True):
-                own.copy_(of_part(error, part))
+                own.copy_(part_view(error, part))
 
     def error(self) -> Tensor | None:
         """What was left out so far, (n,), in new memory; None of a compressor that needs no feedback."""
@@ -102,7 +102,7 @@ class WithFeedback(ByParameter):
             return None
         error = self._nothing()
         for part, (own, *_) in zip(self.parts, self.memories, strict=True):
-            put_back(error, part, of_part(error, part).copy_(own))
+            write_back(error, part, part_view(error, part).copy_(own))
         return error
 
 

@@ -15,10 +15,10 @@ from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import filled
-from pipeline.sync.compression.ops.chunking import largest_in, piece_size, pieces
-from pipeline.sync.compression.ops.dispatch import loops_for
+from pipeline.sync.compression.ops.chunking import chunk_size, max_abs_along, pieces
+from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.ops.rng import noise, rounded
-from pipeline.sync.compression.ops.stochastic_rounding import unit_of
+from pipeline.sync.compression.ops.stochastic_rounding import quantisation_step
 from pipeline.sync.compression.protocol import Drawing, Memoryless
 
 BLOCK, MOST = 256, 127
@@ -28,7 +28,7 @@ class Int8(Memoryless):
     """To the nearest. Payload: (n,) int8; u of the blocks, float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        if loops := loops_for(x):
+        if loops := numba_kernels_for(x):
             levels, units = _empty_payload(x)
             loops.nearest_levels(x.numpy(), BLOCK, MOST, levels.numpy(), units.numpy())
             return (levels, units), memory
@@ -58,7 +58,7 @@ def _encode(x: Tensor, chance: Iterable[Tensor | None]) -> Payload:
     levels, units = _empty_payload(x)
     for piece, level, unit, drawn in zip(pieces(x), pieces(levels), _units_of(units, x), chance, strict=False):
         blocks = _blocks(piece)
-        unit.copy_(unit_of(largest_in(blocks, 1), MOST))
+        unit.copy_(quantisation_step(max_abs_along(blocks, 1), MOST))
         scaled = (blocks * unit.reciprocal()[:, None]).view(-1)[: piece.numel()]
         level.copy_(scaled.round_() if drawn is None else rounded(scaled, drawn).clamp_(-MOST, MOST))
     return levels, units
@@ -71,4 +71,4 @@ def _blocks(piece: Tensor) -> Tensor:
 
 def _units_of(units: Tensor, x: Tensor) -> tuple[Tensor, ...]:
     """Those of the blocks of each of x's pieces."""
-    return torch.split(units, piece_size(x) // BLOCK)
+    return torch.split(units, chunk_size(x) // BLOCK)

@@ -21,7 +21,7 @@ from pipeline.sync.protocol import Part
 MOST = 1 << 19  # numbers
 
 
-class ByParameter:
+class PerParameterCodec:
     """Compresses flat vectors of one layout, (n,), and keeps the compressor's memory of each parameter.
 
     Args:
@@ -46,9 +46,9 @@ class ByParameter:
         self.parts = tuple(parts) or (Part("x", x.shape, 0),)
         self._named = tuple(named) or self.parts
         self.memories = [
-            compressor.init(of_part(x, part).view(part.shape), draw(seed, at)) for at, part in enumerate(self.parts)
+            compressor.init(part_view(x, part).view(part.shape), draw(seed, at)) for at, part in enumerate(self.parts)
         ]
-        trial = [compressor.encode(torch.zeros_like(of_part(x, p)), m)[0] for p, m in self._with_memories()]
+        trial = [compressor.encode(torch.zeros_like(part_view(x, p)), m)[0] for p, m in self._with_memories()]
         self._shapes = [tuple(tensor.shape for tensor in payload) for payload in trial]
 
     def _with_memories(self) -> list[tuple[Part, Payload]]:
@@ -62,7 +62,7 @@ class ByParameter:
         """
         sums, made = [], []
         for part, memory in self._with_memories():
-            own = of_part(x, part)
+            own = part_view(x, part)
             sums.append(own.sum())  # here, where it fetches what is worked on next
             made.append(self._compressor.encode(own, memory))
         if not isfinite(torch.stack(sums).sum()):  # if it is, all are; the sum of large ones may not be
@@ -77,9 +77,9 @@ class ByParameter:
     def add(self, payload: Payload, x: Tensor) -> Tensor:
         """x + C(...), in x's memory: new memory for a whole vector costs more than all that is done here."""
         for part, own in zip(self.parts, self.cut(payload), strict=True):
-            place = of_part(x, part)
+            place = part_view(x, part)
             place += self._compressor.decode(own, place)
-            put_back(x, part, place)
+            write_back(x, part, place)
         return x
 
     def cut(self, payload: Payload) -> list[Payload]:
@@ -91,7 +91,7 @@ class ByParameter:
         return list(zip(*columns, strict=True))
 
 
-class SeveralParts(Part):
+class ParameterBucket(Part):
     """A bucket: the numbers of its members end to end, without what lies between them."""
 
     members: tuple[Part, ...]
@@ -135,7 +135,7 @@ def _bucket(members: Sequence[Part]) -> Part:
     first, count = members[0], sum(member.shape.numel() for member in members)
     if len(members) == 1:
         return first
-    bucket = SeveralParts(f"{first.name} to {members[-1].name}", Size((count,)), first.start)
+    bucket = ParameterBucket(f"{first.name} to {members[-1].name}", Size((count,)), first.start)
     bucket.members = tuple(members)
     return bucket
 
@@ -151,19 +151,19 @@ def _in_rows(part: Part, most: int) -> list[Part]:
     ]
 
 
-def of_part(x: Tensor, part: Part) -> Tensor:
-    """That parameter's numbers, in x's memory; of a bucket a copy, for `put_back`."""
-    if isinstance(part, SeveralParts):
-        return torch.cat([of_part(x, member) for member in part.members])
+def part_view(x: Tensor, part: Part) -> Tensor:
+    """That parameter's numbers, in x's memory; of a bucket a copy, for `write_back`."""
+    if isinstance(part, ParameterBucket):
+        return torch.cat([part_view(x, member) for member in part.members])
     return x[part.start : part.start + part.shape.numel()]
 
 
-def put_back(x: Tensor, part: Part, own: Tensor) -> None:
-    """Lets x have what was written to `own`, which `of_part` gave."""
-    if isinstance(part, SeveralParts):
+def write_back(x: Tensor, part: Part, own: Tensor) -> None:
+    """Lets x have what was written to `own`, which `part_view` gave."""
+    if isinstance(part, ParameterBucket):
         pieces = torch.split(own, [member.shape.numel() for member in part.members])
         for member, piece in zip(part.members, pieces, strict=True):
-            of_part(x, member).copy_(piece)
+            part_view(x, member).copy_(piece)
 
 
 def _end_to_end(payloads: Sequence[Payload]) -> Payload:
@@ -174,9 +174,9 @@ def _end_to_end(payloads: Sequence[Payload]) -> Payload:
 def check_finite(x: Tensor, parts: Sequence[Part]) -> None:
     """Raises `UserError` for a vector with numbers that are not, naming their parameter."""
     for part in parts:
-        if isinstance(part, SeveralParts):
+        if isinstance(part, ParameterBucket):
             check_finite(x, part.members)
-        wrong = int((~of_part(x, part).isfinite()).sum())
+        wrong = int((~part_view(x, part).isfinite()).sum())
         if wrong:
             raise UserError(
                 f"{wrong} of {part.shape.numel()} numbers of {part.name}'s gradient are not finite, and cannot be "

@@ -19,7 +19,7 @@ from torch import Tensor
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.chunking import norm
-from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, most, unit_of
+from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, most, quantisation_step
 from pipeline.sync.compression.protocol import Drawing
 
 MOST_BITS = 17  # of ChocoSGD's level 16
@@ -38,7 +38,7 @@ class Qsgd(Drawing):
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         bits = int(self.bits)
-        unit = unit_of(norm(x), most(bits))
+        unit = quantisation_step(norm(x), most(bits))
         codes, after = encode_levels(x, unit, bits, memory[0])
         return (codes, unit / (1 + self.variance(x.numel())) if self.biased else unit), (after,)
 

@@ -15,12 +15,12 @@ from pipeline.errors import UserError
 class Compression(RegistryEntry):
     """`home` makes one: of nothing, or of a number where it has one: NAME:NUMBER; `number` is that of NAME alone.
 
-    of_matrices: it needs the shapes of parameters, which servers do not keep.
+    needs_shapes: it needs the shapes of parameters, which servers do not keep.
     coarse: a message leaves out much of its input, which error feedback then delivers several updates late.
     """
 
     number: float | None = None
-    of_matrices: bool = False
+    needs_shapes: bool = False
     coarse: bool = False
 
 
@@ -108,7 +108,7 @@ COMPRESSORS: dict[str, Compression] = {
         help="PowerSGD's factors, each replica's own: matrices as products of two with `low-rank:4` columns; vectors "
         "as they are",
         number=4,
-        of_matrices=True,
+        needs_shapes=True,
     ),
 }
 

@@ -101,12 +101,12 @@ class RandomK(Drawing):
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         (state,) = memory
         k = kept(x.numel(), self.part)
-        places, after = drawn_places(state, x.numel(), k)
+        places, after = random_indices(state, x.numel(), k)
         return (x[places] * (1.0 if self.biased else x.numel() / max(1, k)), state), (after,)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         values, state = payload
-        places, _ = drawn_places(state.to(like.device), like.numel(), len(values))
+        places, _ = random_indices(state.to(like.device), like.numel(), len(values))
         return scattered(values, places, like)
 
 
@@ -115,7 +115,7 @@ def unbiased(part: float) -> RandomK:
     return RandomK(part, biased=False)
 
 
-def drawn_places(state: Tensor, count: int, k: int) -> tuple[Tensor, Tensor]:
+def random_indices(state: Tensor, count: int, k: int) -> tuple[Tensor, Tensor]:
     """k different places of so many, (k,) int64; and the state after them."""
     drawn, after = take(state, k + 1)
     numbers = drawn.bitwise_and_((1 << 63) - 1)

@@ -15,7 +15,7 @@ from torch import Tensor
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.chunking import pieces, sum_of_sizes
 from pipeline.sync.compression.protocol import Memoryless
-from pipeline.sync.compression.two_bit import codes_of_large, large_ones
+from pipeline.sync.compression.two_bit import decode_signs, encode_signs
 
 
 class Ternary(Memoryless):
@@ -28,8 +28,8 @@ class Ternary(Memoryless):
             sizes = piece.abs()
             large = sizes >= least
             total, count = total + (sizes * large).sum(dtype=torch.float64), count + large.sum()
-        return (codes_of_large(x, least), (total / count.clamp(min=1)).to(torch.float32)), memory
+        return (encode_signs(x, least), (total / count.clamp(min=1)).to(torch.float32)), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         words, size = payload
-        return large_ones(words, size, like)
+        return decode_signs(words, size, like)

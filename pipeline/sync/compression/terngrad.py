@@ -11,8 +11,8 @@ from __future__ import annotations
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.ops.chunking import largest_size
-from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, unit_of
+from pipeline.sync.compression.ops.chunking import max_abs
+from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, quantisation_step
 from pipeline.sync.compression.protocol import Drawing
 
 
@@ -20,7 +20,7 @@ class TernGrad(Drawing):
     """Payload: the codes 0, 1 and 2 for -1, 0 and 1, of two bits; m as a float32: ceil(n / 4) + 4 bytes."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        size = unit_of(largest_size(x), 1)
+        size = quantisation_step(max_abs(x), 1)
         codes, after = encode_levels(x, size, 2, memory[0])
         return (codes, size), (after,)
 

@@ -17,8 +17,8 @@ from torch import Tensor
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import filled, flags, looked_up, table
-from pipeline.sync.compression.ops.chunking import piece_size, pieces
-from pipeline.sync.compression.ops.dispatch import loops_for
+from pipeline.sync.compression.ops.chunking import chunk_size, pieces
+from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.protocol import Memoryless
 
 WORD = 16  # numbers
@@ -36,11 +36,11 @@ class TwoBit(Memoryless):
             raise UserError(f"--compressor 2bit:{self.threshold:g}: expected a threshold above 0")
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        return (codes_of_large(x, self.threshold),), memory
+        return (encode_signs(x, self.threshold),), memory
 
     def encode_with_error(self, x: Tensor, error: Tensor, left: Tensor) -> Payload | None:
         """See `ErrorFeedback`."""
-        if not (loops := loops_for(x)):
+        if not (loops := numba_kernels_for(x)):
             return None
         words = _no_codes(x)
         loops.two_bits_with_error(
@@ -49,17 +49,17 @@ class TwoBit(Memoryless):
         return (words,)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        return large_ones(payload[0], torch.tensor(self.threshold), like)
+        return decode_signs(payload[0], torch.tensor(self.threshold), like)
 
 
 def _no_codes(x: Tensor) -> Tensor:
     return x.new_zeros(-(-x.numel() // WORD), dtype=torch.int32)
 
 
-def codes_of_large(x: Tensor, threshold: float) -> Tensor:
+def encode_signs(x: Tensor, threshold: float) -> Tensor:
     """Which numbers are at least this large, and their signs: the words, (ceil(n / 16),) int32."""
     words = _no_codes(x)
-    packed = torch.split(words.view(torch.uint8), piece_size(x) // 4)
+    packed = torch.split(words.view(torch.uint8), chunk_size(x) // 4)
     for piece, place in zip(pieces(x), packed, strict=True):
         above, below = flags(ge, piece, threshold), flags(le, piece, -threshold)
         codes = filled(above.mul_(3).add_(below, alpha=2), WORD)
@@ -67,7 +67,7 @@ def codes_of_large(x: Tensor, threshold: float) -> Tensor:
     return words
 
 
-def large_ones(words: Tensor, size: Tensor, like: Tensor) -> Tensor:
+def decode_signs(words: Tensor, size: Tensor, like: Tensor) -> Tensor:
     """This size, (), with the signs of the large numbers, and 0 for the others."""
     size = size.to(like)
     each = table(torch.stack([0 * size, 0 * size, -size, size]), torch.arange(6, -1, -2, device=like.device))

@@ -30,7 +30,7 @@ from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.core.topologies.static import Matrices
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, UserError
-from pipeline.sync.comm_ops import Dialogue, Payload, Standing, average, exchange, locate
+from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
 from pipeline.sync.protocol import Part, Partners, Plain
 
@@ -85,7 +85,7 @@ class Neighbours:
         members = self.group.members
         return frozenset(members[at] for at, row in enumerate(self.matrix) if self.place in row and at != self.place)
 
-    def tell(self, payload: Payload, stream: str = "gossip") -> Dialogue[Mapping[Peer, Payload]]:
+    def tell(self, payload: Payload, stream: str = "gossip") -> CommGenerator[Mapping[Peer, Payload]]:
         """Gives its payload to all who hear it; those of whomever it hears. Once a step for each stream.
 
         Raises:
@@ -93,7 +93,9 @@ class Neighbours:
         """
         return self.tell_each(dict.fromkeys(self.gives, payload), stream)
 
-    def tell_each(self, payloads: Mapping[Peer, Payload], stream: str = "gossip") -> Dialogue[Mapping[Peer, Payload]]:
+    def tell_each(
+        self, payloads: Mapping[Peer, Payload], stream: str = "gossip"
+    ) -> CommGenerator[Mapping[Peer, Payload]]:
         """The same with a payload for each."""
         takes = self.takes
         given = {peer: payloads.get(peer, ()) for peer in sorted({*payloads, *takes})}
@@ -102,7 +104,7 @@ class Neighbours:
         theirs = yield from exchange(given, stream, self.group.round, generations=self.group.generations)
         return {peer: payload for peer in takes if (payload := theirs[peer]) is not None}
 
-    def mixed(self, x: Tensor, stream: str = "gossip") -> Dialogue[Tensor]:
+    def mixed(self, x: Tensor, stream: str = "gossip") -> CommGenerator[Tensor]:
         """sum_j w_ij x_j, in new memory; raises as `tell`."""
         theirs = yield from self.tell((x,), stream)
         return self.weighted(x, lambda peer: theirs[peer][0])
@@ -147,7 +149,7 @@ class Gossip(Plain, ABC):
         self._whole = True  # all has been heard since
 
     @abstractmethod
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         """The weights to go on with, (weights,) in new memory, after an update that has made x.
 
         Raises:
@@ -183,11 +185,11 @@ class Gossip(Plain, ABC):
     def scope(self, step: int) -> str | None:
         return "" if self._local.after(step) else None
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._count, self._parts = x.numel(), parts
         self._pipeline = self._pipeline if standing is None else standing.pipeline
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator names all who live"
         if len(group.members) == 1:
             self._named, self._fewer = None, True
@@ -203,7 +205,7 @@ class Gossip(Plain, ABC):
             return x
         return mixed if self._whole else x
 
-    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         said = x.new_tensor([self._fewer or not self._whole])
         mean = yield from average(group, torch.cat([x, said]))
         if mean[-1] > 0:

@@ -18,14 +18,14 @@ from torch import Tensor
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import NamedTopology, Topology
-from pipeline.sync.comm_ops import Dialogue, broadcast
+from pipeline.sync.comm_ops import CommGenerator, broadcast
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.base import Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import (
-    CopyingGossip,
-    PublicCopies,
-    compressor_of_copies,
-    usual_stepsize,
+    EstimatingGossip,
+    NeighbourEstimates,
+    contractive_compressor,
+    default_stepsize,
 )
 from pipeline.sync.decentralized.stepsize_tuning import best_stepsize, distances_by_stepsize
 from pipeline.sync.timing import Timing
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 TRIED = 400  # rounds times replicas, with each step size: a few seconds
 
 
-class Choco(CopyingGossip):
+class Choco(EstimatingGossip):
     """Tells how its weights differ from what the neighbours know of them.
 
     Args:
@@ -50,7 +50,7 @@ class Choco(CopyingGossip):
     def __init__(self, topology: Topology, compressor: Compressor, *, stepsize: float | str | None = None) -> None:
         super().__init__(topology, compressor)
         self._tries = stepsize == "auto"
-        self._stepsize = usual_stepsize(compressor) if stepsize in (None, "auto") else float(stepsize)
+        self._stepsize = default_stepsize(compressor) if stepsize in (None, "auto") else float(stepsize)
 
     def says(self, stages: int, pipelines: int) -> str:
         said = super().says(stages, pipelines)
@@ -65,16 +65,16 @@ class Choco(CopyingGossip):
         if self._tries:
             self._stepsize = values.get("stepsize", self._stepsize)
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
-            self._copies = PublicCopies(self._compressor, self._parts)
+            self._copies = NeighbourEstimates(self._compressor, self._parts)
         theirs = yield from near.tell(self._copies.tell(x, near))
         self._copies.hear(theirs, near)
         if near.first and self._tries:
             self._stepsize = yield from self._found(x, near)
         return (self._copies.heard - self._copies.own).mul_(self._stepsize).add_(x)
 
-    def _found(self, x: Tensor, near: Neighbours) -> Dialogue[float]:
+    def _found(self, x: Tensor, near: Neighbours) -> CommGenerator[float]:
         """The best gamma for this graph. The first replica tries, for all must have the same, to the last bit."""
         best, replicas = self._stepsize, len(near.matrix)
         if near.place == 0:
@@ -88,4 +88,4 @@ class Choco(CopyingGossip):
 
 def parallel_choco(settings: SyncSettings) -> Choco:
     topology = topology_of(settings)
-    return Choco(topology, compressor_of_copies(settings), stepsize=settings.consensus_stepsize)
+    return Choco(topology, contractive_compressor(settings), stepsize=settings.consensus_stepsize)

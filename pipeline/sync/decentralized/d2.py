@@ -23,7 +23,7 @@ from torch import Tensor
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
-from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class D2(Gossip):
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._correction = known[CORRECTION]
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._correction = torch.zeros_like(x)
         told = x + self._correction

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, ClassVar
 from torch import Tensor
 
 from pipeline.core.topologies.matrices import is_uniform
-from pipeline.sync.comm_ops import Dialogue, average
+from pipeline.sync.comm_ops import CommGenerator, average
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ class DPsgd(Gossip):
 
     paper: ClassVar[str] = "D-PSGD"
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         return average(near.group, x) if is_uniform(near.matrix) else near.mixed(x)
 
 

@@ -14,24 +14,24 @@ from typing import TYPE_CHECKING, ClassVar
 from torch import Tensor
 
 from pipeline.core.topologies.matrices import Trait
-from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.base import Neighbours, topology_of
-from pipeline.sync.decentralized.neighbor_estimates import CopyingGossip, PublicCopies
+from pipeline.sync.decentralized.neighbor_estimates import EstimatingGossip, NeighbourEstimates
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
 
 
-class DcdPsgd(CopyingGossip):
+class DcdPsgd(EstimatingGossip):
     """Goes where its neighbours and its gradient want it to go, as far as it can tell them."""
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "DCD-PSGD"
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
-            self._copies = PublicCopies(self._compressor, self._parts)
+            self._copies = NeighbourEstimates(self._compressor, self._parts)
         elif self._whole:  # its weights before the update are what is known of them
             x = x + (self._copies.heard - self._copies.own)
         theirs = yield from near.tell(self._copies.tell(x, near))

@@ -18,12 +18,12 @@ from torch import Tensor
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
-from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
+from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
-from pipeline.sync.decentralized.neighbor_estimates import fixed_stepsize, usual_stepsize
+from pipeline.sync.decentralized.neighbor_estimates import default_stepsize, fixed_stepsize
 from pipeline.sync.protocol import ERROR
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class DeepSqueeze(Gossip):
         super().__init__(topology)
         self._compressor = compressor
         self._stepsize = cautious_stepsize(compressor) if stepsize is None else stepsize
-        self._coder: WithFeedback | None = None
+        self._coder: ErrorFeedbackCodec | None = None
         self._error: Tensor | None = None  # e_i, before there is a coder
         self.remembers = frozenset({ERROR}) if is_biased(compressor) else frozenset()
 
@@ -61,10 +61,10 @@ class DeepSqueeze(Gossip):
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._coder, self._error = None, known.get(ERROR)
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self.know({})
-        coder = self._coder = self._coder or WithFeedback(
+        coder = self._coder = self._coder or ErrorFeedbackCodec(
             self._compressor, x, self._parts, error=self._error, seed=near.seed
         )
         payload = coder.encode(x)
@@ -80,7 +80,7 @@ def cautious_stepsize(compressor: Compressor) -> float:
     It is the weights that are compressed here, and not small differences, so |e| <= r / (1 - r) |x| wherever training
     is, with r = |C(x) - x| / |x|: the steps of CHOCO-SGD would shake them.
     """
-    usual = usual_stepsize(compressor)  # (1 - r^2) / (1 + r^2)
+    usual = default_stepsize(compressor)  # (1 - r^2) / (1 + r^2)
     r = sqrt((1 - usual) / (1 + usual))
     return min(1.0, float(f"{SWAY * (1 - r) / r:.2g}")) if r else 1.0
 

@@ -20,10 +20,10 @@ from torch import Tensor
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
-from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.cast import Uncompressed
-from pipeline.sync.compression.per_parameter import ByParameter
+from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, HEARD
@@ -44,7 +44,7 @@ class EcdPsgd(Gossip):
     def __init__(self, topology: Topology, compressor: Compressor) -> None:
         super().__init__(topology)
         self._compressor = compressor
-        self._coder: ByParameter | None = None
+        self._coder: PerParameterCodec | None = None
         self._before: Tensor  # x_i(t), (weights,)
         self._heard: Tensor  # sum_j w_ij y_j
 
@@ -54,15 +54,15 @@ class EcdPsgd(Gossip):
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._coder, self._before, self._heard = None, known[BEFORE], known[HEARD]
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             x = x.clone()
             self._coder, self._before, self._heard = None, x, x
         elif self._whole:
             x = x + (self._heard - self._before)
-        self._coder = self._coder or ByParameter(self._compressor, x, self._parts, seed=near.seed)
+        self._coder = self._coder or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
         in_full = near.age % FULL_EVERY == 0
-        coder, a = (ByParameter(Uncompressed(), x), 1.0) if in_full else (self._coder, near.age / 2)
+        coder, a = (PerParameterCodec(Uncompressed(), x), 1.0) if in_full else (self._coder, near.age / 2)
         payload = coder.encode(torch.lerp(self._before, x, a))
         self._before = x
         theirs = yield from near.tell(payload)

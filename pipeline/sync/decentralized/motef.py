@@ -21,16 +21,16 @@ from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
 from pipeline.errors import UserError
-from pipeline.sync.comm_ops import Dialogue, Standing
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import (
     HEARD,
     OWN,
-    PublicCopies,
-    compressor_of_copies,
+    NeighbourEstimates,
+    contractive_compressor,
+    default_stepsize,
     fixed_stepsize,
-    usual_stepsize,
 )
 from pipeline.sync.protocol import ActsOn, Part
 
@@ -67,8 +67,8 @@ class Motef(Gossip):
     ) -> None:
         super().__init__(topology)
         self._compressor, self._follow, self._afterwards = compressor, follow, afterwards
-        self._stepsize = usual_stepsize(compressor) if stepsize is None else stepsize
-        self._of_x, self._of_v = PublicCopies(compressor), PublicCopies(compressor)
+        self._stepsize = default_stepsize(compressor) if stepsize is None else stepsize
+        self._of_x, self._of_v = NeighbourEstimates(compressor), NeighbourEstimates(compressor)
         self._m: Tensor | None = None  # (weights,), as v
         self._v: Tensor
 
@@ -77,7 +77,7 @@ class Motef(Gossip):
         more = f", --momentum {self._afterwards:g} on top: 0 is the paper's" if self._afterwards else ""
         return f"{said}, consensus step size {self._stepsize:g}{more}" if said else ""
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         super().begin(x, parts, standing)
         self._m = None
 
@@ -86,7 +86,9 @@ class Motef(Gossip):
 
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._v = known[COMMON]
-        self._of_x, self._of_v = (PublicCopies.as_known(known, self._compressor, self._parts, of) for of in ("", OF_V))
+        self._of_x, self._of_v = (
+            NeighbourEstimates.as_known(known, self._compressor, self._parts, of) for of in ("", OF_V)
+        )
 
     def state(self) -> dict[str, Tensor]:
         return {} if self._m is None else {GRADIENT: self._m, **super().state()}
@@ -96,7 +98,7 @@ class Motef(Gossip):
         m = tensors.get(GRADIENT)
         self._m = None if m is None else m.clone()
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         before = self._m
         m = self._m = self._follow * gradient if before is None else before.lerp(gradient, self._follow)
         if before is None or not (self._named or self._resumed):
@@ -108,10 +110,10 @@ class Motef(Gossip):
         return self._v.clone()
         yield
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         assert self._m is not None, "an update had a gradient"
         if near.first:
-            self._of_x, self._of_v = (PublicCopies(self._compressor, self._parts) for _ in range(2))
+            self._of_x, self._of_v = (NeighbourEstimates(self._compressor, self._parts) for _ in range(2))
             self._v = self._m
         elif self._whole:
             x = x + self._stepsize * (self._of_x.heard - self._of_x.own)
@@ -128,7 +130,7 @@ def motef(settings: SyncSettings, *, follow: float | None = None) -> Motef:
         raise UserError(f"--motef-lambda {settings.motef_lambda:g}: expected a number above 0 and up to 1, as 0.1")
     return Motef(
         topology_of(settings),
-        compressor_of_copies(settings),
+        contractive_compressor(settings),
         follow=settings.motef_lambda if follow is None else follow,
         stepsize=fixed_stepsize(settings),
         afterwards=settings.momentum if settings.optimizer == "sgd" else 0.0,

@@ -20,7 +20,7 @@ from pipeline.core.topologies.topology import Topology
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.per_parameter import ByParameter
+from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.protocol import Part
@@ -32,7 +32,7 @@ FULL_EVERY = 1000  # steps
 OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints
 
 
-class PublicCopies:
+class NeighbourEstimates:
     """The copies of one vector, (n,), on one replica; `tell` before every exchange, `hear` after it.
 
     Attributes:
@@ -44,7 +44,7 @@ class PublicCopies:
 
     def __init__(self, compressor: Compressor, parts: Sequence[Part] = ()) -> None:
         self._compressor, self._parts = compressor, parts
-        self._coder: ByParameter | None = None
+        self._coder: PerParameterCodec | None = None
         self._sent: Tensor  # q_i of this step
 
     def known(self, of: str = "") -> dict[str, Tensor]:
@@ -54,7 +54,7 @@ class PublicCopies:
     @classmethod
     def as_known(
         cls, known: Mapping[str, Tensor], compressor: Compressor, parts: Sequence[Part], of: str = ""
-    ) -> PublicCopies:
+    ) -> NeighbourEstimates:
         """Those that `known` gave."""
         copies = cls(compressor, parts)
         copies.own, copies.heard = known[OWN + of], known[HEARD + of]
@@ -65,7 +65,7 @@ class PublicCopies:
         if near.first:
             self.own = self._sent = x.clone()
             return (x,)
-        coder = self._coder = self._coder or ByParameter(self._compressor, x, self._parts, seed=near.seed)
+        coder = self._coder = self._coder or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
         payload = coder.encode(x - self.own)
         self._sent = coder.decode(payload, x)
         self.own = self.own + self._sent
@@ -85,7 +85,7 @@ class PublicCopies:
         self.heard = near.weighted(sent, lambda peer: coder.decode(theirs[peer], sent)).add_(self.heard)
 
 
-class CopyingGossip(Gossip):
+class EstimatingGossip(Gossip):
     """The part of those whose neighbours know copies of their weights."""
 
     remembers: frozenset[str] = frozenset({OWN, HEARD})
@@ -93,26 +93,26 @@ class CopyingGossip(Gossip):
     def __init__(self, topology: Topology, compressor: Compressor) -> None:
         super().__init__(topology)
         self._compressor = compressor
-        self._copies = PublicCopies(compressor)
+        self._copies = NeighbourEstimates(compressor)
 
     def known(self) -> Mapping[str, Tensor]:
         return self._copies.known()
 
     def know(self, known: Mapping[str, Tensor]) -> None:
-        self._copies = PublicCopies.as_known(known, self._compressor, self._parts)
+        self._copies = NeighbourEstimates.as_known(known, self._compressor, self._parts)
 
 
-def usual_stepsize(compressor: Compressor) -> float:
+def default_stepsize(compressor: Compressor) -> float:
     """A consensus step size that suits a compressor: w / (2 - w), where w is the part of a vector that it keeps.
 
     That is 1 without compression, 0.46 for the sign, and 0.05 for one number in a hundred: near the best for rings of 4
     to 16 replicas, and far from where they diverge.
     """
-    kept = part_kept(compressor)
+    kept = contraction_factor(compressor)
     return float(f"{kept / (2 - kept) or 0.01:.2g}")
 
 
-def part_kept(compressor: Compressor) -> float:
+def contraction_factor(compressor: Compressor) -> float:
     """w in |C(x) - x|^2 = (1 - w) |x|^2, measured on a matrix of normal numbers.
 
     0 where C(x) is no nearer to x than 0 is.
@@ -124,7 +124,7 @@ def part_kept(compressor: Compressor) -> float:
     return max(0.0, 1 - lost)
 
 
-def compressor_of_copies(settings: SyncSettings) -> Compressor:
+def contractive_compressor(settings: SyncSettings) -> Compressor:
     """The one that was chosen, or the sign.
 
     Raises:
@@ -132,7 +132,7 @@ def compressor_of_copies(settings: SyncSettings) -> Compressor:
     """
     name = settings.compressor or "sign"
     compressor = make_compressor(name, settings)
-    if not part_kept(compressor):
+    if not contraction_factor(compressor):
         raise UserError(
             f"--compressor {name}: what neighbours know of a replica would run away from it, since C(x) is no nearer "
             "to x than 0 is; give one that only leaves out, such as sign, top-k:0.01 or qsgd-biased:4"

@@ -23,9 +23,9 @@ from torch import Tensor
 from pipeline.core.peers import Peer
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology, read_topology
-from pipeline.sync.comm_ops import Dialogue
+from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.decentralized.base import Gossip, Neighbours
-from pipeline.sync.registry import USUAL_TREE
+from pipeline.sync.registry import DEFAULT_TREE
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -53,7 +53,7 @@ class RelaySum(Gossip):
         self._came: Sequence[Mapping[Peer, Relayed]] = ()  # of each tree
         self._sums: Sequence[Tensor] = ()  # as `known` gave them
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         trees = [replace(near, matrix=matrix) for matrix in self._matrices]
         before = [{} for _ in trees] if near.first else self._came
         parts, came = [], []
@@ -95,7 +95,9 @@ class RelaySum(Gossip):
         self._sums = ()  # as large as the weights, for every neighbour
 
 
-def _relay(x: Tensor, last: Mapping[Peer, Relayed], tree: Neighbours, stream: str) -> Dialogue[Mapping[Peer, Relayed]]:
+def _relay(
+    x: Tensor, last: Mapping[Peer, Relayed], tree: Neighbours, stream: str
+) -> CommGenerator[Mapping[Peer, Relayed]]:
     """Tells each neighbour of all but what came from there; what they tell."""
     total, count = _sum(x, 1, last)
     told = {peer: _without(total, count, last.get(peer)) for peer in tree.gives}
@@ -116,4 +118,4 @@ def _sum(x: Tensor, count: int, came: Mapping[Peer, Relayed]) -> tuple[Tensor, i
 
 
 def relaysum(settings: SyncSettings) -> RelaySum:
-    return RelaySum(read_topology(settings.topology or USUAL_TREE))
+    return RelaySum(read_topology(settings.topology or DEFAULT_TREE))

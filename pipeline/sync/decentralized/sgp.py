@@ -31,7 +31,7 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
-from pipeline.sync.comm_ops import Dialogue, Standing
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.protocol import Part
 from pipeline.sync.timing import Timing
@@ -64,14 +64,14 @@ class Sgp(Gossip):
         self._w = 1.0
         self._z: Tensor | None = None  # (weights,), as the last gossip made them; None: w is 1, and x is z
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         super().begin(x, parts, standing)
         self._weights, self._count = self._count, None  # what goes with the weights is pushed too, and divided by w
 
     def notes(self) -> Mapping[str, float]:
         return {"push_weight": self._w}
 
-    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> Dialogue[Tensor]:
+    def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._start_afresh()
         pushed = self._pushed(x)
@@ -93,7 +93,7 @@ class Sgp(Gossip):
         x[: self._weights].add_(z[: self._weights] - self._z, alpha=1 - self._w)
         return x
 
-    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """sum_i x_i / sum_i w_i."""
         means = yield from super().settle(torch.cat([self._pushed(x), x.new_tensor([self._w])]), group)
         return means[:-1] / means[-1]

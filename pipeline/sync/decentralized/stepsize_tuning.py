@@ -22,7 +22,7 @@ from torch import Size, Tensor
 
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Matrix
-from pipeline.sync.comm_ops import Average, Exchange, Locate, Request, Standing
+from pipeline.sync.comm_ops import Average, Exchange, Locate, ReplicaContext, Request
 from pipeline.sync.protocol import Part, Synchroniser
 
 GRID = (1.0, 0.7, 0.5, 0.35, 0.25, 0.15, 0.1, 0.05, 0.02, 0.01)
@@ -110,7 +110,7 @@ def mix_all(syncs: Sequence[Synchroniser], models: Sequence[Tensor], step: int) 
 def _answer(replica: int, asked: Mapping[int, Request], group: Group) -> Any:
     request = asked[replica]
     if isinstance(request, Locate):
-        return Standing(0, replica, group.members)
+        return ReplicaContext(0, replica, group.members)
     if isinstance(request, Average):
         return torch.stack([each.x for each in _alike(Average, asked, request.group.members)]).mean(0)
     if isinstance(request, Exchange):

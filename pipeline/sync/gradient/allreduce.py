@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Dialogue, average
+from pipeline.sync.comm_ops import CommGenerator, average
 from pipeline.sync.protocol import ActsOn, Partners, Plain
 
 
@@ -25,6 +25,6 @@ class AllReduce(Plain):
     partners: Partners = "all"
     even: bool = True
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         return average(group, gradient)

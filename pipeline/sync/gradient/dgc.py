@@ -30,9 +30,9 @@ from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken, UserError
 from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import Dialogue, Standing, locate
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.per_parameter import ByParameter, buckets
+from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.sparsification import RandomK, TopK
 from pipeline.sync.protocol import ActsOn, Part, Partners, Plain
 
@@ -72,7 +72,7 @@ class Dgc(Plain):
         self._warm_up, self._at_first, self._clip, self._masks = warm_up, at_first, clip, masks
         self._part = chosen.part  # that the coder sends
         self._parts: Sequence[Part] = ()
-        self._coder: ByParameter | None = None
+        self._coder: PerParameterCodec | None = None
         self._vectors: Mapping[str, Tensor] = {}  # (weights,) each; what is absent is 0
 
     @property
@@ -83,10 +83,10 @@ class Dgc(Plain):
     def differs(self) -> frozenset[str]:
         return frozenset({MOMENTUM, COLLECTED})
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._parts, self._coder, self._vectors = parts, None, {}
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         g = gradient.to(torch.promote_types(gradient.dtype, torch.float32))
         if self._clip is not None:
@@ -107,10 +107,10 @@ class Dgc(Plain):
         self._vectors = {MOMENTUM: u, COLLECTED: v, LAST: m * b + given if self._nesterov else d}
         return given.to(gradient.dtype)
 
-    def _mean(self, v: Tensor, step: int, group: Group) -> Dialogue[tuple[Tensor, Tensor]]:
+    def _mean(self, v: Tensor, step: int, group: Group) -> CommGenerator[tuple[Tensor, Tensor]]:
         """The mean of the members' C(v), added up in the same order by all, and where this one's took something."""
         mine = (yield from locate()).pipeline
-        part = sent_after(step - 1, self._chosen.part, warm_up=self._warm_up, at_first=self._at_first)
+        part = density_after(step - 1, self._chosen.part, warm_up=self._warm_up, at_first=self._at_first)
         if self._coder is None or part != self._part:
             self._coder, self._part = self._begun(v, part, draw(self._seed, group.members.index(mine), step)), part
         coder = self._coder
@@ -120,9 +120,9 @@ class Dgc(Plain):
             coder.add(given, total)
         return total.div_(len(group.members)), coder.decode(payload, v) != 0
 
-    def _begun(self, v: Tensor, part: float, seed: int) -> ByParameter:
+    def _begun(self, v: Tensor, part: float, seed: int) -> PerParameterCodec:
         parts = self._parts or (Part("x", v.shape, 0),)
-        return ByParameter(replace(self._chosen, part=part), v, buckets(parts), seed=seed, named=parts)
+        return PerParameterCodec(replace(self._chosen, part=part), v, buckets(parts), seed=seed, named=parts)
 
     def state(self) -> dict[str, Tensor]:
         return dict(self._vectors)
@@ -131,10 +131,10 @@ class Dgc(Plain):
         self._vectors = {name: tensors[name].clone() for name in self.remembers if name in tensors}
 
 
-def sent_after(updates: int, wanted: float, *, warm_up: int, at_first: Sequence[float] = WARM_UP) -> float:
+def density_after(updates: int, wanted: float, *, warm_up: int, at_first: Sequence[float] = WARM_UP) -> float:
     """The part of all numbers that is sent after so many updates.
 
-    >>> [sent_after(updates, 0.01, warm_up=6) for updates in (0, 1, 2, 4, 5, 6)]
+    >>> [density_after(updates, 0.01, warm_up=6) for updates in (0, 1, 2, 4, 5, 6)]
     [0.25, 0.25, 0.0625, 0.015625, 0.015625, 0.01]
     """
     larger = [part for part in at_first if part > wanted]

@@ -22,12 +22,12 @@ from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken
 from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import Dialogue, Standing, average, locate
-from pipeline.sync.compression.error_feedback import SentDifferences
-from pipeline.sync.compression.per_parameter import ByParameter, of_part
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, locate
+from pipeline.sync.compression.error_feedback import Ef21Feedback
+from pipeline.sync.compression.per_parameter import PerParameterCodec, part_view
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.motef import GRADIENT
-from pipeline.sync.decentralized.neighbor_estimates import compressor_of_copies
+from pipeline.sync.decentralized.neighbor_estimates import contractive_compressor
 from pipeline.sync.protocol import ActsOn, Part, Partners, Plain
 
 if TYPE_CHECKING:
@@ -54,16 +54,16 @@ class Ef21(Plain):
         self._parts: Sequence[Part] = ()
         self._v: Tensor | None = None  # (weights,)
         self._known: tuple[Sequence[int], Mapping[int, int]] | None = None  # who knows whom, and in which life
-        self._coder: ByParameter  # has h_i
+        self._coder: PerParameterCodec  # has h_i
         self._mean: Tensor  # of all h_i, (weights,)
 
     def says(self, stages: int, pipelines: int) -> str:
         return f"--momentum {self._afterwards:g} on top of EF21's own: 0 is the paper's" if self._afterwards else ""
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._parts, self._v, self._known = parts, None, None
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         v = self._v = gradient.clone() if self._v is None else self._v.lerp(gradient, self._follow)
         if len(group.members) == 1:
@@ -88,15 +88,15 @@ class Ef21(Plain):
             return v.clone()
         return self._mean.clone()
 
-    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         # Replicas without a batch for the last update cannot tell that the others restarted without them.
         self._known = None
         return super().settle(x, group)
 
-    def _begun(self, v: Tensor, seed: int) -> ByParameter:
-        coder = ByParameter(SentDifferences(self._compressor), v, self._parts, seed=seed)
+    def _begun(self, v: Tensor, seed: int) -> PerParameterCodec:
+        coder = PerParameterCodec(Ef21Feedback(self._compressor), v, self._parts, seed=seed)
         for part, (h, *_) in zip(coder.parts, coder.memories, strict=True):
-            h.copy_(of_part(v, part))
+            h.copy_(part_view(v, part))
         return coder
 
     def state(self) -> dict[str, Tensor]:
@@ -109,4 +109,4 @@ class Ef21(Plain):
 
 def ef21(settings: SyncSettings) -> Ef21:
     afterwards = settings.momentum if settings.optimizer == "sgd" else 0.0
-    return Ef21(compressor_of_copies(settings), afterwards=afterwards, seed=settings.seed)
+    return Ef21(contractive_compressor(settings), afterwards=afterwards, seed=settings.seed)

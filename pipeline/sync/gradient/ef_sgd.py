@@ -28,8 +28,8 @@ from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken
 from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import Dialogue, Standing, locate
-from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
+from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import ERROR, ActsOn, Part, Partners, Plain
@@ -56,7 +56,7 @@ class EfSgd(Plain):
         self._momentum, self._nesterov = momentum, nesterov
         self._u: Tensor | None = None  # (weights,); None: 0
         self._parts: Sequence[Part] = ()
-        self._coder: WithFeedback | None = None
+        self._coder: ErrorFeedbackCodec | None = None
         self._error: Tensor | None = None  # (weights,), before there is a coder; None: nothing was left out yet
 
     @property
@@ -67,10 +67,10 @@ class EfSgd(Plain):
     def differs(self) -> frozenset[str]:
         return self.remembers
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._parts, self._coder, self._error, self._u = parts, None, None, None
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         gradient = self._with_momentum(gradient)
         g = gradient if self._unit == 1 else gradient / self._unit
@@ -98,9 +98,9 @@ class EfSgd(Plain):
         u = self._u = gradient.clone() if self._u is None else gradient.add(self._u, alpha=self._momentum)
         return gradient.add(u, alpha=self._momentum) if self._nesterov else u.clone()
 
-    def _begun(self, g: Tensor, seed: int) -> WithFeedback:
+    def _begun(self, g: Tensor, seed: int) -> ErrorFeedbackCodec:
         parts = self._parts or (Part("x", g.shape, 0),)
-        return WithFeedback(self._compressor, g, buckets(parts), error=self._error, seed=seed, named=parts)
+        return ErrorFeedbackCodec(self._compressor, g, buckets(parts), error=self._error, seed=seed, named=parts)
 
     def state(self) -> dict[str, Tensor]:
         error = self._error if self._coder is None else self._coder.error()

@@ -27,10 +27,10 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken, UserError
-from pipeline.sync.comm_ops import Dialogue, Standing, average
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.low_rank import LowRank
-from pipeline.sync.compression.per_parameter import check_finite, of_part
+from pipeline.sync.compression.per_parameter import check_finite, part_view
 from pipeline.sync.protocol import ERROR, ActsOn, Part, Partners, Plain
 
 if TYPE_CHECKING:
@@ -68,10 +68,10 @@ class PowerSgd(Plain):
     def remembers(self) -> frozenset[str]:
         return frozenset({ERROR, START})
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._parts, self._given, self._memory = parts, {}, None
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         memory = self._memory = self._memory or self._begun(gradient)
         m = gradient + memory.error
@@ -86,31 +86,33 @@ class PowerSgd(Plain):
             return gradient
         return used.to(gradient.dtype)
 
-    def _averaged(self, m: Tensor, starts: Mapping[Part, Tensor], group: Group) -> Dialogue[tuple[Tensor, PowerMemory]]:
+    def _averaged(
+        self, m: Tensor, starts: Mapping[Part, Tensor], group: Group
+    ) -> CommGenerator[tuple[Tensor, PowerMemory]]:
         """The gradient that all use instead of m, and what this replica remembers of the rest."""
-        matrices = {part: of_part(m, part).view(-1, len(q)) for part, q in starts.items() if len(q)}
-        first = {part: matrices[part] @ q if len(q) else of_part(m, part) for part, q in starts.items()}
+        matrices = {part: part_view(m, part).view(-1, len(q)) for part, q in starts.items() if len(q)}
+        first = {part: matrices[part] @ q if len(q) else part_view(m, part) for part, q in starts.items()}
         means = _apart((yield from average(group, _end_to_end(first))), first)
         p = all_orthonormal({part: means[part] for part in matrices})
         own = {part: matrix.T @ p[part] for part, matrix in matrices.items()}
         q = _apart((yield from average(group, _end_to_end(own), part=1)), own) if own else {}
         used, error = torch.zeros_like(m), torch.zeros_like(m)
         for part, mean in means.items():
-            place = of_part(used, part)
+            place = part_view(used, part)
             place.copy_(self._factors.decode((p[part], q[part]), place) if part in q else mean)
         for part, matrix in matrices.items():
-            of_part(error, part).copy_((matrix - p[part] @ own[part].T).flatten())
+            part_view(error, part).copy_((matrix - p[part] @ own[part].T).flatten())
         return used, PowerMemory(
-            error, {part: begun_anew(q[part], old) if part in q else old for part, old in starts.items()}
+            error, {part: refill_zero_columns(q[part], old) if part in q else old for part, old in starts.items()}
         )
 
     def _begun(self, g: Tensor) -> PowerMemory:
         error, known = self._given.get(ERROR), self._given.get(START)
         starts = {}
         for at, part in enumerate(self._parts or (Part("x", g.shape, 0),)):
-            (q,) = self._factors.init(of_part(g, part).view(part.shape), draw(self._seed, at))
+            (q,) = self._factors.init(part_view(g, part).view(part.shape), draw(self._seed, at))
             if known is not None:
-                q = begun_anew(of_part(known, part)[: q.numel()].view(q.T.shape).T.to(q).contiguous(), q)
+                q = refill_zero_columns(part_view(known, part)[: q.numel()].view(q.T.shape).T.to(q).contiguous(), q)
             starts[part] = q
         precise = torch.promote_types(g.dtype, torch.float32)
         return PowerMemory(torch.zeros_like(g, dtype=precise) if error is None else error.to(precise), starts)
@@ -120,7 +122,7 @@ class PowerSgd(Plain):
             return dict(self._given)
         start = torch.zeros_like(self._memory.error)
         for part, q in self._memory.starts.items():
-            of_part(start, part)[: q.numel()] = q.T.flatten()
+            part_view(start, part)[: q.numel()] = q.T.flatten()
         return {ERROR: self._memory.error, START: start}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
@@ -128,7 +130,7 @@ class PowerSgd(Plain):
         self._memory = None
 
 
-def begun_anew(q: Tensor, start: Tensor) -> Tensor:
+def refill_zero_columns(q: Tensor, start: Tensor) -> Tensor:
     """Q, (m, r), with columns of `start` where its own are 0, as after a gradient of 0: they would stay so for ever."""
     return torch.where(q.any(0), q, start)
 

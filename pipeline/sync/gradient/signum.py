@@ -26,7 +26,7 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import Dialogue, Standing, locate
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression.ops.bit_packing import flags, pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.per_parameter import check_finite
@@ -72,10 +72,10 @@ class Signum(Plain):
             said += f", {1 / (1 - self._afterwards):.3g} times as far with --momentum {self._afterwards:g}: give 0"
         return said
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._parts, self._m = parts, None
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         m = self._m = self._followed(gradient)
         if len(group.members) == 1:

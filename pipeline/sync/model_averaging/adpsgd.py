@@ -21,7 +21,7 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.matchings import sides
-from pipeline.sync.comm_ops import SWAP, Dialogue, Payload, locate, swap, unless_broken
+from pipeline.sync.comm_ops import SWAP, CommGenerator, Payload, locate, swap, unless_broken
 from pipeline.sync.model_averaging.group_mean import GroupMean
 from pipeline.sync.protocol import Partners, Plain
 from pipeline.sync.timing import Timing
@@ -47,10 +47,10 @@ class AdPsgd(Plain):
     timing: Timing = "background"
     serves: frozenset[str] = frozenset({SWAP})
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         return unless_broken(self._meet(x, step), x)
 
-    def _meet(self, x: Tensor, step: int) -> Dialogue[Tensor]:
+    def _meet(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         stage, pipeline, live, *_ = yield from locate()
         passive = passive_neighbours(live, pipeline)
         if not passive:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from torch import Tensor
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Dialogue, average, unless_broken
+from pipeline.sync.comm_ops import CommGenerator, average, unless_broken
 from pipeline.sync.protocol import Plain
 
 
 class GroupMean(Plain):
     """Averages with whoever is in the group; a lost member leaves the others as they are."""
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the groups of an average"
         return unless_broken(average(group, x), x)

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
-from pipeline.sync.comm_ops import Dialogue, Standing, average, broadcast, unless_broken
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, broadcast, unless_broken
 from pipeline.sync.model_averaging.outer_optimizers import Outer
 from pipeline.sync.protocol import Part, Partners, Plain
-from pipeline.sync.registry import local_steps_of
+from pipeline.sync.registry import resolve_local_steps
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -59,7 +59,7 @@ class LocalSteps:
 
 def exchanges(settings: SyncSettings, *, of: str) -> LocalSteps:
     """After which updates others than local SGD exchange: after each of the initial ones."""
-    steps = local_steps_of(of, settings.local_steps)
+    steps = resolve_local_steps(of, settings.local_steps)
     return LocalSteps(local_steps=steps, initial_steps=settings.initial_steps, single_process=False)
 
 
@@ -77,14 +77,14 @@ class LocalSgd(Plain):
     def remembers(self) -> frozenset[str]:
         return frozenset() if self._outer is None else self._outer.remembers
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         if self._outer is not None:
             self._outer.begin(x)
 
     def scope(self, step: int) -> str | None:
         return {"": None, "host": "host"}.get(self._plan.after(step), "")
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the groups of an average"
         event = self._plan.after(step)
         if event == "host":

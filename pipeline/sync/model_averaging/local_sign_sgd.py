@@ -21,8 +21,8 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import Dialogue, Standing, average, locate
-from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, locate
+from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.sign import ScaledSign
 from pipeline.sync.model_averaging.local_sgd import LocalSteps, exchanges
@@ -36,7 +36,7 @@ STREAM = "directions"
 WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by the bytes of a number
 
 
-class ForgottenSign(ScaledSign):
+class SignWithoutFeedback(ScaledSign):
     """The scaled sign where nobody wants to know what it leaves out."""
 
     @property
@@ -54,20 +54,20 @@ class LocalSign(Plain):
         self._sign, self._steps, self.every = sign, steps, steps.every
         self._parts: Sequence[Part] = ()
         self._anchor: Tensor | None = None  # a, (weights,)
-        self._coder: WithFeedback | None = None
+        self._coder: ErrorFeedbackCodec | None = None
         self._error: Tensor | None = None  # (weights,), before there is a coder; None: nothing was left out yet
 
     @property
     def remembers(self) -> frozenset[str]:
         return frozenset({ANCHOR, ERROR} if is_biased(self._sign) else {ANCHOR})
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._parts, self._anchor, self._coder, self._error = parts, x.clone(), None, None
 
     def scope(self, step: int) -> str | None:
         return "" if self._steps.after(step) else None
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         if len(group.members) == 1:
             return x
@@ -88,7 +88,9 @@ class LocalSign(Plain):
         self._anchor = moved
         return torch.cat([moved, rest])
 
-    def _moved(self, coder: WithFeedback, anchor: Tensor, p: Tensor, group: Group) -> Dialogue[Tensor | None]:
+    def _moved(
+        self, coder: ErrorFeedbackCodec, anchor: Tensor, p: Tensor, group: Group
+    ) -> CommGenerator[Tensor | None]:
         """The next a; None if the members have different ones."""
         mine = (yield from locate()).pipeline
         said = yield from all_gather(group, (fingerprint(anchor), *coder.encode(p)), STREAM, mine=mine)
@@ -99,15 +101,15 @@ class LocalSign(Plain):
             coder.add(tuple(given), total)
         return anchor - total.div_(len(said))
 
-    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         mean = yield from average(group, x)
         if self._anchor is not None:
             self._anchor = mean[: len(self._anchor)].clone()
         return mean
 
-    def _begun(self, x: Tensor) -> WithFeedback:
+    def _begun(self, x: Tensor) -> ErrorFeedbackCodec:
         parts = self._parts or (Part("x", x.shape, 0),)
-        return WithFeedback(self._sign, x, buckets(parts), error=self._error, named=parts)
+        return ErrorFeedbackCodec(self._sign, x, buckets(parts), error=self._error, named=parts)
 
     def state(self) -> dict[str, Tensor]:
         error = self._error if self._coder is None else self._coder.error()
@@ -126,7 +128,7 @@ def fingerprint(x: Tensor) -> Tensor:
 
 
 def local_sign_sgd(settings: SyncSettings) -> LocalSign:
-    return LocalSign(ForgottenSign(), steps=exchanges(settings, of="local_sign_sgd"))
+    return LocalSign(SignWithoutFeedback(), steps=exchanges(settings, of="local_sign_sgd"))
 
 
 def local_ef_sign_sgd(settings: SyncSettings) -> LocalSign:

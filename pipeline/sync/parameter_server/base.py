@@ -10,17 +10,17 @@ from collections.abc import Mapping, Sequence
 from torch import Tensor
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Dialogue, Standing, average
-from pipeline.sync.parameter_server.client import ServedWeights, Slice
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
+from pipeline.sync.parameter_server.client import ParameterServerClient, Slice
 from pipeline.sync.protocol import Part, Plain
 
 
-class OnServers(Plain):
-    """A synchroniser that remembers what its `ServedWeights` do, and nothing else."""
+class ParameterServerSynchroniser(Plain):
+    """A synchroniser that remembers what its `ParameterServerClient` do, and nothing else."""
 
     uses_servers: bool = True
 
-    def __init__(self, served: ServedWeights) -> None:
+    def __init__(self, served: ParameterServerClient) -> None:
         self._served = served
         self._count = 0  # weights among the numbers of x
         self._begun = False
@@ -37,17 +37,17 @@ class OnServers(Plain):
     def notes(self) -> Mapping[str, float]:
         return {"changes": self._changes}
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         self._count = x.numel()
         self._served.begin(parts)
 
-    def _start(self, like: Tensor) -> Dialogue[None]:
+    def _start(self, like: Tensor) -> CommGenerator[None]:
         """The first time, shows servers what they are to keep, (weights,): they take it where they have nothing yet."""
         if not self._begun:
             yield from self._served.start(like)
             self._begun = True
 
-    def _settled(self, x: Tensor, group: Group) -> Dialogue[tuple[Tensor, Tensor]]:
+    def _settled(self, x: Tensor, group: Group) -> CommGenerator[tuple[Tensor, Tensor]]:
         """The servers' weights, and the mean of all else."""
         rest = x[self._count :]
         if rest.numel():

@@ -1,12 +1,12 @@
 """Weights that servers keep: how a stage's vector is cut, and the dialogues by which its replicas use them.
 
     the weights of a stage, (n,)    | 0 | 1 | 2 | 3 | 4 | 5 |     slices: what is asked, and answered, in one piece
-    the server that keeps it          0   1   0   1   0   1       each has its share (`Standing.shares`)
+    the server that keeps it          0   1   0   1   0   1       each has its share (`ReplicaContext.shares`)
 
 A question is (heading, factor, tensors ...), an answer one tensor; its stream says what is to be done with them
 (`pipeline.replicas.parameter_server.shard_store` does it). What a question changes it changes once, however often it
 arrives. Where
-others have copies of a slice, they are asked the same (`to_all`).
+others have copies of a slice, they are asked the same (`fan_out`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from torch import Tensor
 from pipeline.core.peers import SERVERS, Group, Peer, server
 from pipeline.core.server_ring import ServerRing
 from pipeline.core.stateless_rng import draw
-from pipeline.sync.comm_ops import Dialogue, Payload, Standing, ask, ask_for_vector, locate
-from pipeline.sync.compression.error_feedback import WithFeedback, is_biased
+from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, ask, ask_for_vector, locate
+from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import check_finite
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import ERROR, Part
@@ -109,7 +109,7 @@ def dealt(slices: Sequence[Slice], shares: Sequence[float]) -> tuple[Slice, ...]
     return tuple(each._replace(server=servers[each]) for each in slices)
 
 
-def between_parts(slices: Sequence[Slice], parts: Sequence[Part], count: int) -> tuple[Slice, ...]:
+def align_to_parameters(slices: Sequence[Slice], parts: Sequence[Part], count: int) -> tuple[Slice, ...]:
     """The same with every end where a parameter begins that is near: none lies on two slices."""
     starts = [part.start for part in parts] + [count]
     found, begin = [], 0
@@ -122,7 +122,9 @@ def between_parts(slices: Sequence[Slice], parts: Sequence[Part], count: int) ->
     return tuple(found)
 
 
-def to_all(questions: Sequence[tuple[Peer, Payload]], ring: ServerRing) -> tuple[list[tuple[Peer, Payload]], list[int]]:
+def fan_out(
+    questions: Sequence[tuple[Peer, Payload]], ring: ServerRing
+) -> tuple[list[tuple[Peer, Payload]], list[int]]:
     """Questions to the servers that slices belong to, as they go to all copies; and which of these bring the answers.
 
     Also what only reads goes to all: it tells them who was lost, and what this pipeline has seen.
@@ -141,7 +143,7 @@ def _unanswered(question: Payload) -> Payload:
     return (torch.tensor(heading), *question[1:])
 
 
-class ServedWeights:
+class ParameterServerClient:
     """The weights of one stage on the servers, for one replica; every method but `begin` is a dialogue.
 
     What is pushed belongs to an update, whose number decides what a compressor draws.
@@ -175,7 +177,7 @@ class ServedWeights:
         self._cut_for: object = None
         self._number = 0
         self._gone_from: float = inf  # of the gradient that is being pushed, the servers have the rest
-        self._coders: dict[Slice, WithFeedback] = {}
+        self._coders: dict[Slice, ErrorFeedbackCodec] = {}
         self._error: Tensor | None = None  # what was left out, in units of what was pushed, (n,), before there are any
         self._theirs: Mapping[str, Tensor] = {}  # what the optimiser remembers, as it was at the last `read`
 
@@ -183,7 +185,7 @@ class ServedWeights:
         """Hears which parameters lie in the vector; forgets what has been pushed."""
         self._parts, self._coders, self._error, self._cut_for = parts, {}, None, None
 
-    def start(self, x: Tensor) -> Dialogue[Tensor]:
+    def start(self, x: Tensor) -> CommGenerator[Tensor]:
         """The servers' weights; x, where they have none yet."""
         known = [self._theirs.get(key, torch.zeros_like(x)) for key in self._keys] if self._theirs else []
         rules = {**self._rules, "parts": [[part.start, *part.shape] for part in self._parts]}
@@ -191,7 +193,7 @@ class ServedWeights:
         answer = yield from self._asked("start", x, lambda each: (told, each.of(x), *map(each.of, known)))
         return answer[0]
 
-    def read(self, like: Tensor) -> Dialogue[Tensor]:
+    def read(self, like: Tensor) -> CommGenerator[Tensor]:
         """The servers' weights; from now on they do not listen to those who have been lost."""
         lives = (yield from locate()).generations
         known = torch.tensor([number for pair in lives.items() for number in pair], dtype=torch.int64)
@@ -199,12 +201,12 @@ class ServedWeights:
         self._theirs = dict(zip(self._keys, theirs, strict=False))
         return weights
 
-    def note(self, like: Tensor, segment: int, wave: int) -> Dialogue[None]:
+    def note(self, like: Tensor, segment: int, wave: int) -> CommGenerator[None]:
         """Says that servers have all of this pipeline's waves up to this one; for `waves`."""
         numbers = torch.tensor([segment, wave])
         yield from self._asked("note", like, lambda each: (numbers,))
 
-    def waves(self, like: Tensor) -> Dialogue[Mapping[int, tuple[int, int, int]]]:
+    def waves(self, like: Tensor) -> CommGenerator[Mapping[int, tuple[int, int, int]]]:
         """What each pipeline has noted last about every slice, (life, segment, wave); the weights contain it."""
         (rows,) = yield from self._asked("waves", like, lambda each: ())
         noted: dict[int, list[tuple[int, int, int]]] = {}
@@ -215,7 +217,7 @@ class ServedWeights:
 
     def add(
         self, delta: Tensor, *, factor: float, unit: float = 1.0, reply: bool = True, update: int = 0
-    ) -> Dialogue[Tensor]:
+    ) -> CommGenerator[Tensor]:
         """The servers' weights after `factor` delta was added; delta without `reply`. Compression sees delta / unit."""
         return self._push("add" if reply else "add only", delta, factor=factor, unit=unit, reply=reply, update=update)
 
@@ -228,7 +230,7 @@ class ServedWeights:
         unit: float = 1.0,
         update: int = 0,
         unused: Sequence[Part] = (),
-    ) -> Dialogue[Tensor]:
+    ) -> CommGenerator[Tensor]:
         """Lets the servers' optimiser make an update with what it has not had yet of a gradient, at this learning rate.
 
         Returns the weights of that stretch afterwards, (m,). `start` as for `offer`; `unused` parameters are skipped.
@@ -250,7 +252,7 @@ class ServedWeights:
         unit: float = 1.0,
         update: int = 0,
         unused: Sequence[Part] = (),
-    ) -> Dialogue[None]:
+    ) -> CommGenerator[None]:
         """Leaves what is not there yet of a gradient with the servers, for `mean`.
 
         Args:
@@ -263,20 +265,20 @@ class ServedWeights:
                 "offer", gradient, left, factor=1.0, unit=unit, reply=False, update=update, unused=unused
             )
 
-    def _not_yet_there(self, gradient: Tensor, start: int | None) -> Dialogue[list[Slice]]:
+    def _not_yet_there(self, gradient: Tensor, start: int | None) -> CommGenerator[list[Slice]]:
         """The slices from `start` on that have not left; from now on they count as gone."""
         slices = self._slices((yield from locate()), gradient)
         left = [each for each in slices if (start or 0) <= each.start < self._gone_from]
         self._gone_from = inf if start is None else min([self._gone_from, *(each.start for each in left)])
         return left
 
-    def mean(self, group: Group, like: Tensor) -> Dialogue[Tensor]:
+    def mean(self, group: Group, like: Tensor) -> CommGenerator[Tensor]:
         """The mean of what the group's members have offered, added up in their order; the same bits for all."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
         questions = yield from self._questions(like, lambda each: (members,))
         return (yield from ask_for_vector(questions, "mean", like))
 
-    def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> Dialogue[list[Part]]:
+    def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> CommGenerator[list[Part]]:
         """Those of this replica's `unused` parameters that no member of the group used; after `mean`."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
         answers = yield from ask((yield from self._questions(like, lambda each: (members,))), "unused")
@@ -295,7 +297,7 @@ class ServedWeights:
         rate: float = 0.0,
         reply: bool = True,
         unused: Sequence[Part] = (),
-    ) -> Dialogue[Tensor]:
+    ) -> CommGenerator[Tensor]:
         """Pushes these slices of x, which are neighbours, or all; what servers have there, or x without `reply`."""
         self._number += 1
         standing = yield from locate()
@@ -327,12 +329,14 @@ class ServedWeights:
         for each in slices:
             if each not in self._coders:
                 error = None if self._error is None else each.of(self._error)
-                self._coders[each] = WithFeedback(compressor, each.of(x), error=error, seed=draw(seed, each.start))
+                self._coders[each] = ErrorFeedbackCodec(
+                    compressor, each.of(x), error=error, seed=draw(seed, each.start)
+                )
             coder = self._coders[each]
             payloads += coder.cut(coder.encode(each.of(x) / unit))
         return payloads
 
-    def _slices(self, standing: Standing, x: Tensor) -> tuple[Slice, ...]:
+    def _slices(self, standing: ReplicaContext, x: Tensor) -> tuple[Slice, ...]:
         """The first ones are small: so answers begin before what is pushed fills the way that their receipts take.
 
         So are the last ones, after which there is nothing left to push while answers come.
@@ -347,11 +351,11 @@ class ServedWeights:
         shares = (1.0,) if self._whole else standing.shares
         slices = cut(x.numel(), shares, most // x.itemsize, **lengths)
         if self._whole:
-            slices = dealt(between_parts(slices, self._parts, x.numel()), standing.shares)
+            slices = dealt(align_to_parameters(slices, self._parts, x.numel()), standing.shares)
         self.slices, self._cut_for = slices, (x.nbytes, standing.shares)
         return self.slices
 
-    def _asked(self, stream: str, like: Tensor, question: Callable[[Slice], Payload]) -> Dialogue[list[Tensor]]:
+    def _asked(self, stream: str, like: Tensor, question: Callable[[Slice], Payload]) -> CommGenerator[list[Tensor]]:
         """Asks about all slices; the answers put together, (n,) each, or `like` where they, or it, are empty."""
         answers = yield from ask((yield from self._questions(like, question)), stream)
         if not answers or not all(answers):
@@ -360,7 +364,7 @@ class ServedWeights:
 
     def _questions(
         self, like: Tensor, question: Callable[[Slice], Payload], slices: Sequence[Slice] = ()
-    ) -> Dialogue[list[tuple[Peer, Payload]]]:
+    ) -> CommGenerator[list[tuple[Peer, Payload]]]:
         """That about each of these slices, or of all, as it goes to whoever keeps it."""
         standing = yield from locate()
         life = standing.generations.get(standing.pipeline, 0)

@@ -15,13 +15,13 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Dialogue, join
-from pipeline.sync.parameter_server.base import OnServers
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.comm_ops import CommGenerator, join
+from pipeline.sync.parameter_server.base import ParameterServerSynchroniser
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.protocol import ActsOn, Part, Partners
 
 
-class DistSync(OnServers):
+class DistSync(ParameterServerSynchroniser):
     """`batch_size`: in units of its inverse compression looks at gradients, which are then sums over the batch."""
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
@@ -31,31 +31,33 @@ class DistSync(OnServers):
     sends_early: bool = True
     gives_early: bool = True
 
-    def __init__(self, gradients: ServedWeights, *, batch_size: int = 1) -> None:
+    def __init__(self, gradients: ParameterServerClient, *, batch_size: int = 1) -> None:
         super().__init__(gradients)
         self._batch_size = batch_size
 
-    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> Dialogue[None]:
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         yield from self._offer(gradient, start, step)
 
-    def _offer(self, gradient: Tensor, start: int | None, step: int, unused: Sequence[Part] = ()) -> Dialogue[None]:
+    def _offer(
+        self, gradient: Tensor, start: int | None, step: int, unused: Sequence[Part] = ()
+    ) -> CommGenerator[None]:
         """Leaves with the servers what is final of the gradient and not there yet."""
         yield from self._start(gradient)  # which tells them what a payload is
         yield from self._served.offer(gradient, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         together = yield from self._offer_and_join(gradient, step)
         return (yield from self._served.mean(together, gradient))
 
     def combine_without(
         self, gradient: Tensor, step: int, unused: Sequence[Part]
-    ) -> Dialogue[tuple[Tensor, list[Part]]]:
+    ) -> CommGenerator[tuple[Tensor, list[Part]]]:
         """`combine` for a replica that did not use these parameters; also returns those that no replica used."""
         together = yield from self._offer_and_join(gradient, step, unused)
         mean = yield from self._served.mean(together, gradient)
         return mean, (yield from self._served.unused_by_all(together, gradient, unused))
 
-    def _offer_and_join(self, gradient: Tensor, step: int, unused: Sequence[Part] = ()) -> Dialogue[Group]:
+    def _offer_and_join(self, gradient: Tensor, step: int, unused: Sequence[Part] = ()) -> CommGenerator[Group]:
         yield from self._offer(gradient, None, step, unused)
         self._changes += 1
         return (yield from join(step))

@@ -21,9 +21,9 @@ from math import ceil, inf
 from torch import Tensor, cat
 
 from pipeline.core.peers import Group
-from pipeline.sync.comm_ops import Dialogue, Standing, locate, read_clock, wave_done
-from pipeline.sync.parameter_server.base import OnServers
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate, read_clock, wave_done
+from pipeline.sync.parameter_server.base import ParameterServerSynchroniser
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.protocol import Part, Partners
 from pipeline.sync.timing import Timing
 
@@ -64,7 +64,7 @@ class Waves:
         return ceil((microbatch - self.local) / self.length) - int(self.staleness) - 1
 
 
-class HetPipe(OnServers):
+class HetPipe(ParameterServerSynchroniser):
     """One stage of one pipeline.
 
     Args:
@@ -81,7 +81,7 @@ class HetPipe(OnServers):
 
     def __init__(
         self,
-        weights: ServedWeights,
+        weights: ParameterServerClient,
         *,
         length: int | None = None,
         staleness: float = 1,
@@ -112,7 +112,7 @@ class HetPipe(OnServers):
 
     # --- where it stands
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: Standing | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         super().begin(x, parts, standing)
         if standing is not None:
             self._stage, self.waves = standing.stage, self._waves_of(standing.stages)
@@ -142,7 +142,7 @@ class HetPipe(OnServers):
         self._forward_begins()
         return False
 
-    def renew(self, x: Tensor, step: int) -> Dialogue[Tensor]:
+    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         # `_contains` alone is None if the first pull of the segment was cut short by a fence
         if self._base is None or self._clock is None or self._pushed is None or self._contains is None:
             self._base = self._clock = yield from read_clock()
@@ -191,7 +191,7 @@ class HetPipe(OnServers):
             self._made = step - 1
         return None if (step - self._made) % (self._push_every or self.waves.length) else ""
 
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert self._made is not None
         if self._base is None or self._clock is None or self._pushed is None:
             return x  # this pipeline was declared lost before it had the servers' weights
@@ -208,7 +208,7 @@ class HetPipe(OnServers):
         self._clock = max(known, (yield from self._end_wave(x, self._base + made // self.waves.length, begun)))
         return x if weights is None else self._pulled(x, weights, clock=known)
 
-    def _push(self, x: Tensor, made: int, rate: float, *, reply: bool) -> Dialogue[Tensor | None]:
+    def _push(self, x: Tensor, made: int, rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
         """Pushes what is not pushed yet of the updates made in this segment; the servers' weights, with a reply."""
         own = x[: self._count]
         assert self._pushed is not None
@@ -221,7 +221,7 @@ class HetPipe(OnServers):
         self._changes += 1
         return weights if reply else None
 
-    def _end_wave(self, x: Tensor, wave: int, begun: int) -> Dialogue[int]:
+    def _end_wave(self, x: Tensor, wave: int, begun: int) -> CommGenerator[int]:
         """Servers have this wave; the clock as it is then."""
         yield from self._note(x, wave, begun=begun)
         return (yield from wave_done(wave))
@@ -241,12 +241,12 @@ class HetPipe(OnServers):
             raise RuntimeError(f"weights lack {lacking} micro-batches of others, and may lack {self.waves.bound:g}")
         self._lacked = max(self._lacked, lacking)
 
-    def _note(self, x: Tensor, wave: int, *, begun: int) -> Dialogue[None]:
+    def _note(self, x: Tensor, wave: int, *, begun: int) -> CommGenerator[None]:
         """`begun`: the step before this segment, the same for all."""
         if self._checks:
             yield from self._served.note(x[: self._count], begun, wave)
 
-    def _check(self, x: Tensor, clock: int, begun: int) -> Dialogue[None]:
+    def _check(self, x: Tensor, clock: int, begun: int) -> CommGenerator[None]:
         """Servers have so many waves of everybody who lives and has work.
 
         Raises:
@@ -264,7 +264,7 @@ class HetPipe(OnServers):
 
     # --- at stops
 
-    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> Dialogue[Tensor]:
+    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         """Pushes an unfinished wave, and notes that this pipeline has no more work, even if it got no batch at all."""
         made = 0 if self._made is None else step - self._made
         if made > self._pushed_after and self._pushed is not None:
@@ -274,7 +274,7 @@ class HetPipe(OnServers):
         yield from self._note(x, NO_MORE, begun=step - made)
         return x
 
-    def settle(self, x: Tensor, group: Group) -> Dialogue[Tensor]:
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """The servers' weights, and the mean of all else."""
         self._pushed, rest = yield from self._settled(x, group)
         self._begin_segment(clock=0)

@@ -18,10 +18,10 @@ from pipeline.core.options.piecewise_lr import Piece, parse_lr_pieces, rate_at
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.optim.gradient_stash import KeptGradients
+from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.stage import OptimizerFactory
 from pipeline.sync import make_synchroniser
-from pipeline.sync.factory import momentum_comes_first
+from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.lr.large_batch import multipliers
 
 LearningRate = Callable[[int], float]  # the number of an update, from 0 -> its rate
@@ -34,8 +34,8 @@ POLY_POWER = 2.0
 def optimizer_of(settings: Settings) -> OptimizerFactory:
     """The update rule that the settings ask for; where servers update, only their gradients are kept here."""
     if make_synchroniser(settings).updates_elsewhere:
-        return KeptGradients
-    if momentum_comes_first(settings):
+        return GradientStash
+    if momentum_before_compression(settings):
         return make_optimizer("sgd", learning_rate=settings.learning_rate, momentum=0.0)
     return make_optimizer(
         settings.optimizer,

@@ -49,7 +49,7 @@ from pipeline.models.profiler import (
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
-from pipeline.stage.optim.gradient_stash import KeptGradients
+from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.stage.weights import Weights
 from pipeline.train.lr.schedules import optimizer_of
@@ -113,7 +113,7 @@ def device_costs(settings: Settings, task: Task, device: torch.device, host: str
 def device_passes(settings: Settings, task: Task, device: torch.device, host: str) -> list[DeviceCosts]:
     """What one pass through the model after another found on this device."""
     once, optimizer = _one_pass(settings, task, device), optimizer_of(settings)
-    if optimizer is not KeptGradients:  # else servers make the updates
+    if optimizer is not GradientStash:  # else servers make the updates
         once = partial(once, make_step=lambda parameters: bare_optimizer(optimizer, parameters)[1])
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=samples_at_once(settings), device=device, autocast=AMP[settings.amp])

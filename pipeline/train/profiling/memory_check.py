@@ -30,7 +30,7 @@ from pipeline.stage.memory_estimate import WorkerMemory, memory_of
 from pipeline.stage.optim.state import STEP, state_keys
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
-from pipeline.sync.factory import momentum_comes_first
+from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.lr.schedules import optimizer_of
 from pipeline.train.plan import AMP, RunPlan, Task, samples_at_once
 from pipeline.train.profiling.profile_cache import GivenProfile
@@ -164,7 +164,7 @@ def memories(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[Work
 
 def num_moments(settings: Settings) -> int:
     """How many values the optimiser keeps for every weight."""
-    if momentum_comes_first(settings):  # the synchroniser keeps it in the optimiser's place
+    if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)
     optimizer, _ = bare_optimizer(optimizer_of(settings), [nn.Parameter(torch.zeros(1))])
     known = state_keys(optimizer)

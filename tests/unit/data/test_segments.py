@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from pipeline.data.epochs import Calendar, Segments
 from pipeline.data.sampler import Plan, epoch_order
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 
 
 def test_a_segment_per_epoch_holds_all_its_batches() -> None:
@@ -121,5 +121,5 @@ def test_the_picture_of_an_epoch_that_another_number_of_pipelines_began() -> Non
     calendar = Calendar(batches_per_epoch=5, epochs=2, accumulate=2, start=2, made=5)
     assert [calendar.updates_after(n) for n in (2, 4, 5, 7, 9, 10)] == [5, 6, 7, 8, 9, 10]
     assert [calendar.batch_after(n) for n in range(5, 11)] == [2, 4, 5, 7, 9, 10]
-    shape = Shape(stages=1, accumulate=2, batches_per_epoch=5, first=2)
+    shape = PipelineSpec(stages=1, accumulate=2, batches_per_epoch=5, first=2)
     assert [n for n in range(2, 10) if shape.ends_update(n)] == [3, 4, 6, 8, 9]

@@ -12,16 +12,16 @@ from heturun.launch.supervisor.root_cause import Stood
 from heturun.launch.supervisor.status_poll import Looks
 from pipeline.core.actions import parse
 from pipeline.core.worker_status import LAST, WorkerStatus
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.stage.flight_recorder import Logbook
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.stage.flight_recorder import FlightRecorder
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import job
 from tests.helpers.tiny_task import even_cut
 
 
-def logbook(text: str, worker: int = 0) -> Logbook:
+def logbook(text: str, worker: int = 0) -> FlightRecorder:
     """Of the first of two workers that has begun these actions, one a second."""
-    book = Logbook(worker, Shape(stages=2))
+    book = FlightRecorder(worker, PipelineSpec(stages=2))
     book.begun.extend((action, float(second)) for second, action in enumerate(parse(text)))
     return book
 
@@ -30,7 +30,7 @@ def test_a_worker_stands_in_the_last_action_that_it_began_and_knows_ten_before()
     assert logbook("F0 SA0 RG0").standing(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
     many = " ".join(f"F{i}" for i in range(40))
     assert logbook(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - LAST, 39))
-    assert Logbook(0, Shape(stages=2)).standing(5.0).doing == "getting ready"
+    assert FlightRecorder(0, PipelineSpec(stages=2)).standing(5.0).doing == "getting ready"
 
 
 def test_whom_an_action_waits_for_follows_from_the_shape() -> None:

@@ -40,7 +40,7 @@ from pipeline.models.profile_file import (
 from pipeline.models.profiler import block_sizes, guessed_sizes, profile_blocks, tied_size
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.memory_estimate import WorkerMemory, memory_of
 from pipeline.train.plan import plan_run
 from pipeline.train.profiling import memory_check
@@ -368,7 +368,7 @@ BLOCK = BlockCost("b", 1.0, 2.0, output_bytes=10, parameter_bytes=1000, activati
 
 def memories(schedule: str, stages: int, block: BlockCost = BLOCK, **known: Any) -> list[WorkerMemory]:
     """Of every worker of a pipeline of stages of two blocks."""
-    shape = Shape(stages=stages, **known)
+    shape = PipelineSpec(stages=stages, **known)
     costs, counts = [block] * 2 * stages, [2] * stages
     workers = range(shape.workers)
     return [memory_of(costs, counts, SCHEDULES[schedule], shape, worker, input_bytes=10) for worker in workers]
@@ -389,7 +389,7 @@ def test_gpipe_keeps_all_micro_batches_and_1f1b_as_many_as_there_are_stages_behi
 @pytest.mark.parametrize(("activations", "copies"), [(100_000, 3), (30, 9)])
 def test_what_a_stop_needs_does_not_lie_beside_activations(activations: int, copies: int) -> None:
     block = replace(BLOCK, activation_bytes=activations)
-    found = memory_of([block], [1], SCHEDULES["gpipe"], Shape(stages=1), 0, footprint=Footprint(3, 4, 9))
+    found = memory_of([block], [1], SCHEDULES["gpipe"], PipelineSpec(stages=1), 0, footprint=Footprint(3, 4, 9))
     assert found.communication == copies * found.weights and bool(found.activations) == (copies == 3)
 
 
@@ -401,9 +401,9 @@ def test_a_tied_parameter_is_trained_once_and_sent_between_two_workers() -> None
     assert costs[0].largest_bytes >= embeddings, "a guess, too, knows what a summed gradient takes"
     weights = sum(cost.parameter_bytes for cost in costs) - embeddings
     told = partial(memory_of, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
-    alone = told([3], shape=Shape(stages=1), worker=0)
+    alone = told([3], shape=PipelineSpec(stages=1), worker=0)
     assert (alone.weights, alone.optimiser, alone.communication) == (weights, 2 * weights, 0)
-    owner, borrower = (told([2, 1], shape=Shape(stages=2), worker=worker) for worker in (0, 1))
+    owner, borrower = (told([2, 1], shape=PipelineSpec(stages=2), worker=worker) for worker in (0, 1))
     assert owner.weights + borrower.weights == weights + embeddings
     assert owner.optimiser + borrower.optimiser == alone.optimiser
     assert owner.communication == borrower.communication == embeddings
@@ -417,7 +417,7 @@ def test_a_gradient_that_is_added_to_an_earlier_one_lies_beside_it(microbatches:
 
 
 def test_an_uneven_cut_needs_memory_where_the_blocks_are() -> None:
-    shape = Shape(stages=2, microbatches=2)
+    shape = PipelineSpec(stages=2, microbatches=2)
     small, large = (memory_of([BLOCK] * 8, [1, 7], SCHEDULES["gpipe"], shape, worker) for worker in (0, 1))
     assert (small.weights, large.weights) == (1000, 7000) and large.total > 6 * small.total
 
@@ -425,7 +425,7 @@ def test_an_uneven_cut_needs_memory_where_the_blocks_are() -> None:
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "pipedream", "interleaved"])
 def test_recomputation_needs_no_more_memory_for_activations(schedule: str) -> None:
     per_worker = 2 if schedule == "interleaved" else 1
-    shape = Shape(stages=4, stages_per_worker=per_worker, microbatches=1 if schedule == "pipedream" else 4)
+    shape = PipelineSpec(stages=4, stages_per_worker=per_worker, microbatches=1 if schedule == "pipedream" else 4)
     for worker in range(shape.workers):
         plain, again = (
             memory_of([BLOCK] * 12, [3] * 4, SCHEDULES[schedule], shape, worker, recompute=recompute)

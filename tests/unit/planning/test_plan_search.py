@@ -33,7 +33,7 @@ from pipeline.planning.device_types import kinds_of
 from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question, Seats
 from pipeline.planning.search import best_cut, search
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.perf.network import LinkPace
 from pipeline.stage.memory_estimate import memory_of
 
@@ -180,7 +180,7 @@ def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner, recom
     asked = replace(question([3, 1, 2, 4, 2, 2], [1.0], [way]), recompute=recompute)
     counts, blocks = (2, 1, 3), asked.kinds[0].costs[way.microbatches]
     needs = WayTables(asked, way).needs(3, replicas=2)
-    shape = Shape(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
+    shape = PipelineSpec(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
     for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
         exact = memory_of(
             blocks, counts, SCHEDULES[way.schedule], shape, worker, footprint=way.footprint, recompute=recompute

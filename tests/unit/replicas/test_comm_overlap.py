@@ -25,11 +25,11 @@ from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import Store, serve
 from pipeline.replicas.reducer import DialogueReducer
 from pipeline.replicas.sync_driver import Contacts, MixStats
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks, NoMixer, NoReducer
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.optim.gradient_stash import KeptGradients
+from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
@@ -143,7 +143,7 @@ def test_a_forward_that_waits_for_weights_is_a_wait_and_a_forward() -> None:
         return handlers | {Op.FORWARD: forward}
 
     (transport,) = local_transports(1, timeout_s=PATIENCE_S)
-    executor = Executor(stage, transport, position=0, shape=Shape(stages=1), hooks=hooks, wrap=waiting)
+    executor = Executor(stage, transport, position=0, shape=PipelineSpec(stages=1), hooks=hooks, wrap=waiting)
     executor.run(iter(parse("L0 F0 B0 U0 L1 F1 B1 U1")))
     assert [name for name, *_ in spans] == ["L0", "C0", "F0", "B0", "U0", "L1", "C1", "F1", "B1", "U1"]
     assert all(end - start == pytest.approx(100.0) for name, start, end in spans if name.startswith("C"))
@@ -265,7 +265,7 @@ def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> N
     """As if it had waited for all of them."""
     states = []
     for kind in (ReceivingMixer, Mixer):
-        stage = stage_of(KeptGradients)
+        stage = stage_of(GradientStash)
         store = Reluctant(stage, "step") if kind is ReceivingMixer else Store()
         with contacts_to(store) as (contacts, beside):
             vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
@@ -297,7 +297,7 @@ class Counting(Store):
 
 def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[dict[str, Tensor], list[float]]:
     """Weights after three updates, and the part of each that was made before its U; `late` None: nothing is early."""
-    stage, store, parts = stage_of(KeptGradients), Counting(), []
+    stage, store, parts = stage_of(GradientStash), Counting(), []
     with contacts_to(store) as (contacts, beside):
         vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
 

@@ -22,7 +22,7 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer
 from pipeline.replicas.sync_driver import Contacts, MixStats, mean_of
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks
@@ -292,7 +292,7 @@ def train(job: Job, stage: Stage, mixer: Any, samples: Callable[[int], int]) -> 
         targets=lambda m: (job.batch(samples(m))[1], job.criterion.count(job.batch(samples(m))[1])),
         learning_rate=RATE,
     )
-    end, shape = local_transports(1)[0], Shape(stages=1, mixing=True)
+    end, shape = local_transports(1)[0], PipelineSpec(stages=1, mixing=True)
     executor = Executor(stage, end, position=0, shape=shape, hooks=hooks, mixer=mixer)
     executor.run(program(SCHEDULES["dp"], shape, 0, range(UPDATES)))
     mixer.drain()

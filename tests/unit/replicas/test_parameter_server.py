@@ -19,9 +19,9 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.state import state_keys
 from pipeline.sync import make_synchroniser
-from pipeline.sync.comm_ops import AskServers, Average, Dialogue, Join, Locate, Standing
+from pipeline.sync.comm_ops import AskServers, Average, CommGenerator, Join, Locate, ReplicaContext
 from pipeline.sync.factory import OPTIMIZER_KEYS
-from pipeline.sync.parameter_server.client import ServedWeights, cut, to_all
+from pipeline.sync.parameter_server.client import ParameterServerClient, cut, fan_out
 from pipeline.sync.protocol import Part, Synchroniser
 
 PARTS = (
@@ -53,7 +53,7 @@ class Kept:
         self.live, self.again = tuple(range(pipelines)), again
         self.lives = dict.fromkeys(self.live, 0)
 
-    def talk(self, dialogue: Dialogue[Any], pipeline: int = 0, group: Group | None = None) -> Any:
+    def talk(self, dialogue: CommGenerator[Any], pipeline: int = 0, group: Group | None = None) -> Any:
         answer: Any = None
         while True:
             try:
@@ -62,10 +62,10 @@ class Kept:
                 return end.value
             if isinstance(request, Locate):
                 shares = sharding.even(len(self.stores))
-                answer = Standing(0, pipeline, self.live, shares=shares, generations=dict(self.lives))
+                answer = ReplicaContext(0, pipeline, self.live, shares=shares, generations=dict(self.lives))
             elif isinstance(request, AskServers):
                 for _ in range(1 + self.again):
-                    questions, first = to_all(request.questions, self.ring)
+                    questions, first = fan_out(request.questions, self.ring)
                     answers = [self.stores[p - SERVERS].answer(request.stream, pipeline, q) for p, q in questions]
                     answer = [answers[at] for at in first]
                 if request.like is not None:
@@ -91,13 +91,13 @@ def test_whole_parameters_are_shared_out_evenly() -> None:
     last = [512 * width * 9 for width in (256, 512, 512, 512)]
     sizes = [9408, *[36864] * 4, 73728, *[147456] * 3, 294912, *[589824] * 3, *last, 512000]
     starts = [0, *accumulate(sizes)]
-    served, count = ServedWeights(whole=True), starts.pop()
+    served, count = ParameterServerClient(whole=True), starts.pop()
     served.begin([Part(str(start), Size((size,)), start) for start, size in zip(starts, sizes, strict=True)])
     for shares in ((1 / 3,) * 3, (0.25, 0.25, 0.5)):
         question = served.read(torch.empty(count))
         next(question)
-        question.send(Standing(0, 0, (0,), shares=shares))
-        question.send(Standing(0, 0, (0,), shares=shares))
+        question.send(ReplicaContext(0, 0, (0,), shares=shares))
+        question.send(ReplicaContext(0, 0, (0,), shares=shares))
         kept = [sum(each.stop - each.start for each in served.slices if each.server == n) for n in range(3)]
         assert {each.start for each in served.slices} <= set(starts)
         assert kept == pytest.approx([share * count for share in shares], rel=0.05)
@@ -150,17 +150,17 @@ def test_dist_sync_is_the_mean_in_the_order_of_pipelines(servers: int) -> None:
 class Paused:
     """A dialogue that has come to where it joins the others."""
 
-    def __init__(self, kept: Kept, dialogue: Dialogue[Tensor], pipeline: int) -> None:
+    def __init__(self, kept: Kept, dialogue: CommGenerator[Tensor], pipeline: int) -> None:
         self._kept, self._dialogue, self._pipeline = kept, dialogue, pipeline
         kept.talk(self._until_it_joins(), pipeline)
 
-    def _until_it_joins(self) -> Dialogue[None]:
+    def _until_it_joins(self) -> CommGenerator[None]:
         request = next(self._dialogue)
         while not isinstance(request, Join):
             request = self._dialogue.send((yield request))
 
     def go_on(self, group: Group) -> Tensor:
-        def rest() -> Dialogue[Tensor]:
+        def rest() -> CommGenerator[Tensor]:
             answer: Any = group
             try:
                 while True:
@@ -207,7 +207,7 @@ def test_a_pipeline_that_is_lost_during_a_backward_keeps_its_weights_whole() -> 
     x = torch.cat([trained(kept, sync=sync, steps=1), weights(2)])
     early, answer = sync.send_early(weights(2), 352, 2), None
     while not isinstance(early.send(answer), AskServers):  # and there it ends
-        answer = Standing(0, 0, (0,), shares=(0.5, 0.5))
+        answer = ReplicaContext(0, 0, (0,), shares=(0.5, 0.5))
     assert kept.talk(sync.mix(x, 2, None)) is x
     assert not torch.equal(kept.talk(sync.mix(x, 3, None))[352:COUNT], x[352:COUNT])
 
@@ -300,7 +300,7 @@ def test_rules_against_old_gradients() -> None:
 
 def test_late_waves_count_less_if_that_is_asked_for() -> None:
     kept = Kept(2, pipelines=2)
-    served = [ServedWeights(rules={"async": "staleness-lr"}) for _ in range(2)]
+    served = [ParameterServerClient(rules={"async": "staleness-lr"}) for _ in range(2)]
     for pipeline, each in enumerate(served):
         each.begin(PARTS)
         kept.talk(each.start(weights()), pipeline)
@@ -313,7 +313,7 @@ def test_late_waves_count_less_if_that_is_asked_for() -> None:
 
 def test_its_own_pushes_do_not_make_a_pipeline_late() -> None:
     """Nine of ten bring no weights with --wave reference."""
-    kept, served = Kept(2, again=True), ServedWeights(rules={"async": "staleness-lr"})
+    kept, served = Kept(2, again=True), ParameterServerClient(rules={"async": "staleness-lr"})
     kept.talk(served.start(weights()))
     for _ in range(3):
         kept.talk(served.add(torch.ones(COUNT), factor=1.0, reply=False))
@@ -324,30 +324,30 @@ def test_its_own_pushes_do_not_make_a_pipeline_late() -> None:
 
 
 def test_what_comes_twice_counts_once_and_a_lost_pipeline_does_not_count() -> None:
-    kept, served = Kept(2, pipelines=2, again=True), ServedWeights()
+    kept, served = Kept(2, pipelines=2, again=True), ParameterServerClient()
     served.begin(PARTS)
     x = kept.talk(served.start(weights()))
     x = kept.talk(served.add(torch.ones(COUNT), factor=0.5))
     torch.testing.assert_close(x, weights() + 0.5)
     kept.lives[0] = 1
-    other = ServedWeights()
+    other = ParameterServerClient()
     kept.talk(other.read(x), 1)  # which tells the servers of the loss
     kept.lives[0] = 0
     made = dict(kept.stores[0].shelves[0, 0].made)
     questions: list[Any] = []
 
-    def late() -> Dialogue[None]:
+    def late() -> CommGenerator[None]:
         yield from served.add(torch.ones(COUNT), factor=1.0)
 
     talk, answer = late(), None
     while not isinstance(request := talk.send(answer), AskServers):
-        answer = Standing(0, 0, (0, 1), shares=(0.5, 0.5), generations={0: 0})
+        answer = ReplicaContext(0, 0, (0, 1), shares=(0.5, 0.5), generations={0: 0})
     questions = [kept.stores[p - SERVERS].answer(request.stream, 0, q) for p, q in request.questions]
     assert set(map(type, questions)) == {type(None)} and kept.stores[0].shelves[0, 0].made == made
 
 
 def test_a_server_that_was_started_again_says_that_it_has_nothing() -> None:
-    served = ServedWeights()
+    served = ParameterServerClient()
     with pytest.raises(LookupError, match="the weights of stage 0 are not here"):
         Kept().talk(served.read(weights()))
 

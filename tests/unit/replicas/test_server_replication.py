@@ -16,8 +16,8 @@ from pipeline.errors import UserError
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.recovery import fill
 from pipeline.replicas.parameter_server.shard_store import Store
-from pipeline.sync.comm_ops import AskServers, Payload, Standing
-from pipeline.sync.parameter_server.client import ServedWeights, Slice, to_all
+from pipeline.sync.comm_ops import AskServers, Payload, ReplicaContext
+from pipeline.sync.parameter_server.client import ParameterServerClient, Slice, fan_out
 from tests.unit.replicas.test_parameter_server import COUNT, RULES, Kept, Paused, sync_of, trained, weights
 
 
@@ -32,13 +32,13 @@ def test_fewer_losses_than_copies_leave_everything_somewhere(servers: int, copie
 
 
 def test_every_copy_is_told_and_one_answers() -> None:
-    kept, served = Kept(3, copies=2), ServedWeights(slice_bytes=64)
+    kept, served = Kept(3, copies=2), ParameterServerClient(slice_bytes=64)
     served.begin(())
     kept.talk(served.start(weights()))
     talk, answer = served.add(torch.ones(COUNT), factor=1.0), None
     while not isinstance(request := talk.send(answer), AskServers):
-        answer = Standing(0, 0, (0,), shares=sharding.even(3))
-    questions, first = to_all(request.questions, kept.ring)
+        answer = ReplicaContext(0, 0, (0,), shares=sharding.even(3))
+    questions, first = fan_out(request.questions, kept.ring)
     answers = [kept.stores[peer - SERVERS].answer(request.stream, 0, question) for peer, question in questions]
     assert len(questions) == 2 * len(request.questions) and {peer for peer, _ in questions} == set(
         map(server, range(3))
@@ -68,7 +68,7 @@ def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
         return [kept.stores[peer - (RETURNING if peer >= RETURNING else SERVERS)].answer(stream, 0, question)]
 
     kept.stores[number] = Store()
-    standing = Standing(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
+    standing = ReplicaContext(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
     contacts: Any = SimpleNamespace(wires=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
     assert fill(number, slices, contacts)
     kept.ring = kept.ring.with_restored(number)

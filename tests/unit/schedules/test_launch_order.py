@@ -13,7 +13,7 @@ from pipeline.core.actions import Op, parse, render
 from pipeline.errors import DeadlockError
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only, program, programs
 from pipeline.schedules.validator import simulate, validate
 from pipeline.stage.memory_estimate import memory_of
@@ -35,7 +35,9 @@ def shape_of(name, workers, ties, **more):
         "all": tuple((owner, borrower) for borrower in range(workers) for owner in range(borrower)),
     }[ties]
     stages = workers * each
-    return Shape(stages=stages, stages_per_worker=each, microbatches=microbatches, ties=links, ordered=True, **more)
+    return PipelineSpec(
+        stages=stages, stages_per_worker=each, microbatches=microbatches, ties=links, ordered=True, **more
+    )
 
 
 def nominal(pipeline, worker, action):
@@ -72,7 +74,7 @@ def test_blocking_sends_cost_at_most_five_percent(name, ties):
 
 
 def test_crossing_transfers_are_one_batch_and_nothing_else_changes():
-    shape = Shape(stages=2, ordered=True)
+    shape = PipelineSpec(stages=2, ordered=True)
     first, second = programs(SCHEDULES["pipedream"], shape, range(3))
     assert "F2 SA2 1XB3 RG1 B1" in render(first) and "B1 SG1 0XB3 U1 RA2" in render(second)
     for worker, ordered in enumerate((first, second)):
@@ -93,12 +95,14 @@ def test_the_validator_finds_what_only_blocking_sends_break(first, second):
     texts = {(0, 0): first, (0, 1): second}
     simulate({place: iter(parse(text)) for place, text in texts.items()})
     with pytest.raises(DeadlockError):
-        simulate({place: iter(parse(text)) for place, text in texts.items()}, blocking=Shape(stages=2, ordered=True))
+        simulate(
+            {place: iter(parse(text)) for place, text in texts.items()}, blocking=PipelineSpec(stages=2, ordered=True)
+        )
 
 
 @pytest.mark.parametrize("each", [1, 2])
 def test_validation_is_ordered_too(each):
-    shape = Shape(stages=3 * each, stages_per_worker=each, ordered=True)
+    shape = PipelineSpec(stages=3 * each, stages_per_worker=each, ordered=True)
     spans = simulate({(0, worker): forward_only(shape, worker, range(7)) for worker in range(3)}, blocking=shape)
     assert sum(span.action.op is Op.FORWARD for span in spans) == 7 * shape.stages
 

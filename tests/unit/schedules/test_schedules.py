@@ -13,15 +13,15 @@ from pipeline.core.actions import Action, Op, Traits, parse, render
 from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES, compute_order, find_schedule
 from pipeline.schedules.passes import with_mixing, with_norm, with_reduce, with_transfers, with_updates
-from pipeline.schedules.pipeline_spec import Shape
-from pipeline.schedules.program import edges, most_in_flight, peak_versions, program, updates_of
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.program import edges, max_in_flight, peak_versions, program, updates_of
 from pipeline.transport.protocol import CHANNELS
 
 FLUSHED = [name for name, schedule in SCHEDULES.items() if schedule.splits_batches]
 
 
 def order(name: str, stage: int, stages: int, microbatches: int, count: int) -> str:
-    shape = Shape(stages=stages, microbatches=microbatches)
+    shape = PipelineSpec(stages=stages, microbatches=microbatches)
     return render(updates_of(SCHEDULES[name], shape, stage, range(count)))
 
 
@@ -48,32 +48,32 @@ def test_pipedream_updates_at_every_backward_and_never_runs_empty() -> None:
 def test_a_stage_of_pipedream_holds_as_many_versions_as_stages_follow() -> None:
     for stages in (1, 2, 3, 4, 7):
         for stage in range(stages):
-            shape = Shape(stages=stages)
+            shape = PipelineSpec(stages=stages)
             assert peak_versions(updates_of(SCHEDULES["pipedream"], shape, stage, range(50))) == stages - stage
             assert peak_versions(updates_of(SCHEDULES["1f1b"], shape, stage, range(50))) == 1
 
 
 def test_accumulation_updates_after_several_batches_and_after_the_rest() -> None:
-    shape = Shape(stages=1, microbatches=2, accumulate=2)
+    shape = PipelineSpec(stages=1, microbatches=2, accumulate=2)
     assert render(updates_of(SCHEDULES["1f1b"], shape, 0, range(6))) == "F0 B0 F1 B1 F2 B2 F3 B3 U3 F4 B4 F5 B5 U5"
 
 
 def test_a_middle_stage_receives_and_sends_on_both_sides() -> None:
-    text = render(program(SCHEDULES["pipedream"], Shape(stages=3), 1, range(3)))
+    text = render(program(SCHEDULES["pipedream"], PipelineSpec(stages=3), 1, range(3)))
     assert text == "RA0 F0 SA0 RA1 F1 SA1 RG0 B0 SG0 U0 RA2 F2 SA2 RG1 B1 SG1 U1 RG2 B2 SG2 U2"
 
 
 def test_a_single_stage_loads_and_sends_nothing() -> None:
-    assert render(program(SCHEDULES["dp"], Shape(stages=1), 0, range(1))) == "L0 F0 B0 U0"
+    assert render(program(SCHEDULES["dp"], PipelineSpec(stages=1), 0, range(1))) == "L0 F0 B0 U0"
 
 
 def test_the_reduction_opens_before_the_last_backward() -> None:
-    shape = Shape(stages=2, microbatches=2, replicas=2)
+    shape = PipelineSpec(stages=2, microbatches=2, replicas=2)
     assert render(program(SCHEDULES["gpipe"], shape, 1, range(2))) == ("RA0 L0 F0 RA1 L1 F1 B0 SG0 RO1 B1 SG1 R1 U1")
 
 
 def test_the_borrower_of_a_tied_weight_forwards_with_the_owners_version() -> None:
-    shape = Shape(stages=2, tie=(0, 1))
+    shape = PipelineSpec(stages=2, tie=(0, 1))
     owner = render(program(SCHEDULES["pipedream"], shape, 0, range(4)))
     borrower = render(program(SCHEDULES["pipedream"], shape, 1, range(4)))
     assert owner.startswith("L0 F0 SA0 L1 F1 SA1 RG0 B0 RT0 U0 SW0 L2 F2 SA2 RG1 B1 RT1 U1 SW1 L3 F3")
@@ -84,7 +84,7 @@ def test_the_borrower_of_a_tied_weight_forwards_with_the_owners_version() -> Non
 
 
 def test_the_order_before_an_update_is_tie_then_replicas_then_norm() -> None:
-    shape = Shape(stages=2, replicas=2, norm=True, tie=(0, 1))
+    shape = PipelineSpec(stages=2, replicas=2, norm=True, tie=(0, 1))
     text = render(program(SCHEDULES["pipedream"], shape, 0, range(1)))
     assert text == "L0 F0 SA0 RO0 RG0 B0 RT0 R0 N0 U0 SW0"
 
@@ -109,7 +109,7 @@ def test_the_text_form_is_read_back(actions: list[Action]) -> None:
 
 
 def test_interleaved_workers_take_a_group_through_one_stage_before_they_turn_to_the_next() -> None:
-    shape = Shape(stages=4, stages_per_worker=2, microbatches=4)
+    shape = PipelineSpec(stages=4, stages_per_worker=2, microbatches=4)
     orders = [render(updates_of(SCHEDULES["interleaved"], shape, worker, range(4))) for worker in range(2)]
     assert orders == [
         "0F0 0F1 2F0 2F1 0F2 2B0 0F3 2B1 2F2 0B0 2F3 0B1 2B2 2B3 0B2 0B3 U3",
@@ -118,32 +118,32 @@ def test_interleaved_workers_take_a_group_through_one_stage_before_they_turn_to_
 
 
 def test_a_worker_that_holds_the_next_stage_too_sends_nothing() -> None:
-    shape = Shape(stages=2, stages_per_worker=2, microbatches=2)
+    shape = PipelineSpec(stages=2, stages_per_worker=2, microbatches=2)
     text = render(program(SCHEDULES["interleaved"], shape, 0, range(2)))
     assert text == "0L0 0F0 1L0 1F0 1B0 0L1 0F1 0B0 1L1 1F1 1B1 0B1 U1"
 
 
 def test_interleaved_with_one_stage_per_worker_is_1f1b() -> None:
     for worker in range(4):
-        shape = Shape(stages=4, microbatches=6, norm=True)
+        shape = PipelineSpec(stages=4, microbatches=6, norm=True)
         one, other = (list(program(SCHEDULES[name], shape, worker, range(12))) for name in ("1f1b", "interleaved"))
         assert one == other
 
 
 def test_messages_of_several_stages_between_two_workers_have_channels_of_their_own() -> None:
-    shape = Shape(stages=4, stages_per_worker=2, microbatches=4)  # 0 -> 1 -> 2 -> 3 on workers 0, 1, 0, 1
+    shape = PipelineSpec(stages=4, stages_per_worker=2, microbatches=4)  # 0 -> 1 -> 2 -> 3 on workers 0, 1, 0, 1
     down, up = {(0, 1, "A"), (1, 0, "A1"), (0, 1, "A1")}, {(1, 0, "G"), (0, 1, "G1"), (1, 0, "G1")}
     assert edges(SCHEDULES["interleaved"], shape) == down | up
 
 
 def test_what_is_in_flight_is_counted_by_stage() -> None:
-    shape = Shape(stages=4, microbatches=8)
-    found = {name: [most_in_flight(SCHEDULES[name], shape, worker)[worker] for worker in range(4)] for name in FLUSHED}
+    shape = PipelineSpec(stages=4, microbatches=8)
+    found = {name: [max_in_flight(SCHEDULES[name], shape, worker)[worker] for worker in range(4)] for name in FLUSHED}
     assert found == {"gpipe": [8, 8, 8, 8], "1f1b": [4, 3, 2, 1], "interleaved": [4, 3, 2, 1]}
-    several = Shape(stages=4, stages_per_worker=2, microbatches=8)
-    assert most_in_flight(SCHEDULES["interleaved"], several, 1) == {1: 3, 3: 1}
-    endless = Shape(stages=4)
-    assert [most_in_flight(SCHEDULES["pipedream"], endless, worker)[worker] for worker in range(4)] == [4, 3, 2, 1]
+    several = PipelineSpec(stages=4, stages_per_worker=2, microbatches=8)
+    assert max_in_flight(SCHEDULES["interleaved"], several, 1) == {1: 3, 3: 1}
+    endless = PipelineSpec(stages=4)
+    assert [max_in_flight(SCHEDULES["pipedream"], endless, worker)[worker] for worker in range(4)] == [4, 3, 2, 1]
 
 
 class Split(str, Enum):
@@ -162,7 +162,7 @@ class Split(str, Enum):
 
 def test_passes_ask_what_an_operation_does_not_which_one_it_is() -> None:
     """A backward in two parts needs no change of theirs."""
-    shape = Shape(stages=3, norm=True)
+    shape = PipelineSpec(stages=3, norm=True)
     order = [Action(op, 0) for op in (Op.FORWARD, Split.INPUTS, Split.WEIGHTS)]
     updated = with_updates(order, shape.ends_update)
     text = render(with_mixing(with_transfers(with_norm(with_reduce(updated)), 1, shape)))
@@ -171,7 +171,7 @@ def test_passes_ask_what_an_operation_does_not_which_one_it_is() -> None:
 
 def test_whoever_asks_for_those_who_are_ready_has_computed_its_own_part() -> None:
     """Else they would wait for it, for as long as a backward takes there, and be as slow as the slowest."""
-    shape = Shape(stages=2, mixing=2, first_come=True)
+    shape = PipelineSpec(stages=2, mixing=2, first_come=True)
     text = render(program(SCHEDULES["pipedream"], shape, 1, range(2)))
     assert text == "RA0 L0 F0 B0 SG0 U0 RA1 L1 F1 B1 SG1 J1 U1 W1 X1"
 
@@ -191,18 +191,18 @@ def test_unknown_names_say_what_there_is() -> None:
 
 
 def test_mixing_asks_before_the_backward_and_averages_after_the_update() -> None:
-    shape = Shape(stages=2, mixing=True)
+    shape = PipelineSpec(stages=2, mixing=True)
     assert render(program(SCHEDULES["pipedream"], shape, 1, range(2))) == (
         "RA0 L0 F0 J0 B0 SG0 U0 W0 X0 RA1 L1 F1 J1 B1 SG1 U1 W1 X1"
     )
     first = render(program(SCHEDULES["pipedream"], shape, 0, range(2)))
     assert first == "L0 F0 SA0 L1 F1 SA1 RG0 J0 B0 U0 W0 X0 RG1 J1 B1 U1 W1 X1"
-    flushed = render(program(SCHEDULES["1f1b"], Shape(stages=1, microbatches=2, mixing=True), 0, range(2)))
+    flushed = render(program(SCHEDULES["1f1b"], PipelineSpec(stages=1, microbatches=2, mixing=True), 0, range(2)))
     assert flushed == "L0 F0 B0 L1 F1 J1 B1 U1 W1 X1"
 
 
 def test_a_tied_weight_leaves_after_it_was_mixed() -> None:
-    shape = Shape(stages=2, mixing=True, tie=(0, 1))
+    shape = PipelineSpec(stages=2, mixing=True, tie=(0, 1))
     owner = render(program(SCHEDULES["gpipe"], shape, 0, range(1)))
     assert owner == "L0 F0 SA0 RG0 J0 B0 RT0 U0 W0 X0 SW0"
 
@@ -216,7 +216,7 @@ def test_devices_send_to_neighbours_and_the_ends_of_a_tie_only(
 ) -> None:
     microbatches = 1 if name == "pipedream" else 4
     neighbours = {(s, s + 1, "A") for s in range(stages - 1)} | {(s + 1, s, "G") for s in range(stages - 1)}
-    shape = Shape(stages=stages, microbatches=microbatches, accumulate=accumulate, norm=norm)
+    shape = PipelineSpec(stages=stages, microbatches=microbatches, accumulate=accumulate, norm=norm)
     assert edges(SCHEDULES[name], shape) == neighbours
     for tie in ((0, stages - 1), (1, stages - 1)) if stages > 2 else ():
         tied = dataclasses.replace(shape, tie=tie)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from pipeline.core.actions import Action, Op, parse
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only, program
 from pipeline.schedules.validator import DeadlockError, simulate, validate
 
@@ -19,7 +19,7 @@ def unit_cost(pipeline: int, stage: int, action: Action) -> float:
     return COSTS.get(action.op, 0.0)
 
 
-def makespan(name: str, shape: Shape, count: int) -> float:
+def makespan(name: str, shape: PipelineSpec, count: int) -> float:
     places = [(p, w) for p in range(shape.replicas) for w in range(shape.workers)]
     programs = {place: program(SCHEDULES[name], shape, place[1], range(count)) for place in places}
     return max(span.end for span in simulate(programs, cost=unit_cost))
@@ -40,7 +40,7 @@ def test_every_schedule_finishes(
 ) -> None:
     name, stages_per_worker = schedule
     count = microbatches * 4 if SCHEDULES[name].splits_batches else 13
-    shape = Shape(
+    shape = PipelineSpec(
         stages=workers * stages_per_worker,
         stages_per_worker=stages_per_worker,
         microbatches=microbatches if SCHEDULES[name].splits_batches else 1,
@@ -55,7 +55,7 @@ def test_every_schedule_finishes(
 @pytest.mark.parametrize("name", ["gpipe", "1f1b"])
 def test_the_bubble_of_a_flushed_schedule_is_the_textbook_one(name: str) -> None:
     stages, microbatches = 4, 8
-    assert makespan(name, Shape(stages=stages, microbatches=microbatches), microbatches) == 3.0 * (
+    assert makespan(name, PipelineSpec(stages=stages, microbatches=microbatches), microbatches) == 3.0 * (
         microbatches + stages - 1
     )
 
@@ -66,19 +66,21 @@ def test_the_bubble_of_interleaved_stages_is_the_papers(
     workers: int, stages_per_worker: int, microbatches: int
 ) -> None:
     """Its share is (W - 1) / (V M), V times less than with one stage per worker (Narayanan et al., 2021, 2.2)."""
-    shape = Shape(stages=workers * stages_per_worker, stages_per_worker=stages_per_worker, microbatches=microbatches)
+    shape = PipelineSpec(
+        stages=workers * stages_per_worker, stages_per_worker=stages_per_worker, microbatches=microbatches
+    )
     work = 3.0 * stages_per_worker * microbatches
     bubble = makespan("interleaved", shape, microbatches) - work
     assert bubble / work == pytest.approx((workers - 1) / (stages_per_worker * microbatches))
 
 
 def test_fewer_microbatches_than_workers_wait_longer_and_still_finish() -> None:
-    one, two = (Shape(stages=8 * several, stages_per_worker=several, microbatches=3) for several in (1, 2))
+    one, two = (PipelineSpec(stages=8 * several, stages_per_worker=several, microbatches=3) for several in (1, 2))
     assert 2 * 3.0 * 3 + 3.0 * 7 < makespan("interleaved", two, 3) < 2 * makespan("1f1b", one, 3)
 
 
 def test_pipedream_fills_the_pipe_once_for_many_batches() -> None:
-    assert makespan("pipedream", Shape(stages=4), 100) == 3.0 * (100 + 3)
+    assert makespan("pipedream", PipelineSpec(stages=4), 100) == 3.0 * (100 + 3)
 
 
 def test_a_pipeline_that_waits_for_itself_is_named() -> None:
@@ -111,7 +113,7 @@ def test_a_message_that_nobody_takes_is_named() -> None:
 
 def test_evaluation_keeps_no_more_in_flight_than_there_are_stages() -> None:
     stages = 3
-    programs = {(0, stage): forward_only(Shape(stages=stages), stage, range(20)) for stage in range(stages)}
+    programs = {(0, stage): forward_only(PipelineSpec(stages=stages), stage, range(20)) for stage in range(stages)}
     ahead = 0
     done = -1
     for span in simulate(programs, cost=unit_cost):

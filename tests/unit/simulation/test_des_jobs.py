@@ -19,7 +19,7 @@ from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
 from pipeline.simulation.fuzz.jobs import EVERY_SYNC, LONGEST_S, Case, broken, main, random_case, shrunk
 from pipeline.sync.compression.two_bit import TwoBit
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.timing import Timing
 from tests.conftest import thorough
@@ -200,7 +200,7 @@ def test_a_stage_may_have_no_weights(sync: str) -> None:
 
 def test_nothing_can_be_made_small_and_checked() -> None:
     """What two bits leave out is still to come at the end, so that the weights are not those of all updates."""
-    served = partial(ServedWeights, compressor=TwoBit(0.5), rules={"compressor": "2bit:0.5"})
+    served = partial(ParameterServerClient, compressor=TwoBit(0.5), rules={"compressor": "2bit:0.5"})
     case = without_weights(Case.of(sync="hetpipe", stages=3), sync=lambda: HetPipe(served(), checks=True))
     assert broken(case).startswith("the mean of stage 0 is")
 

@@ -9,16 +9,16 @@ import pytest
 
 from pipeline.core.actions import Action, render
 from pipeline.schedules.orders import SCHEDULES, Program
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.simulation.perf.program_cache import SharedProgram
 from pipeline.stage.executor import LOOK_AHEAD
 
 SHAPES = (
-    Shape(stages=3, mixing=1),
-    Shape(stages=3, microbatches=2, accumulate=2, replicas=2, norm=True),
-    Shape(stages=6, stages_per_worker=2, microbatches=4, replicas=2),
-    Shape(stages=3, microbatches=2, tie=(0, 2), mixing=2, mixed=1),
+    PipelineSpec(stages=3, mixing=1),
+    PipelineSpec(stages=3, microbatches=2, accumulate=2, replicas=2, norm=True),
+    PipelineSpec(stages=6, stages_per_worker=2, microbatches=4, replicas=2),
+    PipelineSpec(stages=3, microbatches=2, tie=(0, 2), mixing=2, mixed=1),
 )
 
 
@@ -57,7 +57,7 @@ def read_ahead(actions: Program, ahead: int) -> Program:
 @pytest.mark.parametrize("ahead", [0, 1, LOOK_AHEAD])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("name", ["pipedream", "1f1b", "gpipe"])
-def test_a_shared_program_is_the_one_that_each_would_have_written(shape: Shape, name: str, ahead: int) -> None:
+def test_a_shared_program_is_the_one_that_each_would_have_written(shape: PipelineSpec, name: str, ahead: int) -> None:
     """Action for action, and it asks for the next micro-batch at the same moment, whoever came further before."""
     first = 4 * shape.microbatches * shape.accumulate
     for worker in range(shape.workers):

@@ -10,10 +10,10 @@ import pytest
 from pipeline.core.actions import Action, Op, parse
 from pipeline.core.trace import Recorder, bubble_fraction
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only, program
 from pipeline.stage.build import make_stage
-from pipeline.stage.cuda_timer import GpuClock
+from pipeline.stage.cuda_timer import CudaTimer
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, cuts, small_mlp
@@ -61,7 +61,7 @@ class Bench:
 
     def __post_init__(self) -> None:
         device, recorder = self.device, self.recorder
-        self.clock = GpuClock(
+        self.clock = CudaTimer(
             stamp=device.stamp, synchronize=device.synchronize, now=lambda: device.host_s,
             record=recorder.record, end_step=recorder.end_step,
         )  # fmt: skip
@@ -130,7 +130,7 @@ def test_a_new_beginning_does_not_count_the_time_between() -> None:
     assert bench.clock.busy_s() == 4.0
 
 
-def executor_on(device: Device, clock: GpuClock | None, hooks: Hooks) -> Executor:
+def executor_on(device: Device, clock: CudaTimer | None, hooks: Hooks) -> Executor:
     """A stage whose forwards take 1 s, backwards 2 s and updates 0.5 s of `device`."""
     job = Job(model=small_mlp(), counts=cuts(8, 1), schedule="1f1b", batches=9)
     seconds = {"forward": 1.0, "backward": 2.0, "update": 0.5, "evaluate": 4.0}
@@ -150,18 +150,18 @@ def executor_on(device: Device, clock: GpuClock | None, hooks: Hooks) -> Executo
     )  # fmt: skip
     hooks.inputs = lambda m: job.batch(m)[0]
     hooks.targets = lambda m: (job.batch(m)[1], job.counts_of(m))
-    return Executor(stage, local_transports(1)[0], position=0, shape=Shape(stages=1), hooks=hooks, clock=clock)
+    return Executor(stage, local_transports(1)[0], position=0, shape=PipelineSpec(stages=1), hooks=hooks, clock=clock)
 
 
 def test_an_executor_with_a_clock_is_busy_as_long_as_the_device() -> None:
     bench = Bench()
     executor = executor_on(bench.device, bench.clock, Hooks(updated=lambda microbatch: bench.clock.end_step()))
-    executor.run(program(SCHEDULES["1f1b"], Shape(stages=1, microbatches=2), 0, range(4)))
+    executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1, microbatches=2), 0, range(4)))
     bench.clock.settle()
     assert executor.busy_s == 4 * 3.0 + 2 * 0.5
     actions = [text for text, _, _ in bench.spans() if text[0] in "FBU"]
     assert actions == ["F0", "B0", "F1", "B1", "U1", "F2", "B2", "F3", "B3", "U3"]
-    executor.evaluate(forward_only(Shape(stages=1), 0, range(1)))
+    executor.evaluate(forward_only(PipelineSpec(stages=1), 0, range(1)))
     assert executor.busy_s == 4 * 3.0 + 2 * 0.5, "a validation is no training"
 
 
@@ -171,6 +171,6 @@ def test_busy_time_is_known_while_the_program_runs() -> None:
     hooks = Hooks(record=lambda action, start, end: recorded.append(action))
     executor = executor_on(Device(), None, hooks)
     hooks.updated = lambda microbatch: seen.append(executor.busy_s)
-    executor.run(program(SCHEDULES["1f1b"], Shape(stages=1), 0, range(3)))
+    executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1), 0, range(3)))
     assert 0 < seen[0] < seen[1] < seen[2] == executor.busy_s
     assert recorded[-1] == Action(Op.UPDATE, 2)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import edges, forward_only
 from pipeline.stage.executor import Executor
 from pipeline.stage.stage import StageOptions
@@ -53,7 +53,7 @@ def mlp_job(stages: int, schedule: str, **values: Any) -> Job:
 def evaluate_all(executors: Sequence[Executor], count: int) -> list[dict[str, float]]:
     """A validation of `count` micro-batches by all stages at once."""
     results: list[dict[str, float]] = [{}] * len(executors)
-    shape = Shape(stages=sum(len(executor.stage.chunks) for executor in executors))
+    shape = PipelineSpec(stages=sum(len(executor.stage.chunks) for executor in executors))
 
     def work(position: int) -> None:
         results[position] = executors[position].evaluate(forward_only(shape, position, range(count)))
@@ -84,7 +84,7 @@ def test_devices_send_along_the_edges_and_every_book_is_empty_afterwards(stages:
     assert [executor.left() for executor in executors] == [{}] * stages
 
     used = {each for bag in watched for each in bag.sent if each[2] not in HOST_CHANNELS}
-    shape = Shape(stages=stages, microbatches=job.microbatches, accumulate=2, norm=bool(norm))
+    shape = PipelineSpec(stages=stages, microbatches=job.microbatches, accumulate=2, norm=bool(norm))
     assert used == edges(SCHEDULES[schedule], shape)
     norms = {each[:2] for bag in watched for each in bag.sent if each[2] == "N"}
     everybody = {(one, other) for one in range(stages) for other in range(stages) if one != other}
@@ -101,7 +101,7 @@ def test_a_tied_weight_has_edges_of_its_own(schedule: str) -> None:
     assert [executor.left() for executor in executors] == [{}] * 4
     assert all(loan.gradient is None for executor in executors for loan in executor.stage.borrowed)
     used = {each for bag in watched for each in bag.sent if each[2] not in HOST_CHANNELS}
-    shape = Shape(stages=4, microbatches=job.microbatches, norm=True, tie=(0, 3))
+    shape = PipelineSpec(stages=4, microbatches=job.microbatches, norm=True, tie=(0, 3))
     neighbours = {(0, 1, "A"), (1, 0, "G"), (1, 2, "A"), (2, 1, "G"), (2, 3, "A"), (3, 2, "G")}
     assert used == edges(SCHEDULES[schedule], shape) == neighbours | {(0, 3, "W"), (3, 0, "T")}
 

@@ -18,7 +18,7 @@ from pipeline.models.profiler import block_sizes, guessed_sizes, profile_blocks,
 from pipeline.models.shared import with_all_ties
 from pipeline.replicas.flat_params import StageVector
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.validator import validate
 from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.optim.factory import make_optimizer
@@ -302,7 +302,7 @@ def test_ties_and_in_place_operations_under_every_schedule(name, schedule, stage
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "pipedream"])
 def test_programs_finish_with_a_link_between_any_two_workers(schedule):
     links = tuple((owner, borrower) for borrower in range(5) for owner in range(borrower))
-    shape = Shape(stages=5, microbatches=1 if schedule == "pipedream" else 3, ties=links, replicas=2, norm=False)
+    shape = PipelineSpec(stages=5, microbatches=1 if schedule == "pipedream" else 3, ties=links, replicas=2, norm=False)
     validate(SCHEDULES[schedule], shape, 60)
 
 

@@ -11,8 +11,8 @@ from torch import Size
 
 from pipeline.errors import UserError
 from pipeline.settings import Settings
-from pipeline.sync.compression.error_feedback import WithFeedback
-from pipeline.sync.compression.per_parameter import ByParameter, buckets
+from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec
+from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.sign import ScaledSign
 from pipeline.sync.protocol import Part
 from pipeline.sync.registry import BUCKETING, SYNCHRONISERS
@@ -27,7 +27,10 @@ COMPRESSORS = {"dgc": "top-k:0.1", "ecd_psgd": "qsgd:8"}
 def test_a_bucket_is_its_parameters_and_nothing_that_lies_between_them() -> None:
     numbers, x = torch.arange(9.0) - 3, torch.zeros(32)
     x[PLACES] = numbers
-    padded, dense = WithFeedback(ScaledSign(), x, buckets(PARTS, least=99)), WithFeedback(ScaledSign(), numbers)
+    padded, dense = (
+        ErrorFeedbackCodec(ScaledSign(), x, buckets(PARTS, least=99)),
+        ErrorFeedbackCodec(ScaledSign(), numbers),
+    )
     for _ in range(3):
         sent, wanted = padded.encode(x), dense.encode(numbers)
         assert all(map(torch.equal, sent, wanted))
@@ -40,7 +43,7 @@ def test_what_is_not_finite_in_a_bucket_is_named_by_its_parameter() -> None:
     x = torch.zeros(32)
     x[17] = torch.nan
     with pytest.raises(UserError, match=r"^1 of 3 numbers of bias's"):
-        ByParameter(ScaledSign(), x, buckets(PARTS, least=99)).encode(x)
+        PerParameterCodec(ScaledSign(), x, buckets(PARTS, least=99)).encode(x)
 
 
 @pytest.mark.parametrize("name", list(BUCKETING))

@@ -28,9 +28,9 @@ from pipeline.stage.executor import NoMixer
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync import make_synchroniser
-from pipeline.sync.comm_ops import Dialogue, Exchange, Locate, Payload, Standing
+from pipeline.sync.comm_ops import CommGenerator, Exchange, Locate, Payload, ReplicaContext
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.per_parameter import ByParameter
+from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.gradient.allreduce import AllReduce
@@ -108,7 +108,10 @@ def test_a_receiver_has_the_bits_of_the_sender(name: str, dtype: torch.dtype) ->
     x = torch.zeros(80, dtype=dtype)
     for part in parts:
         x[part.start : part.start + part.shape.numel()] = vector(part.shape.numel(), part.start).to(dtype)
-    sender, receiver = ByParameter(named(name), x, parts), ByParameter(named(name), torch.zeros_like(x), parts)
+    sender, receiver = (
+        PerParameterCodec(named(name), x, parts),
+        PerParameterCodec(named(name), torch.zeros_like(x), parts),
+    )
     payload = sender.encode(x)
     wire = torch.frombuffer(bytearray(b"".join(bytes(piece) for piece in pack(payload))), dtype=torch.uint8)
     assert torch.equal(receiver.decode(unpack(wire), x), sender.decode(payload, x))
@@ -118,7 +121,7 @@ def test_a_receiver_has_the_bits_of_the_sender(name: str, dtype: torch.dtype) ->
 def test_every_parameter_has_a_scale_of_its_own_and_few_bytes_are_added() -> None:
     parts = tuple(Part(str(i), Size((8,)), 16 * i) for i in range(100))
     x = torch.cat([torch.full((16,), float(i)) for i in range(100)])
-    coder = ByParameter(named("sign"), x, parts)
+    coder = PerParameterCodec(named("sign"), x, parts)
     payload = coder.encode(x)
     assert len(payload) == 2 and nbytes(payload) == 100 * (1 + 4)
     assert coder.decode(payload, x)[::16].tolist() == list(range(100))
@@ -126,7 +129,7 @@ def test_every_parameter_has_a_scale_of_its_own_and_few_bytes_are_added() -> Non
 
 def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
     parts = (Part("conv.weight", Size((2, 2)), 0), Part("conv.bias", Size((2,)), 4))
-    coder = ByParameter(named("sign"), torch.zeros(6), parts)
+    coder = PerParameterCodec(named("sign"), torch.zeros(6), parts)
     for bad in float("nan"), float("inf"):
         with pytest.raises(UserError, match=r"^1 of 2 numbers of conv.bias's gradient are not finite"):
             coder.encode(torch.tensor([1.0, 1.0, 1.0, 1.0, 1.0, bad]))
@@ -230,7 +233,7 @@ def test_parameters_that_are_compressed_together_share_a_size() -> None:
         sync.begin(torch.zeros(80), parts)
         talk = sync.combine(vector(80), 1, Group(0, (0, 1)))
         next(talk)
-        request = talk.send(Standing(0, 0, (0, 1)))
+        request = talk.send(ReplicaContext(0, 0, (0, 1)))
         assert isinstance(request, Exchange) and request.payloads[1][1].numel() == sizes
 
 
@@ -272,7 +275,7 @@ def test_gradients_lie_as_the_weights_do(make: Callable[[], Stage]) -> None:
     vector, seen = StageVector(stage), []
 
     class Doubled(AllReduce):
-        def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+        def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
             seen.append(gradient)
             return gradient * 2
             yield
@@ -304,11 +307,11 @@ def test_one_that_resumes_keeps_its_memory_and_hears_of_the_parameters() -> None
     stage, sync = stage_of(), EfSgd(named("sign"))
     vector = StageVector(stage)
     sync.load_state({ERROR: vector.read()})
-    begin_anew(sync, vector.look(), vector.parts, Standing(0, 0, (0, 1)))
+    begin_anew(sync, vector.look(), vector.parts, ReplicaContext(0, 0, (0, 1)))
     assert torch.equal(sync.state()[ERROR], vector.read())
     talk = sync.combine(vector.read(), 1, Group(0, (0, 1)))
     assert isinstance(next(talk), Locate)
-    request = talk.send(Standing(0, 0, (0, 1)))
+    request = talk.send(ReplicaContext(0, 0, (0, 1)))
     assert isinstance(request, Exchange)
     assert request.payloads[1][1].numel() == len(stage.weights.slots), "a scale for each"
 

@@ -13,12 +13,12 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.compression.error_feedback import ErrorFeedback, SentDifferences
+from pipeline.sync.compression.error_feedback import Ef21Feedback, ErrorFeedback
 from pipeline.sync.compression.ops.bit_packing import fields, pack, packed_bytes, unpack
 from pipeline.sync.compression.ops.chunking import PIECE, pieces, sum_of_sizes
-from pipeline.sync.compression.ops.dispatch import loops_for
+from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.ops.rng import take
-from pipeline.sync.compression.per_parameter import ByParameter, buckets
+from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.compression.qsgd import Qsgd
 from pipeline.sync.compression.registry import COMPRESSORS
@@ -106,7 +106,7 @@ def test_resnet20_under_sign_sends_34320_bytes() -> None:
     parts = resnet20()
     x = vector(parts[-1].start + 10)
     assert (len(x), len(parts)) == (272_474, 65)
-    assert nbytes(ByParameter(named("sign"), x, parts).encode(x)) == 34_320
+    assert nbytes(PerParameterCodec(named("sign"), x, parts).encode(x)) == 34_320
 
 
 def test_a_matrix_of_low_rank_sends_its_factors() -> None:
@@ -350,7 +350,7 @@ def test_a_memory_is_whole_until_the_one_after_the_next() -> None:
 
 @pytest.mark.parametrize("name", ["sign", "top-k:0.1", "int8", "low-rank:2", "random-k:0.1"])
 def test_both_ends_of_ef21_know_the_same_and_come_to_x(name: str) -> None:
-    sender, x = SentDifferences(named(name)), vector(300)
+    sender, x = Ef21Feedback(named(name)), vector(300)
     memory, received = sender.init(x.view(15, 20), 5), torch.zeros(300)
     for _ in range(200):
         payload, memory = sender.encode(x, memory)
@@ -384,7 +384,7 @@ def test_servers_keep_no_matrices() -> None:
 def test_compiled_loops_send_and_keep_the_bits_of_tensor_operations(
     name: str, scale: float, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert loops_for(vector(LONG))
+    assert numba_kernels_for(vector(LONG))
     x = vector(size)
     x[:8] = torch.tensor([0.5, -0.5, 0.1, -0.1, 127, 1.5, 2.5, -0.0])  # on thresholds, and between two levels
     x *= scale
@@ -395,10 +395,10 @@ def test_compiled_loops_send_and_keep_the_bits_of_tensor_operations(
         second, memory = coder.encode(x, memory)
         return [*first, *second, memory[0]]
 
-    assert loops_for(x)
+    assert numba_kernels_for(x)
     compiled = twice()
     monkeypatch.setattr("pipeline.sync.compression.ops.dispatch.import_module", lambda name: None)
-    assert not loops_for(x)
+    assert not numba_kernels_for(x)
     assert all(torch.equal(one, other) for one, other in zip(compiled, twice(), strict=True))
 
 

@@ -15,7 +15,7 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.sparsification import TopK
-from pipeline.sync.gradient.dgc import COLLECTED, LAST, MOMENTUM, Dgc, sent_after
+from pipeline.sync.gradient.dgc import COLLECTED, LAST, MOMENTUM, Dgc, density_after
 from pipeline.sync.protocol import Part
 from tests.conftest import thorough
 from tests.helpers.sync_harness import Replicas
@@ -94,7 +94,7 @@ def test_it_is_the_papers_recurrence_though_the_optimiser_has_a_momentum(
 
 
 def test_the_warm_up_leaves_out_what_the_paper_does() -> None:
-    dropped = [100 * (1 - sent_after(epoch, 0.001, warm_up=4)) for epoch in range(6)]
+    dropped = [100 * (1 - density_after(epoch, 0.001, warm_up=4)) for epoch in range(6)]
     assert dropped == pytest.approx([75, 93.75, 98.4375, 99.609375, 99.9, 99.9])
 
 

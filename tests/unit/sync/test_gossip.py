@@ -18,7 +18,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.base import quality
 from pipeline.sync.decentralized.d_psgd import DPsgd
-from pipeline.sync.decentralized.neighbor_estimates import usual_stepsize
+from pipeline.sync.decentralized.neighbor_estimates import default_stepsize
 from tests.helpers.reference_algorithms import (
     COMPRESSORS,
     RATE,
@@ -160,7 +160,7 @@ def test_base_k_ends_in_the_mean_whatever_the_number_of_replicas(replicas: int) 
 
 @pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.46), ("top-k", 0.049)])
 def test_choco_agrees_with_the_step_size_that_suits_its_compressor(compressor: str, expected: float) -> None:
-    assert usual_stepsize(make_compressor(compressor, Settings())) == pytest.approx(expected, rel=0.1)
+    assert default_stepsize(make_compressor(compressor, Settings())) == pytest.approx(expected, rel=0.1)
     x = apart(size=400)
     y = gossiped(x, 300, sync="parallel_choco", compressor=compressor)
     assert np.linalg.norm(y - x.mean(0)) < 0.25 * np.linalg.norm(x - x.mean(0))

@@ -16,14 +16,14 @@ from pipeline.core.peers import Group
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.settings import Settings
 from pipeline.sync import Synchroniser
-from pipeline.sync.comm_ops import Standing
+from pipeline.sync.comm_ops import ReplicaContext
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.base import Neighbours
 from pipeline.sync.decentralized.dcd_psgd import DcdPsgd
 from pipeline.sync.decentralized.deep_squeeze import DeepSqueeze, cautious_stepsize
 from pipeline.sync.decentralized.ecd_psgd import EcdPsgd
-from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, PublicCopies
+from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, NeighbourEstimates
 from pipeline.sync.registry import GOSSIPING
 from tests.helpers.reference_algorithms import (
     COMPRESSORS,
@@ -168,7 +168,7 @@ def test_once_in_a_thousand_steps_neighbours_of_ecd_psgd_know_each_other_exactly
 def test_once_in_a_thousand_steps_copies_are_told_in_full_and_stay_what_they_were() -> None:
     """Had they become the weights, replicas that CHOCO had brought together would come apart again."""
     (matrix,), chance = read_topology("ring").of(3), torch.Generator().manual_seed(0)
-    copies = [PublicCopies(make_compressor("sign", Settings())) for _ in range(3)]
+    copies = [NeighbourEstimates(make_compressor("sign", Settings())) for _ in range(3)]
     for step in range(FULL_EVERY + 1):
         near = [Neighbours(Group(step, (0, 1, 2)), matrix, place, step, step) for place in range(3)]
         x = torch.randn(3, 8, generator=chance)
@@ -196,7 +196,7 @@ def test_what_replicas_know_of_each_other_is_kept(tmp_path: Path, name: str) -> 
         assert {key.partition("-")[0] for key in saver.state()} == saver.remembers
         for trained in (resumed, forgetful):
             sync = trained.syncs[place]
-            sync.begin(stopped.replicas.models[place], (), Standing(0, place, tuple(range(REPLICAS))))
+            sync.begin(stopped.replicas.models[place], (), ReplicaContext(0, place, tuple(range(REPLICAS))))
             sync.load_state(saver.state())
             sync.load_values(json.loads(json.dumps(saver.values())))
         forgetful.syncs[place].load_values({})

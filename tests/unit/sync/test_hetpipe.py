@@ -16,9 +16,9 @@ from pipeline.hetero.parse import parse_profile
 from pipeline.simulation.events.fake_weights import FewNumbers
 from pipeline.simulation.events.job import JobRun, VirtualJob
 from pipeline.simulation.fuzz.hetpipe_staleness import most_lacking, random_pipelines
-from pipeline.sync.parameter_server.client import ServedWeights
+from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe, Waves
-from pipeline.sync.protocol import Dialogue
+from pipeline.sync.protocol import CommGenerator
 from pipeline.sync.timing import Timing
 from tests.conftest import thorough
 
@@ -65,7 +65,7 @@ def staleness(
     Counting.seen = defaultdict(list)
     job = VirtualJob(
         sync=lambda: HetPipe(
-            ServedWeights(), length=length, staleness=allowed, mean=False, timing=timing, checks=seed % 2 == 1
+            ParameterServerClient(), length=length, staleness=allowed, mean=False, timing=timing, checks=seed % 2 == 1
         ),
         numbers=Counting,
         stages=stages,
@@ -162,7 +162,7 @@ def test_the_bound_is_reached(stages: int, length: int, allowed: int) -> None:
 def test_a_slow_pipeline_sets_the_pace_unless_there_is_no_bound(allowed: float, ideal_s: float) -> None:
     """Five times as slow: with a bound both do as many waves, but for those that the fast one may be ahead."""
     job = VirtualJob(
-        sync=lambda: HetPipe(ServedWeights(), length=2, staleness=allowed),
+        sync=lambda: HetPipe(ParameterServerClient(), length=2, staleness=allowed),
         pipelines=2,
         samples=800,
         batch_size=2,
@@ -172,19 +172,19 @@ def test_a_slow_pipeline_sets_the_pace_unless_there_is_no_bound(allowed: float, 
     assert JobRun(job).run().engine.now == pytest.approx(ideal_s, rel=0.05)
 
 
-class Forgetful(ServedWeights):
+class Forgetful(ParameterServerClient):
     """Says nothing of any wave, as if none had come to the servers."""
 
-    def note(self, like: Tensor, segment: int, wave: int) -> Dialogue[None]:
+    def note(self, like: Tensor, segment: int, wave: int) -> CommGenerator[None]:
         return (yield from super().note(like, segment, min(wave, 0)))
 
 
-class Read(ServedWeights):
+class Read(ParameterServerClient):
     """Counts how often weights were asked for alone."""
 
     times = 0
 
-    def read(self, like: Tensor) -> Dialogue[Tensor]:
+    def read(self, like: Tensor) -> CommGenerator[Tensor]:
         type(self).times += 1
         return super().read(like)
 
@@ -255,7 +255,9 @@ def gradient(x: Tensor, pipeline: int) -> Tensor:
 
 
 def final_weights(job: dict[str, Any], numbers: type[Quadratic] = Quadratic, **sync: Any) -> Tensor:
-    made = VirtualJob(sync=lambda: HetPipe(ServedWeights(), **sync), numbers=numbers, batch_size=2, epochs=1, **job)
+    made = VirtualJob(
+        sync=lambda: HetPipe(ParameterServerClient(), **sync), numbers=numbers, batch_size=2, epochs=1, **job
+    )
     found: Tensor = JobRun(made).run().workers[0, 0].numbers.x
     return found
 

@@ -11,7 +11,7 @@ from pipeline.core.peers import Group
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
-from pipeline.sync.comm_ops import Exchange, Standing
+from pipeline.sync.comm_ops import Exchange, ReplicaContext
 from pipeline.sync.gradient.signum import Signum
 from pipeline.sync.protocol import Part
 from tests.helpers.reference_algorithms import REPLICAS, WEIGHTS, gradients, start
@@ -68,7 +68,7 @@ def test_weights_without_a_gradient_stay_where_they_are(replicas: int) -> None:
 def test_a_vote_is_one_bit() -> None:
     talk = Signum().combine(torch.ones(1000), 1, Group(0, (0, 1)))
     next(talk)
-    request = talk.send(Standing(0, 0, (0, 1)))
+    request = talk.send(ReplicaContext(0, 0, (0, 1)))
     assert isinstance(request, Exchange)
     assert [tensor.nbytes for tensor in request.payloads[1]] == [125]
 

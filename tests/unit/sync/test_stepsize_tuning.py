@@ -14,7 +14,7 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import Synchroniser, make_synchroniser
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.decentralized.neighbor_estimates import part_kept, usual_stepsize
+from pipeline.sync.decentralized.neighbor_estimates import contraction_factor, default_stepsize
 from pipeline.sync.decentralized.stepsize_tuning import (
     SHAPE,
     best_stepsize,
@@ -70,7 +70,7 @@ def test_replicas_that_are_all_here_make_the_same_of_their_weights(settings: dic
 def test_the_proven_step_size_keeps_what_the_theorem_promises(topology: str, compressor: str) -> None:
     """E |X - mean|^2 <= (1 - d^2 w / 82)^rounds (|X - mean|^2 + |X - Y|^2), Y = 0 at first."""
     (matrix,) = read_topology(topology).of(8)
-    kept, (gap, _) = part_kept(make_compressor(compressor, Settings())), spectrum(matrix)
+    kept, (gap, _) = contraction_factor(make_compressor(compressor, Settings())), spectrum(matrix)
     gamma, x = proven_stepsize(matrix, kept), apart()
     found = distances([choco(gamma, compressor, topology) for _ in x], x, 60)
     known = float(x.square().sum() / (x - x.mean(0)).square().sum())
@@ -86,7 +86,7 @@ def test_the_spectrum_is_that_of_the_ring() -> None:
 
 @pytest.mark.parametrize("compressor", ["none", "sign", "top-k:0.01", "top-k:0.1", "low-rank"])
 def test_the_usual_step_size_brings_replicas_together(compressor: str) -> None:
-    usual = usual_stepsize(make_compressor(compressor, Settings()))
+    usual = default_stepsize(make_compressor(compressor, Settings()))
     found = distances([choco(usual, compressor) for _ in range(8)], apart().view(8, *SHAPE), 60)
     assert found[-1] < 0.6 and max(found) < 1.1
 
@@ -94,7 +94,7 @@ def test_the_usual_step_size_brings_replicas_together(compressor: str) -> None:
 def test_auto_is_the_best_step_size_for_all_replicas() -> None:
     found = distances_by_stepsize(lambda g: choco(g, "top-k:0.01"), 4)
     best = best_stepsize(found)
-    assert best is not None and best != usual_stepsize(make_compressor("top-k:0.01", Settings()))
+    assert best is not None and best != default_stepsize(make_compressor("top-k:0.01", Settings()))
     runs = []
     for stepsize in ("auto", best):
         settings = Settings(sync="parallel_choco", compressor="top-k:0.01", consensus_stepsize=stepsize)

@@ -15,7 +15,7 @@ from pipeline.core.peers import Group
 from pipeline.errors import UserError
 from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
 from pipeline.sync.all_gather import all_gather
-from pipeline.sync.comm_ops import Dialogue, locate
+from pipeline.sync.comm_ops import CommGenerator, locate
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
 from tests.helpers.threaded_jobs import train_here
@@ -59,7 +59,7 @@ def test_a_run_that_is_gone_on_with_ends_where_an_uninterrupted_one_does(tmp_pat
 class Counting(AllReduce):
     """Replicas that tell each other which step they think they are in."""
 
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> Dialogue[Tensor]:
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None
         if len(group.members) > 1:
             mine = (yield from locate()).pipeline

@@ -25,9 +25,9 @@ from pipeline.hetero.parse import parse_profile
 from pipeline.placement import Place, grid
 from pipeline.report.summary import RankReport
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.schedules.pipeline_spec import Shape
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
-from pipeline.schedules.validator import Seat, simulate
+from pipeline.schedules.validator import WorkerId, simulate
 from pipeline.settings import Settings
 from pipeline.simulation.events.job import VirtualJob
 from pipeline.simulation.events.tracing import record_job, recorded
@@ -59,7 +59,7 @@ COSTS = {Op.FORWARD: 0.010, Op.BACKWARD: 0.020, Op.UPDATE: 0.001, Op.REDUCE: 0.0
 TRAVEL_S = 0.002
 
 
-def job(name: str, shape: Shape, count: int, pace: Mapping[Seat, float] | None = None) -> list[Span]:
+def job(name: str, shape: PipelineSpec, count: int, pace: Mapping[WorkerId, float] | None = None) -> list[Span]:
     """What a job does whose costs are known, as executors record it: a wait begins when its worker has come there."""
     pace = pace or {}
 
@@ -68,7 +68,7 @@ def job(name: str, shape: Shape, count: int, pace: Mapping[Seat, float] | None =
 
     places = [(pipeline, worker) for pipeline in range(shape.replicas) for worker in range(shape.workers)]
     programs = {place: program(SCHEDULES[name], shape, place[1], range(count)) for place in places}
-    ends: dict[Seat, float] = dict.fromkeys(places, 0.0)
+    ends: dict[WorkerId, float] = dict.fromkeys(places, 0.0)
     found = []
     for span in simulate(programs, cost=cost, travel=lambda *_: TRAVEL_S):
         found.append(span._replace(start=ends[span[:2]]))
@@ -81,11 +81,11 @@ def length_s(spans: Sequence[Span]) -> float:
 
 
 JOBS = {
-    "gpipe": ("gpipe", Shape(stages=3, microbatches=4), 16),
-    "1f1b, replicas": ("1f1b", Shape(stages=3, microbatches=4, replicas=2), 16),
-    "interleaved, a norm": ("interleaved", Shape(stages=4, stages_per_worker=2, microbatches=4, norm=True), 12),
-    "pipedream, tied": ("pipedream", Shape(stages=3, tie=(0, 2)), 20),
-    "replicas alone": ("dp", Shape(stages=1, replicas=3), 10),
+    "gpipe": ("gpipe", PipelineSpec(stages=3, microbatches=4), 16),
+    "1f1b, replicas": ("1f1b", PipelineSpec(stages=3, microbatches=4, replicas=2), 16),
+    "interleaved, a norm": ("interleaved", PipelineSpec(stages=4, stages_per_worker=2, microbatches=4, norm=True), 12),
+    "pipedream, tied": ("pipedream", PipelineSpec(stages=3, tie=(0, 2)), 20),
+    "replicas alone": ("dp", PipelineSpec(stages=1, replicas=3), 10),
 }
 
 
@@ -154,7 +154,7 @@ def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(
 
 
 def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
-    past = look_back(job("1f1b", Shape(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
+    past = look_back(job("1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
     walls = [deeds[-1].over - deeds[0].start for deeds in past.values()]
     assert max(walls) < 1.1 * min(walls)
     own = {seat: sum(deed.own_s for deed in deeds) for seat, deeds in past.items()}
@@ -164,7 +164,7 @@ def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
 
 def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None:
     """Stage 0 waits for stage 1, which waits for stage 2: that is what both have waited for."""
-    past = look_back(job("pipedream", Shape(stages=3), 40, {(0, 2): 3.0}))
+    past = look_back(job("pipedream", PipelineSpec(stages=3), 40, {(0, 2): 3.0}))
     found = causes_of_waiting(past)
     waited_s = sum(deed.waited_s for deeds in past.values() for deed in deeds)
     assert next(iter(found)) == Cause((0, 2), "computes") and found[Cause((0, 2), "computes")] > 0.75 * waited_s
@@ -172,7 +172,7 @@ def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None
 
 
 def test_all_who_average_wait_for_the_slow_replica() -> None:
-    found = causes_of_waiting(look_back(job("dp", Shape(stages=1, replicas=3), 10, {(2, 0): 2.0})))
+    found = causes_of_waiting(look_back(job("dp", PipelineSpec(stages=1, replicas=3), 10, {(2, 0): 2.0})))
     assert list(found) == [Cause((2, 0), "computes"), Cause(None, "gradients are summed over the replicas")]
     assert found[Cause((2, 0), "computes")] == pytest.approx(2 * (10 * 0.030 + 9 * 0.001)), "not for its last update"
 
@@ -189,7 +189,7 @@ def test_an_average_waits_for_the_replica_that_pauses() -> None:
 
 
 def test_what_would_help_is_said_in_words_and_as_much_as_it_helps() -> None:
-    name, shape = "1f1b", Shape(stages=2, microbatches=4, replicas=2)
+    name, shape = "1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2)
     past = look_back(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
     hosts = {(pipeline, stage): f"w{pipeline}" for pipeline in range(2) for stage in range(2)}
     found = gains(past, hosts)
@@ -202,7 +202,7 @@ def test_what_would_help_is_said_in_words_and_as_much_as_it_helps() -> None:
 
 
 def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> None:
-    past = look_back(job("gpipe", Shape(stages=4, microbatches=8), 8, {(0, 1): 2.0}))
+    past = look_back(job("gpipe", PipelineSpec(stages=4, microbatches=8), 8, {(0, 1): 2.0}))
     times = planned(past)
     busy_s = sum(span.end - span.start for span in times)
     updates = 4 * 0.001 * 1.25
@@ -210,7 +210,7 @@ def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> 
 
 
 def test_rings_that_begin_at_different_places_are_cut_to_what_all_have() -> None:
-    spans = job("pipedream", Shape(stages=3), 30)
+    spans = job("pipedream", PipelineSpec(stages=3), 30)
     torn = [span for span in spans if span.start > 0.2 + 0.1 * span.stage]
     past = look_back(torn)
     numbers = [{deed.action.microbatch for deed in deeds} for deeds in past.values()]

@@ -13,7 +13,7 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.loss_scaler import LossScaler
-from pipeline.stage.optim.state import reset, room_for
+from pipeline.stage.optim.state import allocate_state, reset
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync import Synchroniser
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
@@ -88,9 +88,9 @@ def test_whoever_takes_a_stages_state_goes_on_as_that_stage_with_two_versions_of
 @pytest.mark.parametrize(("fused", "device"), [(True, "meta"), (False, "cpu")])
 def test_a_step_count_lies_where_torchs_own_load_state_dict_puts_it(fused: bool, device: str) -> None:
     parameter = torch.nn.Parameter(torch.zeros(3, device="meta", dtype=torch.float64))
-    step = room_for("step", torch.Size([]), parameter, {"fused": fused})
+    step = allocate_state("step", torch.Size([]), parameter, {"fused": fused})
     assert (step.dtype, step.device.type) == (torch.float32, device)
-    moment = room_for("exp_avg", torch.Size([3]), parameter, {"fused": fused})
+    moment = allocate_state("exp_avg", torch.Size([3]), parameter, {"fused": fused})
     assert (moment.dtype, moment.device.type) == (torch.float64, "meta")
 
 
@@ -165,7 +165,7 @@ def test_the_momentum_of_one_outer_rule_means_nothing_to_another() -> None:
     theirs = states_of(other, *others)
     told = theirs.told(list(states.tensors()), [])
     assert "the synchroniser's anchor" in told.taken and "the synchroniser's slowmo_momentum" in told.left_out
-    assert "the synchroniser's diloco_momentum" in told.begun_anew
+    assert "the synchroniser's diloco_momentum" in told.refill_zero_columns
     theirs.adopt(copies(states), {})
     assert not diloco.state()["diloco_momentum"].any() and diloco.state()["anchor"].any()
 
@@ -182,7 +182,7 @@ def test_a_loss_scale_is_taken_by_float16_only_and_that_is_said() -> None:
     half.load({}, values)
     assert (scaler.scale, scaler.good_steps) == (512.0, 7)
     assert half.told(["model.a"], values).taken == ("loss scale", "weights")
-    assert half.told(["model.a"], {}).begun_anew == ("loss scale", "the optimizer's momentum_buffer")
+    assert half.told(["model.a"], {}).refill_zero_columns == ("loss scale", "the optimizer's momentum_buffer")
 
 
 def test_the_state_of_another_stage_is_refused() -> None:

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from pipeline.sync.compression.ops.chunking import PIECE, piece_size, pieces
+from pipeline.sync.compression.ops.chunking import PIECE, chunk_size, pieces
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes
 
@@ -74,7 +74,7 @@ def unpack(packed: Tensor, bits: int, x: Tensor) -> Iterator[Tensor]:
 
 def _places(packed: Tensor, bits: int, x: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Where the codes of x's pieces lie: of each piece, one place in every field."""
-    widths, size = fields(bits), piece_size(x)
+    widths, size = fields(bits), chunk_size(x)
     parts = torch.split(packed, packed_bytes(x.numel(), bits)) if len(widths) > 1 else (packed,)
     if x.numel() <= size:
         return iter([tuple(parts)])
@@ -146,6 +146,6 @@ def looked_up(packed: Tensor, table: Tensor, like: Tensor) -> Tensor:
     found = torch.empty_like(like)
     if found.numel() <= PIECE:
         return spread(packed, table, found)
-    for piece, place in zip(pieces(found), torch.split(packed, piece_size(found) // table.shape[1]), strict=True):
+    for piece, place in zip(pieces(found), torch.split(packed, chunk_size(found) // table.shape[1]), strict=True):
         spread(place, table, piece)
     return found

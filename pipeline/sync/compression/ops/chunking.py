@@ -8,19 +8,19 @@ from math import isfinite
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.ops.dispatch import LEAST, loops_for
+from pipeline.sync.compression.ops.dispatch import LEAST, numba_kernels_for
 
 PIECE = 1 << 19  # numbers; a multiple of whatever is packed together
 
 
-def piece_size(x: Tensor) -> int:
+def chunk_size(x: Tensor) -> int:
     """How many numbers of x are worked on at once: all of them on a GPU, where every operation costs a launch."""
     return PIECE if x.device.type == "cpu" else PIECE * max(1, -(-x.numel() // PIECE))
 
 
 def pieces(x: Tensor) -> tuple[Tensor, ...]:
-    """Views of x, one after another: all of `piece_size` but the last, and one at least."""
-    size = piece_size(x)
+    """Views of x, one after another: all of `chunk_size` but the last, and one at least."""
+    size = chunk_size(x)
     return (x,) if x.numel() <= size else torch.split(x, size)  # most parameters are small, and a split takes longer
 
 
@@ -28,7 +28,7 @@ def sum_of_sizes(x: Tensor) -> Tensor:
     """|x|_1, () float64."""
     if x.is_cpu and x.dtype is torch.float32 and x.numel() < LEAST:  # its last bits must not depend on what is loaded
         return torch.scalar_tensor(abs(x.detach().numpy()).sum(dtype="float64"), dtype=torch.float64)
-    if (loops := loops_for(x)) and isfinite(total := loops.sum_of_sizes(x.numpy())):
+    if (loops := numba_kernels_for(x)) and isfinite(total := loops.sum_of_sizes(x.numpy())):
         return torch.scalar_tensor(total, dtype=torch.float64)
     return _exact(x, lambda piece, dtype: piece.abs().sum(dtype=dtype)).sum()
 
@@ -39,14 +39,14 @@ def norm(x: Tensor) -> Tensor:
     return norms.square().sum().sqrt()
 
 
-def largest_size(x: Tensor) -> Tensor:
+def max_abs(x: Tensor) -> Tensor:
     """max |x|, (), and 0 of nothing."""
     if not x.numel():
         return x.new_zeros(())
-    return torch.stack([largest_in(piece, 0) for piece in pieces(x)]).amax()
+    return torch.stack([max_abs_along(piece, 0) for piece in pieces(x)]).amax()
 
 
-def largest_in(x: Tensor, dim: int) -> Tensor:
+def max_abs_along(x: Tensor, dim: int) -> Tensor:
     """max |x| along a dimension; both ends are found sooner than |x| is written."""
     return torch.maximum(x.amax(dim), x.amin(dim).neg_())
 

@@ -17,7 +17,7 @@ LEAST = 1 << 16  # numbers
 LOOPS = "pipeline.sync.compression.ops.numba_kernels"
 
 
-def loops_for(x: Tensor) -> ModuleType | None:
+def numba_kernels_for(x: Tensor) -> ModuleType | None:
     """The module `loops`, if x, (n,), is worth it and lies as they need it."""
     suits = x.is_cpu and x.dtype is torch.float32 and x.is_contiguous() and not x.requires_grad
     worth = x.numel() >= (2 if LOOPS in sys.modules else LEAST)  # fewer than two may have any stride

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from pipeline.sync.compression.ops.chunking import piece_size, pieces
+from pipeline.sync.compression.ops.chunking import chunk_size, pieces
 
 DRAWN = 1 << 15  # numbers; a part of a piece
 
@@ -43,7 +43,7 @@ def noise(state: Tensor, x: Tensor) -> tuple[Iterator[Tensor], Tensor]:
     rows = max(1, -(-x.numel() // DRAWN))
     drawn, after = take(state, rows + (min(x.numel(), DRAWN) + 1) // 2)
     first, added = drawn[rows:].view(torch.int32), drawn[:rows, None].to(torch.int32)
-    each = zip(pieces(x), torch.split(added, piece_size(x) // DRAWN), strict=True)
+    each = zip(pieces(x), torch.split(added, chunk_size(x) // DRAWN), strict=True)
     return ((first + some).view(-1)[: piece.numel()] for piece, some in each), after
 
 

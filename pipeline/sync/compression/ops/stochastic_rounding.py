@@ -10,7 +10,7 @@ from torch import Tensor
 
 from pipeline.sync.compression.ops.bit_packing import pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
-from pipeline.sync.compression.ops.dispatch import loops_for
+from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.ops.rng import noise, rounded
 
 _FLOATS = torch.finfo(torch.float32)
@@ -25,7 +25,7 @@ def most(bits: int) -> int:
     return (1 << bits - 1) - 1
 
 
-def unit_of(largest: Tensor, steps: int) -> Tensor:
+def quantisation_step(largest: Tensor, steps: int) -> Tensor:
     """`largest` / steps as a float32 by which one may divide: of nothing but zeros too, and of the smallest numbers."""
     return (largest.double() / steps).clamp(_FLOATS.tiny, _FLOATS.max).to(torch.float32)
 
@@ -36,7 +36,7 @@ def encode_levels(x: Tensor, unit: Tensor, bits: int, state: Tensor) -> tuple[Te
     chance, after = noise(state, x)
 
     def codes(piece: Tensor, drawn: Tensor) -> Tensor:
-        if loops := loops_for(piece):
+        if loops := numba_kernels_for(piece):
             found = torch.empty_like(piece, dtype=torch.uint8 if bits <= 8 else dtype)
             loops.drawn_levels(piece.numpy(), float(unit), s, drawn.numpy(), found.numpy())
             return found
