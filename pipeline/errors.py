@@ -22,7 +22,7 @@ def shorten(text: str, limit: int = 60) -> str:
     return f"{text[: limit - 3 - tail]}...{text[len(text) - tail :]}"
 
 
-def readable(message: str) -> str:
+def shorten_message(message: str) -> str:
     """Shorten the words and lines of a message that repeats a huge value."""
     lines = (
         re.sub(rf"(?<!\S)\S{{{MAX_WORD_LENGTH},}}", lambda word: shorten(word[0]), line) for line in message.split("\n")
@@ -34,7 +34,7 @@ class UserError(ValueError):
     """The user's mistake: printed as one line (given, expected, remedy), exit status 2."""
 
     def __str__(self) -> str:
-        return readable(super().__str__())
+        return shorten_message(super().__str__())
 
 
 def attempt(act: Callable[[], T]) -> T | UserError:

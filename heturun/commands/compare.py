@@ -13,7 +13,7 @@ from heturun.commands import run
 from heturun.commands.parser import parser_of
 from pipeline.core.limits import MAX_ROUNDS, check_limit
 from pipeline.core.options.argparser import Parser
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -92,7 +92,9 @@ def _read(words: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     known = (*run.parser()._option_string_actions, *parser()._option_string_actions)
     wrong = next((word for word in launcher if word.startswith("--") and word.partition("=")[0] not in known), None)
     if wrong is not None:
-        raise UserError(f"unknown option {wrong}{meant(wrong, known)}; what belongs to the command stands behind --")
+        raise UserError(
+            f"unknown option {wrong}{did_you_mean(wrong, known)}; what belongs to the command stands behind --"
+        )
     if not command:
         raise UserError("nothing to run; put the command behind --, as in -- python3 train_resnet.py --dataset digits")
     if not options.run:

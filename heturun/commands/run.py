@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from heturun.commands import COMMANDS
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.options.argparser import Parser
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -215,7 +215,7 @@ def _check(options: argparse.Namespace) -> None:
     if options.config is not None and (options.workers is not None or options.servers is not None):
         raise UserError("-w and -s stand for a cluster file; with -c, change `workers` and `servers` in that file")
     if options.config is None and options.workers is None:
-        near = meant(next(iter(options.command), ""), COMMANDS)
+        near = did_you_mean(next(iter(options.command), ""), COMMANDS)
         raise UserError(f"on which machines? give -c FILE.yml, or -w N for N workers on this one{near}")
     if options.workers is not None and options.workers < 1:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")

@@ -20,7 +20,7 @@ from heturun.compare.metrics import Figures, figures_of
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.table import markdown, scores_of
 from heturun.compare.variants import Contender
-from pipeline.core.io.atomic_write import replacing
+from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.encoding import fault, to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, FormatError, check_format
 from pipeline.core.io.markdown import escape_markdown
@@ -136,7 +136,7 @@ def plain_runs(places: Sequence[Path]) -> Comparison:
 
 def keep(folder: Path, comparison: Comparison) -> None:
     """Writes results.json, whole or not at all."""
-    with replacing(f"--out {folder}", folder / RESULTS) as unfinished:
+    with atomic_replace(f"--out {folder}", folder / RESULTS) as unfinished:
         unfinished.write_text(to_json(comparison.to_values(), indent=1) + "\n", encoding="utf-8")
 
 
@@ -160,6 +160,6 @@ def show(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
 
 
 def _write(folder: Path, name: str, content: bytes) -> Path:
-    with replacing(f"{folder / name}", folder / name) as unfinished:
+    with atomic_replace(f"{folder / name}", folder / name) as unfinished:
         unfinished.write_bytes(content)
     return folder / name

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from pipeline.core.options.flags import option
 from pipeline.core.options.hetero_presets import NEEDS, PROFILES
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, SYNCHRONISERS, spelt, sync_option
 
@@ -89,7 +89,7 @@ def read_contender(text: str) -> Contender:
     if spelt(name) not in SYNCHRONISERS:
         raise UserError(
             f"--run {text}: choose from {', '.join(SYNCHRONISERS)}, or write 'LABEL: --any --flags'"
-            f"{meant(spelt(name), SYNCHRONISERS)}"
+            f"{did_you_mean(spelt(name), SYNCHRONISERS)}"
         )
     words = ["--sync", sync_option(name)]
     for part in re.split(r",(?=[a-z])", rest) if rest else ():  # a comma inside a value stands before a number

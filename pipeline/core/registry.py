@@ -61,7 +61,7 @@ def nearest(word: str, known: Iterable[str]) -> str | None:
     return next(iter(difflib.get_close_matches(word, list(known), n=1, cutoff=0.75)), None)
 
 
-def meant(word: str, known: Iterable[str]) -> str:
+def did_you_mean(word: str, known: Iterable[str]) -> str:
     """The end of a complaint about an unknown word: "; did you mean resnet50?", or nothing."""
     near = nearest(word, known)
     return f"; did you mean {near}?" if near else ""

@@ -47,7 +47,7 @@ def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None,
         return own_splits(name, asked)
     table = DATASETS[kind]
     if name not in table:
-        near = core_registry.meant(name, table)
+        near = core_registry.did_you_mean(name, table)
         raise UserError(f"unknown dataset {name!r} of {kind}; choose from {', '.join(table)}{near}")
     splits: Splits = core_registry.load(table[name])(asked)
     return splits

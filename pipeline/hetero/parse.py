@@ -37,7 +37,7 @@ from pipeline.core.io.safe_parse import parse_yaml
 from pipeline.core.limits import quoted, shorten
 from pipeline.core.options.hetero_presets import PROFILES, file_of
 from pipeline.core.options.units import AmbiguousUnit, bytes_per_second
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import (
     LAST,
@@ -157,7 +157,7 @@ def _shown(text: str) -> str:
 
 
 def _meant(name: str) -> str:
-    return meant(name, (*PROFILES, *_KINDS))
+    return did_you_mean(name, (*PROFILES, *_KINDS))
 
 
 def _is_index(word: str) -> bool:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from pipeline.core.lazy_import import exports
 from pipeline.core.plugins import is_plugin
-from pipeline.core.registry import load, meant
+from pipeline.core.registry import did_you_mean, load
 from pipeline.errors import UserError
 from pipeline.models.registry import MODELS, find_model
 
@@ -66,6 +66,6 @@ def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0,
         return load_user_model(name, example=example, options=options, seed=init_seed)
     known = find_model(name)
     if known is None:
-        raise UserError(f"unknown model {name!r}; choose from {sorted(MODELS)}{meant(name, MODELS)}")
+        raise UserError(f"unknown model {name!r}; choose from {sorted(MODELS)}{did_you_mean(name, MODELS)}")
     model: LayeredModel = load(known)(name, **options)
     return model

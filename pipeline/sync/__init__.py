@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from pipeline.core.lazy_import import exports
 from pipeline.core.plugins import is_plugin, load_plugin
-from pipeline.core.registry import load, meant
+from pipeline.core.registry import did_you_mean, load
 from pipeline.errors import UserError
 from pipeline.sync.registry import SYNCHRONISERS
 
@@ -49,7 +49,7 @@ def _named(name: str, settings: SyncSettings) -> Synchroniser:
         return synchroniser
     if name not in SYNCHRONISERS:
         raise ValueError(
-            f"unknown synchroniser {name!r}; choose from {sorted(SYNCHRONISERS)}{meant(name, SYNCHRONISERS)}"
+            f"unknown synchroniser {name!r}; choose from {sorted(SYNCHRONISERS)}{did_you_mean(name, SYNCHRONISERS)}"
         )
     entry = SYNCHRONISERS[name]
     made_here = load(entry)(settings)

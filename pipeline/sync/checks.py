@@ -8,7 +8,7 @@ from typing import Any
 from pipeline.core.options.flags import Flag, option
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.core.topologies.registry import parse_topology_name
 from pipeline.errors import UserError
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
@@ -101,7 +101,7 @@ def _check_one_way(settings: Any) -> None:
     if settings.kvstore is not None:
         if not any(part in settings.kvstore.lower() for part in STORES):
             raise UserError(f"--kvstore {settings.kvstore}: choose from {', '.join(STORES[:3])}, dist_sync, dist_async"
-                            f"{meant(settings.kvstore, ('dist_sync', 'dist_async', *STORES))}")  # fmt: skip
+                            f"{did_you_mean(settings.kvstore, ('dist_sync', 'dist_async', *STORES))}")  # fmt: skip
         ways[f"--kvstore {settings.kvstore}"] = chosen(
             lambda field: getattr(settings, field) if field in ("kvstore", "gc_type") else None
         )

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline.core.clock_offset import HostClock
-from pipeline.core.io.atomic_write import describe_write_error, replacing
+from pipeline.core.io.atomic_write import atomic_replace, describe_write_error
 from pipeline.core.io.encoding import fault, to_json
 from pipeline.core.io.file_format import FormatError, check_format
 from pipeline.core.io.safe_parse import parse_json
@@ -48,7 +48,7 @@ def write_recording(folder: str | Path, recording: Recording) -> Path:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UserError(f"--trace {folder}: cannot be written ({describe_write_error(error, folder.parent)})") from None
-    with replacing("--trace", path) as unfinished:
+    with atomic_replace("--trace", path) as unfinished:
         values = {"clock": recording.clock._asdict(), "report": report.to_values(), "settings": recording.settings}
         text = to_json({"format": RECORDING_FORMAT, **values})
         unfinished.write_text(text, encoding="utf-8")

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pipeline.compat.chocosgd.flags import written
 from pipeline.compat.chocosgd.lr_options import neighbourhoods
 from pipeline.compat.flag_table import Asked
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS as OURS
@@ -57,7 +57,7 @@ def synchroniser_of(asked: Asked) -> str:
     known = (*known, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
         raise UserError(
-            f"--optimizer {optimizer}: expected {', '.join(known)}; give one of them{meant(optimizer, known)}"
+            f"--optimizer {optimizer}: expected {', '.join(known)}; give one of them{did_you_mean(optimizer, known)}"
         )
     if not SYNCHRONISERS[name].gossips and not complete:
         raise UserError(f"--optimizer {optimizer}: all hear all; give --graph_topology complete")

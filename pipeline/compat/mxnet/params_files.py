@@ -16,7 +16,7 @@ from torch import Tensor
 
 from pipeline.compat.mxnet.flags import MxAsked
 from pipeline.compat.mxnet.translate import weights_file
-from pipeline.core.io.atomic_write import replacing
+from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.encoding import write_line
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
@@ -94,7 +94,7 @@ class ParamsFiles:
             files = {self._symbol: json.dumps({OURS: self._description}, indent=1).encode(), **files}
         try:
             for name, data in files.items():
-                with replacing(f"--model-prefix {self._prefix}", name) as unfinished:
+                with atomic_replace(f"--model-prefix {self._prefix}", name) as unfinished:
                     unfinished.write_bytes(data)
         except UserError as error:
             self._failure = str(error)

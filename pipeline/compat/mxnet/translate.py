@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from pipeline.compat.flag_table import fields_of, in_words_of, remarks_of
 from pipeline.compat.mxnet.flags import FLAGS, MxAsked
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.models.registry import find_model
 from pipeline.settings import Settings
@@ -131,7 +131,9 @@ def model_of(network: str, depth: int, *, side: int) -> str:
     """
     if network not in NETWORKS:
         why = "is not here" if network in ABSENT else "is no network"
-        raise UserError(f"--network {network}: {why}; give one of {', '.join(NETWORKS)}{meant(network, NETWORKS)}")
+        raise UserError(
+            f"--network {network}: {why}; give one of {', '.join(NETWORKS)}{did_you_mean(network, NETWORKS)}"
+        )
     name = NETWORKS[network].replace("D", str(depth))
     if find_model(name) is None:
         raise UserError(f"--num-layers {depth}: no {network} has so many; give e.g. 50")
@@ -204,7 +206,7 @@ def _rule(asked: MxAsked, begun: int) -> dict[str, Any]:
     name = asked["optimizer"]
     if name not in OPTIMIZERS:
         raise UserError(
-            f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; give e.g. sgd{meant(name, OPTIMIZERS)}"
+            f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; give e.g. sgd{did_you_mean(name, OPTIMIZERS)}"
         )
     if name != "lbsgd":
         return {**OPTIMIZERS[name], "warmup_epochs": 0.0}
@@ -259,7 +261,9 @@ def initializer_of(asked: MxAsked) -> str:
         return ""
     if name not in INITIALIZERS:
         known = ("default", *INITIALIZERS)
-        raise UserError(f"--initializer {name}: expected one of {', '.join(known)}; give default{meant(name, known)}")
+        raise UserError(
+            f"--initializer {name}: expected one of {', '.join(known)}; give default{did_you_mean(name, known)}"
+        )
     return name
 
 

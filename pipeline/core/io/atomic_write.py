@@ -54,7 +54,7 @@ def fsync_directory(folder: Path) -> None:
 
 
 @contextmanager
-def replacing(what: str, path: Path, *, mark: str = "") -> Iterator[Path]:
+def atomic_replace(what: str, path: Path, *, mark: str = "") -> Iterator[Path]:
     """A name to write to; at the end it becomes `path` by one rename.
 
     Args:

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from pipeline.core.limits import quoted, shorten
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 
 LARGEST_COUNT = 10**18
 
@@ -29,7 +29,7 @@ class JsonFields:
             raise self.error(f"expected an object with {', '.join(keys)}, found {quoted(raw)}")
         for key in raw:
             if key not in keys and key != "comment" and not key.startswith("_"):
-                raise self.error(f"unknown key {quoted(key)}{meant(shorten(key), keys)}")
+                raise self.error(f"unknown key {quoted(key)}{did_you_mean(shorten(key), keys)}")
         self._raw: dict[str, Any] = raw
 
     def error(self, what: str) -> ValueError:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from pipeline.core.registry import nearest
-from pipeline.errors import readable
+from pipeline.errors import shorten_message
 
 
 class Parser(argparse.ArgumentParser):
@@ -18,7 +18,7 @@ class Parser(argparse.ArgumentParser):
 
     def complaint(self, message: str) -> str:
         """The line that says so."""
-        return f"{self.prog}: error: {readable(' '.join(message.split()))}"
+        return f"{self.prog}: error: {shorten_message(' '.join(message.split()))}"
 
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
         parsed, unknown = self.parse_known_args(args, namespace)

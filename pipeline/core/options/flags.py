@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from pipeline.core.limits import MAX_INTEGER, OPTION_LIMITS, check_limit
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import PLUGIN_SYNTAX, is_plugin
-from pipeline.core.registry import meant
+from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 
 T = TypeVar("T")
@@ -81,7 +81,7 @@ class Flag:
             listed = (
                 ", ".join(names) + (f", or {PLUGIN_SYNTAX}" if self.own else "") + (", or a FILE" if self.file else "")
             )
-            raise UserError(f"{option(self.field)} {value}: choose from {listed}{meant(str(value), names)}")
+            raise UserError(f"{option(self.field)} {value}: choose from {listed}{did_you_mean(str(value), names)}")
         if isinstance(value, str):  # a word in the place of a number has no range
             return
         for number in value if isinstance(value, tuple) else (value,):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.registry import RegistryEntry, as_markdown, meant
+from pipeline.core.registry import RegistryEntry, as_markdown, did_you_mean
 from pipeline.errors import UserError
 
 
@@ -83,7 +83,7 @@ def parse_topology_name(given: str) -> tuple[str, int | None]:
     """
     name, colon, text = given.partition(":")
     if name not in TOPOLOGIES:
-        near = meant(name, TOPOLOGIES)
+        near = did_you_mean(name, TOPOLOGIES)
         raise UserError(f"--topology {given}: choose from {', '.join(TOPOLOGIES)}, or a FILE of edges{near}")
     usual = TOPOLOGIES[name].number
     if not colon:

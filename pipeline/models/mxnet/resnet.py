@@ -150,7 +150,7 @@ def _narrowing(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
 
 
 def _stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
-    return sequence(bn_data=input_batch_norm(channels), **entrance(channels, width, shrinks=shrinks))
+    return sequence(bn_data=input_batch_norm(channels), **stem_layers(channels, width, shrinks=shrinks))
 
 
 def input_batch_norm(channels: int) -> nn.BatchNorm2d:
@@ -159,7 +159,7 @@ def input_batch_norm(channels: int) -> nn.BatchNorm2d:
     return norm
 
 
-def entrance(channels: int, width: int, *, shrinks: bool) -> dict[str, nn.Module]:
+def stem_layers(channels: int, width: int, *, shrinks: bool) -> dict[str, nn.Module]:
     """The first convolution, by name; where it shrinks images, a norm and a pooling shrink them again."""
     if not shrinks:
         return {"conv0": nn.Conv2d(channels, width, 3, padding=1, bias=False)}

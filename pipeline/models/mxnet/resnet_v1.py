@@ -24,12 +24,12 @@ from pipeline.models.mxnet.resnet import (
     SMALL,
     SMALL_STEM,
     batch_norm,
-    entrance,
     head_layers,
     in_stages,
     input_batch_norm,
     layout_of,
     random_images,
+    stem_layers,
 )
 from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import sequence
@@ -128,11 +128,13 @@ def _convolutions(inputs: int, outputs: int, stride: int, *, narrows: int, group
 
 
 def _plain_stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
-    return sequence(**{**entrance(channels, width, shrinks=shrinks), **({} if shrinks else {"bn0": batch_norm(width)})})
+    return sequence(
+        **{**stem_layers(channels, width, shrinks=shrinks), **({} if shrinks else {"bn0": batch_norm(width)})}
+    )
 
 
 def _normalising_stem(channels: int, width: int, *, shrinks: bool) -> nn.Module:
-    return sequence(bn_data=input_batch_norm(channels), **entrance(channels, width, shrinks=shrinks))
+    return sequence(bn_data=input_batch_norm(channels), **stem_layers(channels, width, shrinks=shrinks))
 
 
 def _head(width: int, num_classes: int) -> nn.Module:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pipeline.core.registry import RegistryEntry, as_markdown, meant
+from pipeline.core.registry import RegistryEntry, as_markdown, did_you_mean
 from pipeline.errors import UserError
 
 
@@ -124,7 +124,7 @@ def read_compressor(given: str) -> tuple[str, float | None]:
     """
     name, colon, text = given.partition(":")
     if name not in COMPRESSORS:
-        raise UserError(f"--compressor {given}: choose from {', '.join(COMPRESSORS)}{meant(name, COMPRESSORS)}")
+        raise UserError(f"--compressor {given}: choose from {', '.join(COMPRESSORS)}{did_you_mean(name, COMPRESSORS)}")
     usual = COMPRESSORS[name].number
     if not colon:
         return name, usual

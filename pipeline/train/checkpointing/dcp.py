@@ -33,10 +33,10 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.core.io.atomic_write import (
     FileChecksum,
+    atomic_replace,
     describe_write_error,
     file_checksum,
     first_line,
-    replacing,
     write_bytes,
 )
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError
@@ -192,7 +192,7 @@ def export(
     named, values = read_weights(checkpoint, prefix=prefix), read_values(checkpoint)
     for borrower, owner in (values.get("ties", {}) if ties is None else ties).items():
         named[borrower] = named[owner].clone()
-    with replacing(f"--export {path}", Path(path)) as unfinished:
+    with atomic_replace(f"--export {path}", Path(path)) as unfinished:
         save_file(named, unfinished, metadata=export_metadata(values.get("settings", {})))
 
 

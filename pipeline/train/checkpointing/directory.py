@@ -22,7 +22,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from pipeline.core.io.atomic_write import fsync_directory, replacing, write_bytes
+from pipeline.core.io.atomic_write import atomic_replace, fsync_directory, write_bytes
 from pipeline.train.checkpointing.manifest import HEAD_BYTES, Preamble, head
 
 VALUES_FILE = "checkpoint.json"
@@ -180,7 +180,7 @@ def _is_behind(directory: Path, step: int, writer: Writer) -> bool:
 
 
 def _point(directory: Path, name: str, writer: Writer) -> None:
-    with replacing(f"checkpoint {directory}", directory / POINTER, mark=writer.mark) as unfinished:
+    with atomic_replace(f"checkpoint {directory}", directory / POINTER, mark=writer.mark) as unfinished:
         write_bytes(unfinished, f"{name}\n".encode())
 
 
