@@ -47,7 +47,7 @@ from pipeline.stage.cuda_timer import make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
-from pipeline.transport import Who
+from pipeline.transport import WorkerId
 from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
 
@@ -249,12 +249,12 @@ def pair_transport(backend: str, rank: int, device: torch.device) -> StagedTrans
     if backend == "gloo":
         from pipeline.transport.torch_dist import TorchTransport
 
-        return StagedTransport(TorchTransport(dist.group.WORLD, who=Who(rank)), device)
+        return StagedTransport(TorchTransport(dist.group.WORLD, who=WorkerId(rank)), device)
     from mpi4py import MPI
 
     from pipeline.transport.mpi import MpiTransport
 
-    return StagedTransport(MpiTransport(MPI.COMM_WORLD, who=Who(rank)), device)
+    return StagedTransport(MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank)), device)
 
 
 # --- the two processes

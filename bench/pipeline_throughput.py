@@ -39,7 +39,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import bounds, make_stage
 from pipeline.stage.executor import Executor, Hooks
-from pipeline.transport import Who
+from pipeline.transport import WorkerId
 
 MICROBATCHES = 8
 STAGES = 2
@@ -243,12 +243,12 @@ def _transport(backend: str, rank: int) -> Any:
     if backend == "gloo":
         from pipeline.transport.torch_dist import TorchTransport
 
-        return TorchTransport(dist.group.WORLD, who=Who(rank))
+        return TorchTransport(dist.group.WORLD, who=WorkerId(rank))
     from mpi4py import MPI
 
     from pipeline.transport.mpi import MpiTransport
 
-    return MpiTransport(MPI.COMM_WORLD, who=Who(rank))
+    return MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank))
 
 
 def race(case: Case, ways: Sequence[str], rounds: int, rank: int) -> dict[str, list[float]]:

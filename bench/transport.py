@@ -41,7 +41,7 @@ from pipeline.models.layered import build_blocks
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.weights import Weights
 from pipeline.transport.mpi import MpiTransport
-from pipeline.transport.protocol import Transport, Who
+from pipeline.transport.protocol import Transport, WorkerId
 from pipeline.transport.torch_dist import TorchTransport
 
 SIZES = (4, 4 << 10, 64 << 10, 1 << 20, 10_000_000, 100_000_000)  # bytes
@@ -306,8 +306,8 @@ def worker(arguments: argparse.Namespace) -> None:
     if arguments.part == "messages":
         other = 1 - rank
         ours = {
-            "mpi": MpiTransport(MPI.COMM_WORLD, who=Who(rank)),
-            "gloo": TorchTransport(dist.group.WORLD, who=Who(rank)),
+            "mpi": MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank)),
+            "gloo": TorchTransport(dist.group.WORLD, who=WorkerId(rank)),
         }
         ways = {
             "raw mpi": raw_mpi_way(other, 1),

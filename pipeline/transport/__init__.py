@@ -12,12 +12,12 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from pipeline.errors import UserError
-from pipeline.transport.protocol import Transport, Who
+from pipeline.transport.protocol import Transport, WorkerId
 
 if TYPE_CHECKING:
     from pipeline.cluster.world import World
 
-__all__ = ["Transport", "Who", "choose_transport", "needs_launch_order"]
+__all__ = ["Transport", "WorkerId", "choose_transport", "needs_launch_order"]
 
 Edge = tuple[int, int, str]  # source, destination, channel
 
@@ -34,7 +34,7 @@ def choose_transport(backend: str, world: World, edges: Collection[Edge], *, lap
         UserError: a backend that cannot work here.
     """
     name = resolve_backend(backend, world)
-    who = Who(world.stage, world.pipeline, tuple(world.hosts_of_pipeline), laps)
+    who = WorkerId(world.stage, world.pipeline, tuple(world.hosts_of_pipeline), laps)
     if world.num_stages == 1:
         from pipeline.transport.local import local_transports
 
@@ -80,7 +80,7 @@ def resolve_backend(backend: str, world: World) -> str:
     return "mpi" if world.mpi else "gloo"
 
 
-def _mpi(world: World, who: Who) -> Transport:
+def _mpi(world: World, who: WorkerId) -> Transport:
     from pipeline.transport.mpi import MpiTransport
 
     return MpiTransport(
@@ -92,7 +92,7 @@ def _mpi(world: World, who: Who) -> Transport:
     )
 
 
-def _nccl(host: Transport, world: World, who: Who, edges: Collection[Edge]) -> Transport:
+def _nccl(host: Transport, world: World, who: WorkerId, edges: Collection[Edge]) -> Transport:
     """A two-rank NCCL group for every pair of workers with an edge, made by all ranks in the same order."""
     import torch.distributed as dist
 

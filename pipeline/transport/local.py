@@ -8,7 +8,7 @@ from queue import Empty, Queue
 import torch
 from torch import Tensor
 
-from pipeline.transport.protocol import HOST_CHANNELS, BaseTransport, Tensors, Who, channels_of
+from pipeline.transport.protocol import HOST_CHANNELS, BaseTransport, Tensors, WorkerId, channels_of
 
 Queues = dict[tuple[int, int, str], "Queue[tuple[int, Tensors]]"]
 
@@ -20,7 +20,7 @@ class LocalTransport(BaseTransport):
         device: where received tensors are put; None leaves them on the sender's device.
     """
 
-    def __init__(self, who: Who, queues: Queues, *, timeout_s: float, device: torch.device | None = None) -> None:
+    def __init__(self, who: WorkerId, queues: Queues, *, timeout_s: float, device: torch.device | None = None) -> None:
         self._who, self._device = who, device
         self._queues, self._timeout_s = queues, timeout_s
         self.bytes_sent = 0
@@ -73,7 +73,10 @@ def local_transports(
     }
     return [
         LocalTransport(
-            Who(worker, pipeline, hosts, laps), queues, timeout_s=timeout_s, device=devices[worker] if devices else None
+            WorkerId(worker, pipeline, hosts, laps),
+            queues,
+            timeout_s=timeout_s,
+            device=devices[worker] if devices else None,
         )
         for worker in everybody
     ]

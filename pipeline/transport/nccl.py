@@ -27,7 +27,7 @@ from pipeline.transport.protocol import (
     Layout,
     Tensors,
     Transport,
-    Who,
+    WorkerId,
     bytes_of,
     channels_of,
     dense,
@@ -71,7 +71,7 @@ class NcclTransport(BaseTransport):
     """
 
     def __init__(
-        self, host: Transport, peers: Mapping[int, NcclPeer], *, who: Who, device: torch.device, timeout_s: float
+        self, host: Transport, peers: Mapping[int, NcclPeer], *, who: WorkerId, device: torch.device, timeout_s: float
     ) -> None:
         self._host, self._peers = host, peers
         self._who, self._device, self._timeout_s = who, device, timeout_s

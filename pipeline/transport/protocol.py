@@ -153,7 +153,7 @@ def undescribe(numbers: Sequence[int]) -> tuple[Layout, ...]:
 
 
 @dataclass(frozen=True)
-class Who:
+class WorkerId:
     """Who is on either end, for messages: this worker, its pipeline, and the hosts of the pipeline's workers.
 
     laps: stages that each of them holds; it is called like its stage where that is one.

@@ -36,7 +36,7 @@ from pipeline.transport.protocol import (
     BaseTransport,
     Layout,
     Tensors,
-    Who,
+    WorkerId,
     bytes_of,
     dense,
     describe,
@@ -158,7 +158,7 @@ class TorchTransport(BaseTransport):
         self,
         group: dist.ProcessGroup,
         *,
-        who: Who,
+        who: WorkerId,
         timeout_s: float = 300.0,
     ) -> None:
         self._group: Any = group

@@ -391,14 +391,14 @@ def mpi_world() -> World:
     from mpi4py import MPI
 
     from pipeline.transport.mpi import MpiTransport
-    from pipeline.transport.protocol import Who
+    from pipeline.transport.protocol import WorkerId
 
     world = MPI.COMM_WORLD
 
     def make(*, timeout_s: float = 30.0, oversubscribed: bool = True, laps: int = 1, piece_bytes: int = 1 << 30) -> Any:
         return MpiTransport(
             world,
-            who=Who(world.rank, 4, HOSTS, laps),
+            who=WorkerId(world.rank, 4, HOSTS, laps),
             timeout_s=timeout_s,
             oversubscribed=oversubscribed,
             piece_bytes=piece_bytes,
@@ -411,7 +411,7 @@ def gloo_world(folder: Path) -> World:
     import torch.distributed as dist
 
     from pipeline.transport.nccl import NcclPeer, NcclTransport
-    from pipeline.transport.protocol import Who
+    from pipeline.transport.protocol import WorkerId
     from pipeline.transport.torch_dist import TorchTransport
 
     stage, stages = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -421,7 +421,7 @@ def gloo_world(folder: Path) -> World:
 
     def make(*, timeout_s: float = 30.0, oversubscribed: bool = True, laps: int = 1, carried: bool = False) -> Any:
         group = dist.new_group(list(range(stages)))
-        who = Who(stage, 4, HOSTS, laps)
+        who = WorkerId(stage, 4, HOSTS, laps)
         host = TorchTransport(group, who=who, timeout_s=timeout_s)
         if not carried:
             return host

@@ -26,7 +26,7 @@ from pipeline.hetero.throttled_transport import ThrottledTransport
 from pipeline.transport import resolve_backend
 from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
-from pipeline.transport.protocol import HOST_CHANNELS, Layout, Who, dense, describe, layout_of, undescribe
+from pipeline.transport.protocol import HOST_CHANNELS, Layout, WorkerId, dense, describe, layout_of, undescribe
 from tests.helpers.transport_worker import HOSTS, OF_ONE_BACKEND, STAGES, TOGETHER, World, run_scenarios
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -196,7 +196,7 @@ def test_dense_tensors_are_sent_as_they_lie() -> None:
 
 
 def test_a_message_without_hosts_still_names_the_stage() -> None:
-    assert str(Who(1).lost(0, "A", 3, 5.0)) == "stage 1 of pipeline 0 waited 5 s for activation 3 from stage 0"
+    assert str(WorkerId(1).lost(0, "A", 3, 5.0)) == "stage 1 of pipeline 0 waited 5 s for activation 3 from stage 0"
 
 
 # --- which transport
