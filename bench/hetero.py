@@ -85,9 +85,9 @@ WAYS: Mapping[int, Mapping[str, tuple[str, ...]]] = {  # by the number of stages
 
 def nobody() -> Any:
     """A synchroniser whose replicas never meet."""
-    from pipeline.sync.protocol import Plain
+    from pipeline.sync.protocol import BaseSynchroniser
 
-    class Nobody(Plain):
+    class Nobody(BaseSynchroniser):
         def scope(self, step: int) -> None:
             return None
 

@@ -178,7 +178,7 @@ def pushes_early(sync: Synchroniser, *, norm: bool) -> bool:
     return sync.updates_elsewhere and sync.sends_early and not norm
 
 
-class Plain:
+class BaseSynchroniser:
     """What a `Synchroniser` is unless it says otherwise: mixes parameters after every update, and remembers nothing."""
 
     acts_on: frozenset[ActsOn] = frozenset({"parameters"})

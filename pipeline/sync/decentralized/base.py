@@ -32,7 +32,7 @@ from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, UserError
 from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
-from pipeline.sync.protocol import Part, Partners, Plain
+from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -117,7 +117,7 @@ class Neighbours:
         return total.to(own.dtype)
 
 
-class Gossip(Plain, ABC):
+class Gossip(BaseSynchroniser, ABC):
     """One stage of a replica that gossips after every update.
 
     Args:

@@ -14,11 +14,11 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, average
-from pipeline.sync.protocol import ActsOn, Partners, Plain
+from pipeline.sync.protocol import ActsOn, BaseSynchroniser, Partners
 
 
 @dataclass(frozen=True, kw_only=True)
-class AllReduce(Plain):
+class AllReduce(BaseSynchroniser):
     """The mean over all."""
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})

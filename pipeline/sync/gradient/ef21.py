@@ -28,7 +28,7 @@ from pipeline.sync.compression.per_parameter import PerParameterCodec, part_view
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.motef import GRADIENT
 from pipeline.sync.decentralized.neighbor_estimates import contractive_compressor
-from pipeline.sync.protocol import ActsOn, Part, Partners, Plain
+from pipeline.sync.protocol import ActsOn, BaseSynchroniser, Part, Partners
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 STREAM = "changes of gradients"
 
 
-class Ef21(Plain):
+class Ef21(BaseSynchroniser):
     """Gives the optimiser the mean of all h_i.
 
     Args:

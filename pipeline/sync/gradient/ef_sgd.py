@@ -32,13 +32,13 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.protocol import Compressor
-from pipeline.sync.protocol import ERROR, ActsOn, Part, Partners, Plain
+from pipeline.sync.protocol import ERROR, ActsOn, BaseSynchroniser, Part, Partners
 
 STREAM = "compressed gradients"
 MOMENTUM = "local_momentum"  # u_i
 
 
-class EfSgd(Plain):
+class EfSgd(BaseSynchroniser):
     """Every replica gives its compressed gradient to all, and adds up the same bits in the same order.
 
     unit: what is compressed, and remembered, is g / unit. seed: of compressors that draw.

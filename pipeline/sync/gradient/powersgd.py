@@ -31,7 +31,7 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.low_rank import LowRank
 from pipeline.sync.compression.per_parameter import check_finite, part_view
-from pipeline.sync.protocol import ERROR, ActsOn, Part, Partners, Plain
+from pipeline.sync.protocol import ERROR, ActsOn, BaseSynchroniser, Part, Partners
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -48,7 +48,7 @@ class PowerMemory:
     starts: Mapping[Part, Tensor]
 
 
-class PowerSgd(Plain):
+class PowerSgd(BaseSynchroniser):
     """The e_i are each replica's own; P and Q are equal on all, bit for bit, and so is the gradient that they make.
 
     factors: has r, and knows which parameters are worth it. seed: of the first Q.

@@ -30,7 +30,7 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression.ops.bit_packing import flags, pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.per_parameter import check_finite
-from pipeline.sync.protocol import ActsOn, Part, Partners, Plain
+from pipeline.sync.protocol import ActsOn, BaseSynchroniser, Part, Partners
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -40,7 +40,7 @@ MOMENTUM = "vote_momentum"
 STREAM = "votes"
 
 
-class Signum(Plain):
+class Signum(BaseSynchroniser):
     """Every replica tells all others its votes, and counts theirs.
 
     Args:

@@ -23,7 +23,7 @@ from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.matchings import sides
 from pipeline.sync.comm_ops import SWAP, CommGenerator, Payload, locate, swap, unless_broken
 from pipeline.sync.model_averaging.group_mean import GroupMean
-from pipeline.sync.protocol import Partners, Plain
+from pipeline.sync.protocol import BaseSynchroniser, Partners
 from pipeline.sync.timing import Timing
 
 
@@ -39,7 +39,7 @@ def correction(mine: Tensor, theirs: Tensor) -> Tensor:
 
 
 @dataclass(frozen=True, kw_only=True)
-class AdPsgd(Plain):
+class AdPsgd(BaseSynchroniser):
     """Asynchronous: one swap with a random passive neighbour per update, while computing goes on."""
 
     seed: int = 0

@@ -6,10 +6,10 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, average, unless_broken
-from pipeline.sync.protocol import Plain
+from pipeline.sync.protocol import BaseSynchroniser
 
 
-class GroupMean(Plain):
+class GroupMean(BaseSynchroniser):
     """Averages with whoever is in the group; a lost member leaves the others as they are."""
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:

@@ -23,7 +23,7 @@ from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, broadcast, unless_broken
 from pipeline.sync.model_averaging.outer_optimizers import Outer
-from pipeline.sync.protocol import Part, Partners, Plain
+from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 from pipeline.sync.registry import resolve_local_steps
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def exchanges(settings: SyncSettings, *, of: str) -> LocalSteps:
     return LocalSteps(local_steps=steps, initial_steps=settings.initial_steps, single_process=False)
 
 
-class LocalSgd(Plain):
+class LocalSgd(BaseSynchroniser):
     """Averages as planned; each average over all replicas after the initial steps is also an outer step."""
 
     partners: Partners = "all"

@@ -27,7 +27,7 @@ from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.sign import ScaledSign
 from pipeline.sync.model_averaging.local_sgd import LocalSteps, exchanges
 from pipeline.sync.model_averaging.outer_optimizers import ANCHOR
-from pipeline.sync.protocol import ERROR, Part, Partners, Plain
+from pipeline.sync.protocol import ERROR, BaseSynchroniser, Part, Partners
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -44,7 +44,7 @@ class SignWithoutFeedback(ScaledSign):
         return False
 
 
-class LocalSign(Plain):
+class LocalSign(BaseSynchroniser):
     """Exchanges signs after some `steps`; e_i is kept if the sign is `biased`."""
 
     partners: Partners = "all"

@@ -12,10 +12,10 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
 from pipeline.sync.parameter_server.client import ParameterServerClient, Slice
-from pipeline.sync.protocol import Part, Plain
+from pipeline.sync.protocol import BaseSynchroniser, Part
 
 
-class ParameterServerSynchroniser(Plain):
+class ParameterServerSynchroniser(BaseSynchroniser):
     """A synchroniser that remembers what its `ParameterServerClient` do, and nothing else."""
 
     uses_servers: bool = True
