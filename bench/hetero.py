@@ -306,9 +306,9 @@ def client(options: argparse.Namespace) -> None:
     line.gather("start", None, "all", "nothing").result()
     began, groups, waited_s, k = time.time(), Counter[int](), 0.0, 0
     line.begin(0, 0, REPLICAS * options.steps)
-    ticket = line.ticket(0, 0)
-    while ticket.result() is not None:
-        ticket = line.ticket(0, k + 1)
+    batch_index = line.batch_index(0, 0)
+    while batch_index.result() is not None:
+        batch_index = line.batch_index(0, k + 1)
         clock.wait(options.slowdown * FORWARD_MS / 1e3)
         answer = line.ready(k + 1)
         clock.wait(options.slowdown * BACKWARD_MS / 1e3)

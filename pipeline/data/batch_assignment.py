@@ -21,7 +21,7 @@ from pipeline.data.sampler import Plan
 class Tickets(Protocol):
     """The tickets of a pipeline's batches."""
 
-    def ticket(self, k: int) -> int | None:
+    def batch_index(self, k: int) -> int | None:
         """That of batch `k`; None at the end of the segment."""
 
 
@@ -31,7 +31,7 @@ class OwnBatches:
 
     stop: int
 
-    def ticket(self, k: int) -> int | None:
+    def batch_index(self, k: int) -> int | None:
         return k if k < self.stop else None
 
 
@@ -47,7 +47,7 @@ class Work:
 
     segments: Segments
     plan: Plan
-    tickets: Tickets
+    batch_indices: Tickets
     first: int
     samples: Microbatches
     begin: int
@@ -55,25 +55,25 @@ class Work:
 
     def __iter__(self) -> Iterator[int]:
         k, parts = self.first, self.plan.microbatches
-        while self.tickets.ticket(k) is not None:
+        while self.batch_indices.batch_index(k) is not None:
             yield from range(k * parts, (k + 1) * parts)
             k += 1
 
-    def ticket(self, k: int) -> int:
+    def batch_index(self, k: int) -> int:
         """That of a batch which is done here."""
-        ticket = self.tickets.ticket(k)
-        assert ticket is not None
-        return ticket
+        batch_index = self.batch_indices.batch_index(k)
+        assert batch_index is not None
+        return batch_index
 
     def name(self, microbatch: int) -> int:
         """What a micro-batch is called where random numbers are drawn: by its place in the data, so none come twice."""
         k, part = divmod(microbatch, self.plan.microbatches)
-        return self.plan.name(self.ticket(k) * self.plan.microbatches + part)
+        return self.plan.name(self.batch_index(k) * self.plan.microbatches + part)
 
     def update(self, microbatch: int) -> int:
         """The number, from 0, of the run's update that a micro-batch goes into."""
-        return self.segments.update(self.ticket(microbatch // self.plan.microbatches))
+        return self.segments.update(self.batch_index(microbatch // self.plan.microbatches))
 
     def length(self, k: int) -> int:
         """Samples of this pipeline in batch `k`."""
-        return self.plan.batch_length(self.ticket(k))
+        return self.plan.batch_length(self.batch_index(k))

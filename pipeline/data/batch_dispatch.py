@@ -28,7 +28,7 @@ REMEMBERED = 256  # tickets of batches long past are forgotten
 
 
 class TicketBook:
-    """The tickets of one stage; `ticket(k)` may be asked for in any order, and gives the same answer on all stages."""
+    """The tickets of one stage; `batch_index(k)` may be asked for in any order, and gives the same answer on all stages."""
 
     def __init__(self, ask: Questions, transport: Transport, *, stage: int, stages: int, accumulate: int = 1) -> None:
         self._client, self._transport = ask, transport
@@ -53,7 +53,7 @@ class TicketBook:
         if self._stage == 0:
             self._tell(k, END)
 
-    def ticket(self, k: int) -> int | None:
+    def batch_index(self, k: int) -> int | None:
         """The ticket of batch `k`; None at the end of the segment. Waits for whoever knows."""
         for number in range(self._next, k + 1 + self._ahead):  # also where k is known: the others must hear in time
             self._learn(number)
@@ -62,40 +62,40 @@ class TicketBook:
     def _learn(self, k: int) -> None:
         if self.end is not None or k in self._known:
             return
-        ticket = self._ask(k) if self._stage == 0 else self._hear(k)
-        if ticket < 0:
-            self.end, self.abandoned = k, ticket == ABANDONED
+        batch_index = self._ask(k) if self._stage == 0 else self._hear(k)
+        if batch_index < 0:
+            self.end, self.abandoned = k, batch_index == ABANDONED
         else:
-            self._known[k] = ticket
+            self._known[k] = batch_index
             self._known.pop(k - REMEMBERED, None)
         self._next = k + 1
 
     def _ask(self, k: int) -> int:
-        answer = self._asked.pop(k, None) or self._client.ticket(self._segment, k)
+        answer = self._asked.pop(k, None) or self._client.batch_index(self._segment, k)
         try:
             given = answer.result()
-            ticket = END if given is None else given
+            batch_index = END if given is None else given
         except Fenced:  # drain, and meet it at the end of the segment
-            ticket = END
+            batch_index = END
         except (CoordinatorLost, TooFewReplicas):
-            ticket = ABANDONED
-        if ticket >= 0:
-            self._asked[k + 1] = self._client.ticket(self._segment, k + 1)
-        self._tell(k, ticket)
-        return ticket
+            batch_index = ABANDONED
+        if batch_index >= 0:
+            self._asked[k + 1] = self._client.batch_index(self._segment, k + 1)
+        self._tell(k, batch_index)
+        return batch_index
 
-    def _tell(self, k: int, ticket: int) -> None:
+    def _tell(self, k: int, batch_index: int) -> None:
         if self._stages > 1:
-            told = (torch.tensor([k, ticket, self.life]),)
+            told = (torch.tensor([k, batch_index, self.life]),)
             for stage in range(1, self._stages):
                 self._transport.send(stage, "C", UNNUMBERED, told)
 
     def _hear(self, k: int) -> int:
         while True:
             (told,) = self._transport.recv(0, "C", UNNUMBERED)
-            number, ticket, life = told.tolist()
+            number, batch_index, life = told.tolist()
             if life >= self.life and number >= k:
-                return int(ticket)
+                return int(batch_index)
 
 
 @dataclass(frozen=True)
@@ -112,11 +112,11 @@ class TicketPlan:
 
     def keys(self, microbatch: int) -> list[tuple[int, int]]:
         k, part = divmod(microbatch, self.plan.microbatches)
-        ticket = self.book.ticket(k)
-        return [] if ticket is None else self.plan.keys(ticket * self.plan.microbatches + part)
+        batch_index = self.book.batch_index(k)
+        return [] if batch_index is None else self.plan.keys(batch_index * self.plan.microbatches + part)
 
     def length(self, k: int) -> int:
         """Samples in batch `k`."""
-        ticket = self.book.ticket(k)
-        assert ticket is not None
-        return self.plan.batch_length(ticket)
+        batch_index = self.book.batch_index(k)
+        assert batch_index is not None
+        return self.plan.batch_length(batch_index)

@@ -137,13 +137,13 @@ class Calendar:
 class Segments:
     """A run cut at its stops.
 
-    tickets_per_epoch: batches of an epoch, over all pipelines. first_ticket: that of the calendar's first batch.
+    global_batches_per_epoch: batches of an epoch, over all pipelines. first_batch_index: that of the calendar's first batch.
     """
 
     calendar: Calendar
     pipelines: int
-    tickets_per_epoch: int
-    first_ticket: int = 0
+    global_batches_per_epoch: int
+    first_batch_index: int = 0
 
     @cached_property
     def stops(self) -> tuple[int, ...]:
@@ -154,36 +154,36 @@ class Segments:
             stops.append(at)
         return tuple(stops)
 
-    def tickets(self, segment: int) -> tuple[int, int]:
+    def batch_indices(self, segment: int) -> tuple[int, int]:
         """The tickets of a segment: first, and the one after the last."""
         stops = (self.calendar.start, *self.stops)
-        return self.ticket(stops[segment]), self.ticket(stops[segment + 1])
+        return self.batch_index(stops[segment]), self.batch_index(stops[segment + 1])
 
-    def ticket(self, batch: int) -> int:
+    def batch_index(self, batch: int) -> int:
         """The first ticket of a batch of the calendar."""
         epoch, within = divmod(batch, self.calendar.batches_per_epoch)
-        first = epoch * self.tickets_per_epoch
+        first = epoch * self.global_batches_per_epoch
         if epoch == self._begun:
             first, within = self._first, batch - self.calendar.start
-        return min(first + within * self.pipelines, (epoch + 1) * self.tickets_per_epoch)
+        return min(first + within * self.pipelines, (epoch + 1) * self.global_batches_per_epoch)
 
-    def batch(self, ticket: int) -> int:
+    def batch(self, batch_index: int) -> int:
         """Which batch of the calendar a ticket belongs to."""
-        epoch, within = divmod(ticket, self.tickets_per_epoch)
+        epoch, within = divmod(batch_index, self.global_batches_per_epoch)
         first, per_epoch = epoch * self.calendar.batches_per_epoch, self.calendar.batches_per_epoch
         if epoch == self._begun:
-            first, within = self.calendar.start, ticket - self._first
+            first, within = self.calendar.start, batch_index - self._first
         return min(first + within // self.pipelines, (epoch + 1) * per_epoch - 1)
 
     @property
     def _first(self) -> int:
-        """`first_ticket`, unless what is left of its epoch is too little for a batch of every pipeline."""
-        return max(self.first_ticket, self._begun * self.tickets_per_epoch)
+        """`first_batch_index`, unless what is left of its epoch is too little for a batch of every pipeline."""
+        return max(self.first_batch_index, self._begun * self.global_batches_per_epoch)
 
     @property
     def _begun(self) -> int:
         return self.calendar.start // self.calendar.batches_per_epoch
 
-    def update(self, ticket: int) -> int:
+    def update(self, batch_index: int) -> int:
         """The number, from 0, of the calendar's update that a ticket goes into: it decides the learning rate."""
-        return self.calendar.updates_after(self.batch(ticket) + 1) - 1
+        return self.calendar.updates_after(self.batch(batch_index) + 1) - 1

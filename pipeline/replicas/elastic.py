@@ -208,12 +208,12 @@ class ElasticReplicas:
     def work(self) -> Work:
         segment, book, plan = self.segment, self._book, self._plan
         self._assembly.begin_segment(segment)
-        self._assembly.client.begin(segment, *self._segments.tickets(segment))
+        self._assembly.client.begin(segment, *self._segments.batch_indices(segment))
         book.begin(segment, self.k)
         return Work(
             segments=self._segments,
             plan=plan,
-            tickets=book,
+            batch_indices=book,
             first=self.k,
             samples=TicketPlan(plan, book),
             begin=self.k * plan.microbatches,
@@ -222,21 +222,21 @@ class ElasticReplicas:
 
     def updated(self, work: Work, microbatch: int) -> None:
         k = microbatch // self._plan.microbatches
-        ticket = self._ticket = work.ticket(k)
+        batch_index = self._ticket = work.batch_index(k)
         if self._assembly.stage == 0:
             self._assembly.client.done(k)
         if self._assembly.diary.open:
             mixed = self._assembly.stats.now().mixed
-            self._assembly.diary.note("update", k=k, ticket=ticket, mixed=mixed, **self.sync.notes())
+            self._assembly.diary.note("update", k=k, batch_index=batch_index, mixed=mixed, **self.sync.notes())
         if self._probe.looks:
-            self._probe.updated(self._segments.update(ticket) + 1)
+            self._probe.updated(self._segments.update(batch_index) + 1)
 
     def agree(self) -> None:
         """The mean over all live replicas, statistics of BatchNorm included; tried again when one is lost meanwhile."""
         assert self._book.end is not None, "the work is done"
         self.k = self._book.end
         self.mixer.drain()
-        first, stop = self._segments.tickets(self.segment)
+        first, stop = self._segments.batch_indices(self.segment)
         if stop > first:  # the last probes are of all as well, whoever did the last tickets
             self._probe.updated(self._segments.update(stop - 1) + 1)
         if self._book.abandoned:

@@ -41,7 +41,7 @@ class FixedReplicas:
         self._work = Work(
             segments=segments,
             plan=plan,
-            tickets=OwnBatches(start),
+            batch_indices=OwnBatches(start),
             first=start,
             samples=plan,
             begin=start * plan.microbatches,
@@ -70,8 +70,8 @@ class FixedReplicas:
         return nullcontext()
 
     def work(self) -> Work:
-        first, stop = self._work.segments.tickets(self.segment)
-        return replace(self._work, first=first, tickets=OwnBatches(stop))
+        first, stop = self._work.segments.batch_indices(self.segment)
+        return replace(self._work, first=first, batch_indices=OwnBatches(stop))
 
     def updated(self, work: Work, microbatch: int) -> None:
         return None

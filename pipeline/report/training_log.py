@@ -181,15 +181,15 @@ class TrainingLog:
         self._tickets = 0  # that the job is known to have come to
         self._mixed: Mapping[str, float] = {}  # what mixing had done at the end of the last epoch
 
-    def begin(self, batches: int, ticket: int | None) -> None:
+    def begin(self, batches: int, batch_index: int | None) -> None:
         """Training starts, or goes on, after `batches` batches, with this ticket; None: the others train already."""
         self.log.settings(self._settings.to_values(), batches=batches)
         if batches == 0:
             self.log.start(self._settings.epochs, self._calendar.batches_per_epoch)
         self._window_start = self._epoch_start = self._clock()
         self._batches = batches
-        self._since = ticket
-        self._tickets = ticket or 0
+        self._since = batch_index
+        self._tickets = batch_index or 0
         self.log.go_on(self._calendar.updates_after(batches))
 
     def joined(self) -> None:
@@ -201,13 +201,13 @@ class TrainingLog:
         self._window_start += seconds
         self._epoch_start += seconds
 
-    def updated(self, batches: int, ticket: int, sums: dict[str, Tensor]) -> None:
+    def updated(self, batches: int, batch_index: int, sums: dict[str, Tensor]) -> None:
         """An update is made; `sums` are of the batches in it.
 
-        The whole job has come to `ticket`, and so to the calendar's `batches`.
+        The whole job has come to `batch_index`, and so to the calendar's `batches`.
         """
         due = self._note(batches, sums)
-        self._tickets = max(self._tickets, ticket + 1)
+        self._tickets = max(self._tickets, batch_index + 1)
         if self._since is None:
             self._since, self._window_start = self._tickets, self._clock()
             self.log.go_on(self._calendar.updates_after(self._batches))
@@ -220,8 +220,10 @@ class TrainingLog:
         if ends:
             self._close_epoch(batches)
 
-    def stopped(self, batches: int, ticket: int, mixing: Mapping[str, float], *, pipeline: int, samples: float) -> None:
-        """A segment, up to `ticket`, is over at the calendar's `batches`; all last stages call this.
+    def stopped(
+        self, batches: int, batch_index: int, mixing: Mapping[str, float], *, pipeline: int, samples: float
+    ) -> None:
+        """A segment, up to `batch_index`, is over at the calendar's `batches`; all last stages call this.
 
         Args:
             mixing: what mixing did so far. samples: that this pipeline has trained so far.
@@ -231,9 +233,9 @@ class TrainingLog:
         self._exchange()
         done = self._listeners.at_speaker({f"samples_of_pipeline_{pipeline}": samples})
         self._exchange()  # what the others have told came before their part of the sum
-        self._batches, self._tickets = batches, ticket
+        self._batches, self._tickets = batches, batch_index
         if self._ends_epoch(batches):
-            if self._since is not None and ticket > self._since and self._window and batches > self._said:
+            if self._since is not None and batch_index > self._since and self._window and batches > self._said:
                 self._end_window(batches)
             since, self._mixed = mixed_since(self._mixed, mixing), mixing
             self._close_epoch(batches, {**since, **dict(sorted(done.items()))})
@@ -284,7 +286,7 @@ class TrainingLog:
 
     def _end_window(self, batches: int) -> None:
         assert self._since is not None
-        samples = sum(self._length(ticket) for ticket in range(self._since, self._tickets))
+        samples = sum(self._length(batch_index) for batch_index in range(self._since, self._tickets))
         self._since, self._said = self._tickets, batches
         self._close_window(batches, samples)
 

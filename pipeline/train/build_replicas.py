@@ -76,8 +76,8 @@ def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Seg
     segments = Segments(
         calendar=calendar,
         pipelines=pipelines // share,
-        tickets_per_epoch=own.batches_per_epoch,
-        first_ticket=own.first_batch,
+        global_batches_per_epoch=own.batches_per_epoch,
+        first_batch_index=own.first_batch,
     )
     return segments, own
 

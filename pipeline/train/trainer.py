@@ -102,14 +102,14 @@ class Trainer:
         self.over = False  # whether the job has ended without this rank
         self.archive = Archive(self.settings, collectives)
         self.guard = RLock()  # held while weights change, and while somebody copies them
-        self.segments, self.tickets = tickets_of(plan, task, collectives)
+        self.segments, self.batch_indices = tickets_of(plan, task, collectives)
         companions = make_companions(
             plan,
             collectives,
             self.stage,
             transport,
             segments=self.segments,
-            batches=self.tickets,
+            batches=self.batch_indices,
             guard=self.guard,
             tell_distance=self._tell_distance,
             returned=self._returned,
@@ -227,7 +227,7 @@ class Trainer:
             self.task.criterion,
             speaks=others.speaks,
             listeners=others.listeners() if self.calendar.agrees else InStep(others.sum_over_pipelines),
-            length=lambda ticket: at_once * self.tickets.batch_length(ticket),
+            length=lambda batch_index: at_once * self.batch_indices.batch_length(batch_index),
             rate=self.rate,
             progress=self.progress,
             busy_s=lambda: self.executor.busy_s,
@@ -251,7 +251,7 @@ class Trainer:
         """Trains from where it stands to the end of the calendar."""
         stops = len(self.segments.stops)
         if self.log is not None:
-            first = self.segments.tickets(0)[0] if stops and not self.collectives.late else None
+            first = self.segments.batch_indices(0)[0] if stops and not self.collectives.late else None
             self.log.begin(self.batches, first)
         holder = StageHolder(self.stage, self.states, self.executor, self.guard, self._recall)
         try:
@@ -287,8 +287,8 @@ class Trainer:
         self.pulse.updated(self.samples)
         self.replicas.updated(work, microbatch)
         if self.log is not None:
-            ticket = work.ticket(k)
-            self.log.updated(self.segments.batch(ticket) + 1, ticket, self.stage.take_sums())
+            batch_index = work.batch_index(k)
+            self.log.updated(self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums())
 
     def _supply_data(self, work: Work) -> None:
         self._read = work.samples
@@ -333,7 +333,7 @@ class Trainer:
         if self.log is not None:
             self.log.stopped(
                 self.batches,
-                self.segments.tickets(segment)[1],
+                self.segments.batch_indices(segment)[1],
                 self.replicas.mixing(),
                 pipeline=self.world.pipeline,
                 samples=float(self.samples),
@@ -428,7 +428,7 @@ class Trainer:
     @property
     def read_so_far(self) -> Position:
         """Where the run has come to in the data."""
-        return self.tickets.position(self.segments.ticket(self.batches))
+        return self.batch_indices.position(self.segments.batch_index(self.batches))
 
     def resume(self, begun: Begun) -> None:
         """Goes on from a checkpoint, written with any number of stages and pipelines.

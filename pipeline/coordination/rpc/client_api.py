@@ -99,7 +99,7 @@ class Questions(ABC):
         """The segment's tickets are [first, stop); every worker says so, the first one counts."""
         self.ask(BeginSegment(segment, first, stop))
 
-    def ticket(self, segment: int, k: int) -> Future[int | None]:
+    def batch_index(self, segment: int, k: int) -> Future[int | None]:
         """The ticket of this pipeline's k-th batch; None: its segment ends at k. Some come unasked, ahead of time."""
         return self.ask(NextTicket(segment, k))
 

@@ -153,7 +153,9 @@ class JobRun:
             accumulate=job.accumulate,
             checkpoint_every=job.checkpoint_every,
         )
-        self.segments = Segments(calendar=calendar, pipelines=apart, tickets_per_epoch=self.plan.batches_per_epoch)
+        self.segments = Segments(
+            calendar=calendar, pipelines=apart, global_batches_per_epoch=self.plan.batches_per_epoch
+        )
         self.wires = self._make_wires()
         self.nccl = VirtualNccl(self.engine, self._delay_s, [])
         self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.speech)

@@ -319,7 +319,7 @@ class VirtualWorker:
         self.replicas.updated(self.work, microbatch)
         k = microbatch // self.job.microbatches
         if self.place.stage == 0:
-            self.run.done.update(self.work.ticket(batch) for batch in range(self.counted, k + 1))
+            self.run.done.update(self.work.batch_index(batch) for batch in range(self.counted, k + 1))
         self.counted = k + 1
 
     def stop(self, segment: int) -> None:

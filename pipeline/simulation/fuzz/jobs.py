@@ -234,11 +234,11 @@ def _complaints(case: Case, run: JobRun) -> Iterator[str]:
     for worker in workers:
         if worker.machine.alive and worker.ended not in ("finished", "the job was over"):
             yield f"{worker.machine.name} ended with {worker.ended}"
-    tickets = run.segments.tickets(len(run.segments.stops) - 1)[1]
-    missing = [ticket for ticket in range(tickets) if not run.done[ticket]]
+    batch_indices = run.segments.batch_indices(len(run.segments.stops) - 1)[1]
+    missing = [batch_index for batch_index in range(batch_indices) if not run.done[batch_index]]
     if missing and not losses:
         yield f"nobody trained tickets {missing}"
-    twice = [ticket for ticket, times in run.done.items() if times > case.job.team]
+    twice = [batch_index for batch_index, times in run.done.items() if times > case.job.team]
     if twice and not losses:
         yield f"tickets {twice} were trained twice, and nobody was lost"
     yield from _unequal(case, run, losses=losses)

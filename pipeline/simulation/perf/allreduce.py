@@ -125,7 +125,9 @@ class SharingWorker(TimedWorker):
             pipeline=self.place.pipeline,
             microbatches=job.microbatches,
         )
-        segments = Segments(calendar=run.segments.calendar, pipelines=1, tickets_per_epoch=plan.batches_per_epoch)
+        segments = Segments(
+            calendar=run.segments.calendar, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
+        )
         self.reducer = SumsOfOne(run.sums[self.place.stage], run.engine.time)
         self.mixer = NullMixer()
         self.replicas = SharingReplicas(NoReducer() if alone else self.reducer, plan, segments)

@@ -147,9 +147,9 @@ def test_a_whole_job_from_hello_to_bye() -> None:
         clients = work.start()
         for client in clients:
             client.begin(0, 0, 4)
-        assert results([client.ticket(0, 0) for client in clients]) == [0, 0, 1, 1]
-        assert results([client.ticket(0, 1) for client in clients]) == [2, 2, 3, 3]
-        assert results([client.ticket(0, 2) for client in clients]) == [None] * 4
+        assert results([client.batch_index(0, 0) for client in clients]) == [0, 0, 1, 1]
+        assert results([client.batch_index(0, 1) for client in clients]) == [2, 2, 3, 3]
+        assert results([client.batch_index(0, 2) for client in clients]) == [None] * 4
         clients[0].done(0)
         one, two = results([client.final(0) for client in clients[::2]])
         assert one == two and one.members == (0, 1)
@@ -420,8 +420,8 @@ def test_the_frozen_are_fenced_and_come_back() -> None:
         clients = work.start()
         for client in clients:
             client.begin(0, 0, 100)
-        assert results([client.ticket(0, 0) for client in clients[:2]]) == [0, 0]
-        assert results([client.ticket(0, 0) for client in clients[2:]]) == [1, 1]
+        assert results([client.batch_index(0, 0) for client in clients[:2]]) == [0, 0]
+        assert results([client.batch_index(0, 0) for client in clients[2:]]) == [1, 1]
         waiting = clients[2].ready(1)
         go_on = freeze(clients[3])
         with pytest.raises(Fenced, match="stage 1 was silent"):
@@ -433,7 +433,7 @@ def test_the_frozen_are_fenced_and_come_back() -> None:
         go_on()
         with pytest.raises(Fenced):
             late.result(SOON_S)
-        assert results([client.ticket(0, 0) for client in clients[2:]]) == [1, 1]
+        assert results([client.batch_index(0, 0) for client in clients[2:]]) == [1, 1]
         assert results([client.giver() for client in clients[2:]]) == [(0, "host0:0"), (0, "host0:1")]
         welcomes = results([client.refreshed() for client in clients[2:]])
         assert welcomes == [Welcome(1, False, 0, 1, step=1)] * 2 and not clients[2].fenced

@@ -92,7 +92,7 @@ class Job:
     def final(self, pipeline: int, stage: int = 0, segment: int = 0, attempt: int = 0) -> int:
         return self.say("final", pipeline, stage, segment=segment, attempt=attempt)
 
-    def ticket(self, pipeline: int, k: int, stage: int = 0, segment: int = 0) -> Any:
+    def batch_index(self, pipeline: int, k: int, stage: int = 0, segment: int = 0) -> Any:
         return self.answer(self.say("ticket", pipeline, stage, segment=segment, k=k))
 
     def gather(self, pipeline: int, stage: int = 0, /, **fields: Any) -> int:
@@ -365,7 +365,7 @@ def test_an_old_generation_is_kept_out_until_it_knows() -> None:
         "refreshed": {},
     }.items():
         assert job.error(job.say(kind, 1, g=0, **fields)) == "fenced", kind
-    assert job.ticket(0, 0)["ticket"] == 0  # segment 7 has not begun
+    assert job.batch_index(0, 0)["ticket"] == 0  # segment 7 has not begun
 
 
 def test_a_ping_of_an_old_generation_is_told_that_it_is_old() -> None:
@@ -403,29 +403,42 @@ def test_too_few_pipelines_stop_the_job_with_a_sentence() -> None:
 
 def test_all_stages_are_told_the_same_ticket() -> None:
     job = Job(stages=2).start().begin(0, 10, 13)
-    assert [job.ticket(0, 0)["ticket"], job.ticket(1, 0)["ticket"], job.ticket(0, 1)["ticket"]] == [10, 11, 12]
-    assert [job.ticket(0, 0, 1)["ticket"], job.ticket(1, 0, 1)["ticket"], job.ticket(0, 1, 1)["ticket"]] == [10, 11, 12]
-    assert job.ticket(0, 2)["ticket"] is None is job.ticket(1, 1)["ticket"]
+    assert [job.batch_index(0, 0)["ticket"], job.batch_index(1, 0)["ticket"], job.batch_index(0, 1)["ticket"]] == [
+        10,
+        11,
+        12,
+    ]
+    assert [
+        job.batch_index(0, 0, 1)["ticket"],
+        job.batch_index(1, 0, 1)["ticket"],
+        job.batch_index(0, 1, 1)["ticket"],
+    ] == [10, 11, 12]
+    assert job.batch_index(0, 2)["ticket"] is None is job.batch_index(1, 1)["ticket"]
 
 
 def test_beginning_is_idempotent_but_must_agree() -> None:
     job = Job().start().begin(0, 0, 4).begin(0, 0, 4)
-    assert job.ticket(0, 0)["ticket"] == 0
+    assert job.batch_index(0, 0)["ticket"] == 0
     assert job.error(job.say("begin", 1, segment=0, first=0, stop=5)) == "refused"
-    assert job.ticket(1, 0, segment=1)["error"] == "refused"
+    assert job.batch_index(1, 0, segment=1)["error"] == "refused"
 
 
 def test_stages_of_a_lost_pipeline_still_agree_on_its_tickets() -> None:
     job = Job(stages=2).start().begin(0, 0, 10)
-    assert job.ticket(1, 0)["ticket"] == 0
+    assert job.batch_index(1, 0)["ticket"] == 0
     job.lose(1)
-    assert job.ticket(1, 0, 1)["ticket"] == 0 and job.ticket(1, 1, 1)["ticket"] is None is job.ticket(1, 1)["ticket"]
-    assert job.ticket(0, 0)["ticket"] == 0  # done again by another
+    assert (
+        job.batch_index(1, 0, 1)["ticket"] == 0
+        and job.batch_index(1, 1, 1)["ticket"] is None is job.batch_index(1, 1)["ticket"]
+    )
+    assert job.batch_index(0, 0)["ticket"] == 0  # done again by another
     for pipeline in (0,):
         for stage in (0, 1):
             job.final(pipeline, stage)
     job.begin(1, 10, 20)
-    assert job.ticket(1, 0, 1)["ticket"] == 0 and job.ticket(1, 1, 1)["ticket"] is None  # the others are further
+    assert (
+        job.batch_index(1, 0, 1)["ticket"] == 0 and job.batch_index(1, 1, 1)["ticket"] is None
+    )  # the others are further
 
 
 # --- the way back
@@ -443,7 +456,7 @@ def back(job: Job, pipeline: int, incarnation: int = 0) -> list[int]:
 
 def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
     job = Job(stages=2, pipelines=3).start().begin(0)
-    assert [job.ticket(1, k)["ticket"] for k in range(3)] == [0, 1, 2]
+    assert [job.batch_index(1, k)["ticket"] for k in range(3)] == [0, 1, 2]
     job.lose(1)
     giver = job.answer(job.say("giver", 1, 0, not_from=-1))
     assert giver is not None and giver["mesh"] == f"host{giver['pipeline']}:0.0"
@@ -455,7 +468,7 @@ def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
     assert job.director.live == (0, 1, 2)
     (joined,) = job.pushes("joined", 2, 1)
     assert joined == {"type": "joined", "pipeline": 1, "g": 1, "mesh": "host1:1.0"}
-    assert job.ticket(1, 3)["ticket"] == 0  # handed out again
+    assert job.batch_index(1, 3)["ticket"] == 0  # handed out again
     waiting = [job.ready(pipeline) for pipeline in range(3)]
     assert job.members(waiting[0]) == [0, 1, 2]
 
@@ -487,7 +500,7 @@ def test_those_who_come_back_at_the_same_time_copy_from_different_pipelines() ->
 
 def test_processes_that_were_started_again_come_back() -> None:
     job = Job(stages=2, pipelines=2).start().begin(0)
-    assert job.ticket(1, 0)["ticket"] == 0
+    assert job.batch_index(1, 0)["ticket"] == 0
     job.lose(1)
     welcome = job.answer(job.hello(1, 0, incarnation=1))
     assert welcome is not None and welcome["late"] and welcome["k"] == 1 and welcome["live"] == [0]
@@ -650,7 +663,7 @@ def test_when_the_newest_weights_are_lost_one_of_those_who_copied_them_goes_on_w
     givers = [job.answer(job.say("giver", pipeline, not_from=0)) for pipeline in (1, 2)]
     assert [giver and giver["pipeline"] for giver in givers] == [2, 2]
     assert any("pipeline 2 goes on with an older copy" in note for note in job.director.take_notes())
-    assert job.ticket(2, 0, segment=1)["ticket"] == 5
+    assert job.batch_index(2, 0, segment=1)["ticket"] == 5
 
 
 # --- final averages

@@ -216,27 +216,31 @@ def test_every_ticket_is_done_exactly_once(even: bool, pipelines: int, count: in
 
     def ask(pipeline: int) -> int | None:
         k = shares.next_k(pipeline)
-        ticket = shares.ask(pipeline, k, now)
-        assert ticket == shares.ask(pipeline, k, now + 1), "the same answer to all stages"
-        if ticket is None:
+        batch_index = shares.ask(pipeline, k, now)
+        assert batch_index == shares.ask(pipeline, k, now + 1), "the same answer to all stages"
+        if batch_index is None:
             ended.add(pipeline)
         else:
-            assert 0 <= ticket < count and not any(ticket in tickets.values() for tickets in held.values())
-            held[pipeline][k] = ticket
-        return ticket
+            assert 0 <= batch_index < count and not any(
+                batch_index in batch_indices.values() for batch_indices in held.values()
+            )
+            held[pipeline][k] = batch_index
+        return batch_index
 
     def ahead(pipeline: int) -> None:
         k = shares.next_k(pipeline)
-        for number, ticket in enumerate(shares.ahead(pipeline, k - 1)):
-            assert 0 <= ticket < count and not any(ticket in tickets.values() for tickets in held.values())
-            assert shares.ask(pipeline, k + number, now) == ticket
-            held[pipeline][k + number] = ticket
+        for number, batch_index in enumerate(shares.ahead(pipeline, k - 1)):
+            assert 0 <= batch_index < count and not any(
+                batch_index in batch_indices.values() for batch_indices in held.values()
+            )
+            assert shares.ask(pipeline, k + number, now) == batch_index
+            held[pipeline][k + number] = batch_index
 
     def finish(pipeline: int) -> None:
-        for k, ticket in list(held[pipeline].items())[:1]:
+        for k, batch_index in list(held[pipeline].items())[:1]:
             shares.done(pipeline, k, now)
             shares.done(pipeline, k, now)
-            done[ticket] += 1
+            done[batch_index] += 1
             del held[pipeline][k]
 
     for name, pipeline in todo:

@@ -56,8 +56,8 @@ def test_every_pipeline_reads_its_own_and_nothing_else(team: int) -> None:
             Plan(size=size, batch_size=batch // team, pipelines=team, pipeline=mate, order=order)
             for mate in range(team)
         ]
-        tickets = range(place, 2 * count * rounds, count)
-        assert read == [index for ticket in tickets for plan in mates for index in plan.indices(ticket)]
+        batch_indices = range(place, 2 * count * rounds, count)
+        assert read == [index for batch_index in batch_indices for plan in mates for index in plan.indices(batch_index)]
         assert set(read) <= set(share.tolist())
         first, second = read[: len(read) // 2], read[len(read) // 2 :]
         assert len(set(first)) == len(first) and first != second, "once an epoch, in another order in each"

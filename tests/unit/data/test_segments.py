@@ -12,21 +12,23 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 
 def test_a_segment_per_epoch_holds_all_its_batches() -> None:
     calendar = Calendar(batches_per_epoch=4, epochs=2)
-    segments = Segments(calendar=calendar, pipelines=3, tickets_per_epoch=10)
+    segments = Segments(calendar=calendar, pipelines=3, global_batches_per_epoch=10)
     assert segments.stops == (4, 8)
-    assert [segments.tickets(n) for n in range(2)] == [(0, 10), (10, 20)]
+    assert [segments.batch_indices(n) for n in range(2)] == [(0, 10), (10, 20)]
 
 
 def test_checkpoints_cut_an_epoch_where_all_reduce_would_write_them() -> None:
     calendar = Calendar(batches_per_epoch=4, epochs=1, checkpoint_every=3)
-    segments = Segments(calendar=calendar, pipelines=2, tickets_per_epoch=8)
+    segments = Segments(calendar=calendar, pipelines=2, global_batches_per_epoch=8)
     assert segments.stops == (3, 4)
-    assert [segments.tickets(n) for n in range(2)] == [(0, 6), (6, 8)]
+    assert [segments.batch_indices(n) for n in range(2)] == [(0, 6), (6, 8)]
 
 
 def test_a_resumed_run_begins_where_the_other_ended() -> None:
     calendar = Calendar(batches_per_epoch=4, epochs=2, start=4, made=4)
-    assert Segments(calendar=calendar, pipelines=2, tickets_per_epoch=8, first_ticket=8).tickets(0) == (8, 16)
+    assert Segments(calendar=calendar, pipelines=2, global_batches_per_epoch=8, first_batch_index=8).batch_indices(
+        0
+    ) == (8, 16)
 
 
 @given(
@@ -36,11 +38,11 @@ def test_segments_cover_every_ticket_once_and_updates_never_fall(
     pipelines: int, batches: int, epochs: int, accumulate: int, every: int, extra: int
 ) -> None:
     calendar = Calendar(batches_per_epoch=batches, epochs=epochs, accumulate=accumulate, checkpoint_every=every)
-    tickets_per_epoch = max(1, pipelines * batches - extra % pipelines)
-    segments = Segments(calendar=calendar, pipelines=pipelines, tickets_per_epoch=tickets_per_epoch)
-    covered = [ticket for n in range(len(segments.stops)) for ticket in range(*segments.tickets(n))]
-    assert covered == list(range(epochs * tickets_per_epoch))
-    updates = [segments.update(ticket) for ticket in covered]
+    global_batches_per_epoch = max(1, pipelines * batches - extra % pipelines)
+    segments = Segments(calendar=calendar, pipelines=pipelines, global_batches_per_epoch=global_batches_per_epoch)
+    covered = [batch_index for n in range(len(segments.stops)) for batch_index in range(*segments.batch_indices(n))]
+    assert covered == list(range(epochs * global_batches_per_epoch))
+    updates = [segments.update(batch_index) for batch_index in covered]
     assert updates == sorted(updates)
     assert updates[0] == 0 and updates[-1] == calendar.total_updates - 1
 
@@ -106,14 +108,16 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
         segments = Segments(
             calendar=calendar,
             pipelines=after,
-            tickets_per_epoch=common.batches_per_epoch,
-            first_ticket=common.first_batch,
+            global_batches_per_epoch=common.batches_per_epoch,
+            first_batch_index=common.first_batch,
         )
-        tickets = [ticket for n in range(len(segments.stops)) for ticket in range(*segments.tickets(n))]
-        assert tickets == list(range(tickets[0], 4 * common.batches_per_epoch))
-        through = [i for t in tickets if common.epoch(t) == epoch for i in common.indices(t)]
+        batch_indices = [
+            batch_index for n in range(len(segments.stops)) for batch_index in range(*segments.batch_indices(n))
+        ]
+        assert batch_indices == list(range(batch_indices[0], 4 * common.batches_per_epoch))
+        through = [i for t in batch_indices if common.epoch(t) == epoch for i in common.indices(t)]
         assert through == rest[: len(through)] and len(rest) - len(through) < max(after, 1) * microbatches
-        numbers = [segments.update(ticket) for ticket in tickets]
+        numbers = [segments.update(batch_index) for batch_index in batch_indices]
         assert numbers == sorted(numbers) and numbers[0] == made and numbers[-1] == calendar.total_updates - 1
 
 

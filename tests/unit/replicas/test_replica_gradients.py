@@ -159,11 +159,11 @@ def test_tickets_in_rows_hold_what_each_pipeline_of_an_all_reduce_reads(team, be
         rows, teams = in_rows(own, team=team), 4 // team
         assert rows.first_batch == teams * own.first_batch
         for batch in range(own.first_batch, own.first_batch + 7):
-            ticket = batch * teams + pipeline // team
+            batch_index = batch * teams + pipeline // team
             assert rows.position(batch * teams) == own.position(batch)
             for part in range(2):
-                assert rows.keys(2 * ticket + part) == own.keys(2 * batch + part)
-                assert rows.name(2 * ticket + part) == own.name(2 * batch + part)
+                assert rows.keys(2 * batch_index + part) == own.keys(2 * batch + part)
+                assert rows.name(2 * batch_index + part) == own.name(2 * batch + part)
 
 
 def test_a_replica_that_counts_labels_does_not_wait_for_one_that_is_past_that():

@@ -55,7 +55,7 @@ class Desk:
         listeners = AtWill(self, lambda: speaks) if elastic else InStep(add)
         length = BATCH if elastic else 2 * BATCH  # of a ticket: of one pipeline, or of both
         self.journal = TrainingLog(
-            settings, self.calendar, Classification(), listeners=listeners, length=lambda ticket: length, **options
+            settings, self.calendar, Classification(), listeners=listeners, length=lambda batch_index: length, **options
         )
 
     def tell(self, value: Any) -> None:
@@ -119,9 +119,9 @@ def test_the_speed_of_replicas_that_do_as_much_as_they_can_is_of_all_of_them(tmp
     desk = Desk(tmp_path, elastic=True, accumulate=2, disp_batches=4)
     desk.journal.begin(0, 0)
     desk.from_others.append(rows(1.0, 1.0, right=0.0))
-    for ticket in (5, 11, 17):  # with three pipelines: the calendar's batches 2, 4 and 6
-        desk.watch.now_s = ticket + 1.0
-        desk.journal.updated(ticket // 3 + 1, ticket, sums(2))
+    for batch_index in (5, 11, 17):  # with three pipelines: the calendar's batches 2, 4 and 6
+        desk.watch.now_s = batch_index + 1.0
+        desk.journal.updated(batch_index // 3 + 1, batch_index, sums(2))
     assert desk.lines() == [(4, BATCH, pytest.approx(0.5 * 4 / 6, abs=1e-6))]
     assert desk.journal.log.curve == [(1, 2.0), (2, 2.0)], "the last update is read when a line is due"
 
@@ -129,9 +129,9 @@ def test_the_speed_of_replicas_that_do_as_much_as_they_can_is_of_all_of_them(tmp
 def test_a_resumed_elastic_run_does_not_count_what_was_done_before(tmp_path: Path) -> None:
     desk = Desk(tmp_path, elastic=True, disp_batches=2)
     desk.journal.begin(4, 8)
-    for ticket in range(8, 16):  # two pipelines
+    for batch_index in range(8, 16):  # two pipelines
         desk.watch.now_s += 1.0
-        desk.journal.updated(ticket // 2 + 1, ticket, sums())
+        desk.journal.updated(batch_index // 2 + 1, batch_index, sums())
     assert {speed for _, speed, _ in desk.lines()} == {BATCH} and len(desk.lines()) == 2
 
 
@@ -139,9 +139,9 @@ def test_who_joins_late_does_not_count_what_the_others_did_meanwhile(tmp_path: P
     desk = Desk(tmp_path, elastic=True, disp_batches=2)
     desk.journal.begin(0, None)
     desk.journal.joined()
-    for ticket in range(6, 14):
+    for batch_index in range(6, 14):
         desk.watch.now_s += 1.0
-        desk.journal.updated(ticket // 2 + 1, ticket, sums())
+        desk.journal.updated(batch_index // 2 + 1, batch_index, sums())
     assert {speed for _, speed, _ in desk.lines()} == {BATCH}
 
 
@@ -176,8 +176,8 @@ def test_tickets_at_the_end_of_which_nothing_was_heard_get_no_line_of_their_own(
 def test_who_does_not_speak_tells_what_it_has_done(tmp_path: Path) -> None:
     desk = Desk(tmp_path, elastic=True, speaks=False, disp_batches=2)
     desk.journal.begin(0, 0)
-    for ticket in range(3):
-        desk.journal.updated(ticket + 1, ticket, sums(loss=float("inf") if ticket else 2.0))
+    for batch_index in range(3):
+        desk.journal.updated(batch_index + 1, batch_index, sums(loss=float("inf") if batch_index else 2.0))
     (told,) = desk.told_to_others
     assert [update for update, _ in told] == [1.0, 2.0]
     assert told[0][1]["loss"] == 16.0 and told[1][1]["loss"] is None, "JSON has no word for it"
