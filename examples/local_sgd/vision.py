@@ -31,7 +31,7 @@ from pipeline.compat.sgd_for_vision.translate import in_their_words, translate
 from pipeline.data.sampler import Plan
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.models.criterion import SILENT, Classification
+from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, print_line, train, use_threads
@@ -144,7 +144,7 @@ def carry_out(job: ZooJob, splits: Splits, world: World, script: str) -> None:
 
     task = Task(
         model=make_model(settings.model, num_classes=classes, example=splits.train.inputs[0]),
-        criterion=Classification(top_k=(1, 5), wording=SILENT, ignore_index=None),
+        criterion=Classification(top_k=(1, 5), wording=NO_LOG_LINES, ignore_index=None),
         train=splits.train,
         val=splits.val,
         listen=listen,

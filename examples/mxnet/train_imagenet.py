@@ -34,7 +34,7 @@ from pipeline.data.loader import MicrobatchFeed
 from pipeline.data.sampler import Plan
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, make_model
-from pipeline.models.criterion import SILENT, Classification
+from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.models.mxnet.initializers import with_initializer
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
@@ -174,7 +174,9 @@ def network(asked: MxAsked, job: MxJob) -> LayeredModel:
 
 def work(asked: MxAsked, job: MxJob, splits: Splits, world: World, say: Say) -> None:
     """Trains, from the weights of --load-epoch if it is given."""
-    criterion = Classification(top_k=(1, asked["top_k"] or 1), wording=SILENT, ignore_index=None)  # `MxLines` say it
+    criterion = Classification(
+        top_k=(1, asked["top_k"] or 1), wording=NO_LOG_LINES, ignore_index=None
+    )  # `MxLines` say it
     settings, model = job.settings, network(asked, job)
     monitor = Monitor(asked["monitor"], say=say) if asked["monitor"] else None
     if settings.optimizer == "lbsgd":

@@ -45,7 +45,7 @@ OF_TEXT = LogFormat(
     "perplexity={ppl:f}",
 )
 
-SILENT = LogFormat("", "", "")  # where somebody else says the same
+NO_LOG_LINES = LogFormat("", "", "")  # where somebody else says the same
 
 
 class Criterion(Protocol):

@@ -63,7 +63,9 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self.now -= size
 
 
-SILENT = "6"  # a level of the profiler's log; else it tells of every start and stop, and of GPUs that are not there
+NO_LOG_LINES = (
+    "6"  # a level of the profiler's log; else it tells of every start and stop, and of GPUs that are not there
+)
 
 
 def peak_allocated_bytes(act: Callable[[], object], device: torch.device) -> int:
@@ -84,7 +86,7 @@ def _on_gpu(act: Callable[[], object], device: torch.device) -> int:
 
 
 def _on_cpu(act: Callable[[], object]) -> int:
-    os.environ.setdefault("KINETO_LOG_LEVEL", SILENT)
+    os.environ.setdefault("KINETO_LOG_LEVEL", NO_LOG_LINES)
     with torch.autograd.profiler.profile(profile_memory=True) as seen:
         act()
     changes = (event for event in seen.kineto_results.events() if event.name() == "[memory]")
