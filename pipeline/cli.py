@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Any, NoReturn
 
 from pipeline.cluster.exit_handler import USER_STATUS, tell_mistake
+from pipeline.core.log import set_log_level
 from pipeline.core.options.argparser import Parser
 from pipeline.core.options.flags import NAMES, Convert, Flag, option
 from pipeline.core.plugins import PLUGIN_SYNTAX
@@ -121,6 +122,7 @@ class OneLineParser(Parser):
 
 def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings:
     given = vars(parser.parse_args(list(argv)))
+    set_log_level(given["log_level"])
     try:
         return Settings(task=task, **given)
     except UserError as error:

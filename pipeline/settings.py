@@ -433,6 +433,9 @@ class Settings:
         None, "every rank leaves there what it did and when: heturun trace DIR says what it waited for", metavar="DIR"
     )
     disp_batches: int = flag(20, "batches between speed lines", least=1)
+    log_level: str | None = flag(
+        None, "least severe messages to print (default: info)", choices=("debug", "info", "warning", "error")
+    )
     checkpoint: str | None = flag(None, "folder of checkpoints, one per epoch", metavar="DIR")
     checkpoint_every: int = flag(0, "also one every so many updates; 0: epochs only", least=0)
     keep: int = flag(3, "checkpoints to keep", metavar="K", least=1)

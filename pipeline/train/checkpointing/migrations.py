@@ -74,6 +74,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         # Absent from release 1cac1df as well.
         "motef_lambda": 0.1,
         "replica_transport": "tcp",
+        "log_level": None,
         "device": None,
         "tf32": "cudnn",
         "cudnn_benchmark": "off",

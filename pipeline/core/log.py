@@ -1,0 +1,115 @@
+"""Logging for library code: standard `logging` loggers that print plain lines until the application configures them.
+
+    logger = get_logger(__name__)
+    logger.info("exported %s", path)                        # stdout
+    logger.warning("warning: %s is full", disk)             # stderr
+    logger.warning("warning: no effect", extra=STDOUT)      # the other stream; likewise STDERR
+
+Nothing is installed in `logging`, at import or later. An application takes over in the usual ways:
+
+    logging.getLogger("pipeline").setLevel(logging.WARNING)      silence the progress lines (as --log-level does)
+    logging.getLogger("pipeline").addHandler(handler)            redirect all lines
+    logging.basicConfig(level=logging.INFO, filename=...)        the same, through the root logger
+
+A root logger at its default level, WARNING, does not count as configured even if it has handlers: any library that
+calls `logging.warning` adds one, as does pytest, and the progress lines must not vanish because of that.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from types import MappingProxyType
+from typing import Any
+
+from pipeline.core.io.encoding import write_line
+from pipeline.core.io.stdout import print_line
+
+STDOUT: Mapping[str, str] = MappingProxyType({"stream": "stdout"})
+STDERR: Mapping[str, str] = MappingProxyType({"stream": "stderr"})
+
+_is_rank_zero: ContextVar[bool] = ContextVar("is_rank_zero", default=True)  # per thread: workers may be threads
+
+
+class Logger:
+    """Wrapper of a `logging.Logger` that prints its records if the application has no handler for them."""
+
+    def __init__(self, name: str, *, rank_zero_only: bool) -> None:
+        self._name, self._rank_zero_only = name, rank_zero_only
+
+    def debug(self, message: str, *args: object, extra: Mapping[str, Any] | None = None) -> None:
+        self._log(logging.DEBUG, message, args, extra)
+
+    def info(self, message: str, *args: object, extra: Mapping[str, Any] | None = None) -> None:
+        self._log(logging.INFO, message, args, extra)
+
+    def warning(self, message: str, *args: object, extra: Mapping[str, Any] | None = None) -> None:
+        self._log(logging.WARNING, message, args, extra)
+
+    def error(self, message: str, *args: object, extra: Mapping[str, Any] | None = None) -> None:
+        self._log(logging.ERROR, message, args, extra)
+
+    def _log(self, level: int, message: str, args: tuple[object, ...], extra: Mapping[str, Any] | None) -> None:
+        if self._rank_zero_only and not _is_rank_zero.get():
+            return
+        logger = logging.getLogger(self._name)
+        configured = _configured_ancestors(logger)
+        threshold = next((each.level for each in configured if each.level), logging.INFO)
+        if level < threshold or level <= logger.manager.disable or logger.disabled:
+            return
+        path, line, function, _ = logger.findCaller(stacklevel=3)
+        record = logger.makeRecord(logger.name, level, path, line, message, args, None, function, extra)
+        if any(each.handlers for each in configured):
+            logger.handle(record)
+        elif logger.filter(record):
+            _print(record)
+
+
+def get_logger(name: str, *, rank_zero_only: bool = False) -> Logger:
+    """Return the logger of the module `name`.
+
+    Args:
+        rank_zero_only: for code that every rank runs alike. Records are dropped inside `logging_rank` of any other
+            rank, and inside `muted`.
+    """
+    return Logger(name, rank_zero_only=rank_zero_only)
+
+
+def set_log_level(level: str | None) -> None:
+    """Set the level of all `pipeline` loggers by name, such as "warning"; None changes nothing."""
+    if level is not None:
+        logging.getLogger("pipeline").setLevel(level.upper())
+
+
+@contextmanager
+def logging_rank(rank: int) -> Iterator[None]:
+    """Tell the `rank_zero_only` loggers which rank the current thread works for."""
+    token = _is_rank_zero.set(rank == 0)
+    try:
+        yield
+    finally:
+        _is_rank_zero.reset(token)
+
+
+def muted() -> AbstractContextManager[None]:
+    """Drop the current thread's `rank_zero_only` records, as when a run is planned only to check it."""
+    return logging_rank(-1)
+
+
+def _configured_ancestors(logger: logging.Logger) -> list[logging.Logger]:
+    """Return `logger` and its ancestors, nearest first; the root logger only if its level has been changed."""
+    chain = [logger]
+    while (parent := chain[-1].parent) is not None:
+        chain.append(parent)
+    return chain[:-1] if chain[-1].level == logging.WARNING else chain
+
+
+def _print(record: logging.LogRecord) -> None:
+    """Print the bare message. The stream is looked up now, since a progress bar or a test may have replaced it."""
+    if getattr(record, "stream", "stderr" if record.levelno >= logging.WARNING else "stdout") == "stdout":
+        print_line(record.getMessage())
+    else:
+        write_line(record.getMessage(), sys.stderr)
