@@ -99,7 +99,7 @@ def best_slot() -> Callable[[Layout], ReceiveSlot]:
     return CountingSlot if hasattr(torch._C, "_storage_Use_Count") else LendingSlot
 
 
-class Ring:
+class SlotRing:
     """Slots of one layout, the one handed out longest ago first.
 
     Args:
@@ -144,18 +144,18 @@ class Ring:
             self._discard(self._slots.pop())
 
 
-class Memory:
+class BufferPool:
     """Memory by size, used again once nobody refers to it; for several threads. Copies of it share nothing."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._rings: OrderedDict[int, Ring] = OrderedDict()
+        self._rings: OrderedDict[int, SlotRing] = OrderedDict()
 
     def take(self, nbytes: int) -> Tensor:
         """(nbytes,) uint8 of undefined content, aligned for any dtype."""
         with self._lock:
             if nbytes not in self._rings:
-                self._rings[nbytes] = Ring(Layout(torch.uint8, torch.Size((nbytes,)), (1,)))
+                self._rings[nbytes] = SlotRing(Layout(torch.uint8, torch.Size((nbytes,)), (1,)))
             self._rings.move_to_end(nbytes)
             if len(self._rings) > MAX_CACHED_SIZES:
                 self._rings.popitem(last=False)
@@ -183,5 +183,5 @@ class Memory:
         """(n,) of x's dtype, n its number of elements, in host memory, of undefined content."""
         return self.take(x.nbytes).view(x.dtype)
 
-    def __deepcopy__(self, memo: object) -> Memory:
-        return Memory()
+    def __deepcopy__(self, memo: object) -> BufferPool:
+        return BufferPool()

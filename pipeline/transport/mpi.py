@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import PeerLost
-from pipeline.transport.buffer_pool import ReceiveSlot, Ring
+from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
 from pipeline.transport.protocol import (
     NEIGHBOURS,
     BaseTransport,
@@ -34,10 +34,10 @@ from pipeline.transport.protocol import (
     Tensors,
     WorkerId,
     channels_of,
+    decode_layouts,
     dense,
-    describe,
+    encode_layouts,
     layout_of,
-    undescribe,
 )
 
 PIECE_BYTES = 1 << 30  # MPI counts in 32 bits
@@ -73,9 +73,9 @@ class _MpiInbox:
 
     __slots__ = ("ahead", "communicator", "first", "posted", "rest", "source")
 
-    def __init__(self, communicator: Any, source: int, first: Ring, *, ahead: bool) -> None:
+    def __init__(self, communicator: Any, source: int, first: SlotRing, *, ahead: bool) -> None:
         self.communicator, self.source, self.ahead = communicator, source, ahead
-        self.first, self.rest = first, tuple[Ring, ...]()
+        self.first, self.rest = first, tuple[SlotRing, ...]()
         self.posted: ReceiveSlot | None = None
 
     def post(self) -> ReceiveSlot:
@@ -149,7 +149,7 @@ class MpiTransport(BaseTransport):
         tensors = tuple(dense(tensor) for tensor in tensors)
         layouts = tuple(layout_of(tensor) for tensor in tensors)
         outbox.layouts = tuple((*layout, layout.nbytes) for layout in layouts)
-        numbers = describe(layouts)
+        numbers = encode_layouts(layouts)
         for text in (b"", struct.pack(f"<{len(numbers)}q", *numbers)):
             self._pending.append((outbox.isend(text, to, tag), text))
         return tensors
@@ -223,9 +223,9 @@ class MpiTransport(BaseTransport):
             raise self._who.lost(source, channel, microbatch, self._timeout_s)
         text = bytearray(self._status.count)
         communicator.Recv(text, source)
-        return undescribe(list(struct.unpack(f"<{len(text) // 8}q", text)))
+        return decode_layouts(list(struct.unpack(f"<{len(text) // 8}q", text)))
 
-    def _ring(self, communicator: Any, source: int, layout: Layout) -> Ring:
+    def _ring(self, communicator: Any, source: int, layout: Layout) -> SlotRing:
         """Memory for tensors of a layout, with requests that receive into it."""
 
         def prepare(slot: ReceiveSlot) -> None:
@@ -233,9 +233,9 @@ class MpiTransport(BaseTransport):
             slot.request, *more = [communicator.Recv_init(piece, source, self._mpi.ANY_TAG) for piece in pieces]
             slot.more = tuple(more)
 
-        return Ring(layout, prepare=prepare, discard=_free)
+        return SlotRing(layout, prepare=prepare, discard=_free)
 
-    def _take(self, ring: Ring, source: int, channel: str, microbatch: int) -> Tensor:
+    def _take(self, ring: SlotRing, source: int, channel: str, microbatch: int) -> Tensor:
         slot = ring.take()
         slot.request.Start()
         self._finish(slot, source, channel, microbatch)

@@ -30,10 +30,10 @@ from pipeline.transport.protocol import (
     WorkerId,
     bytes_of,
     channels_of,
+    decode_layouts,
     dense,
-    describe,
+    encode_layouts,
     layout_of,
-    undescribe,
 )
 
 HEADER_CHANNEL = "A"
@@ -123,7 +123,7 @@ class NcclTransport(BaseTransport):
     def _send_header(self, peer: int, messages: Sequence[_QueuedMessage]) -> None:
         numbers = [len(messages)]
         for channel, microbatch, tensors in messages:
-            layouts = describe(tuple(map(layout_of, tensors)))
+            layouts = encode_layouts(tuple(map(layout_of, tensors)))
             numbers += [self._channels.index(channel), microbatch, len(layouts), *layouts]
         numbers += [0] * (-len(numbers) % HEADER_UNIT)
         self._host.send(peer, HEADER_CHANNEL, self._headers_sent[peer], (torch.tensor(numbers),))
@@ -135,7 +135,7 @@ class NcclTransport(BaseTransport):
         count, *numbers = header.tolist()
         for _ in range(count):
             channel, microbatch, length, *numbers = numbers
-            yield self._channels[channel], microbatch, undescribe(numbers[:length])
+            yield self._channels[channel], microbatch, decode_layouts(numbers[:length])
             numbers = numbers[length:]
 
     def _empty(self, layout: Layout) -> Tensor:

@@ -126,7 +126,7 @@ def dense(tensor: Tensor) -> Tensor:
     return tensor.contiguous()
 
 
-def describe(layouts: tuple[Layout, ...]) -> list[int]:
+def encode_layouts(layouts: tuple[Layout, ...]) -> list[int]:
     """Layouts as plain integers: dtype number, rank, shape, stride of each.
 
     Raises:
@@ -140,8 +140,8 @@ def describe(layouts: tuple[Layout, ...]) -> list[int]:
     return numbers
 
 
-def undescribe(numbers: Sequence[int]) -> tuple[Layout, ...]:
-    """The inverse of `describe`."""
+def decode_layouts(numbers: Sequence[int]) -> tuple[Layout, ...]:
+    """The inverse of `encode_layouts`."""
     layouts, at = [], 0
     while at < len(numbers):
         dtype, rank = DTYPES[numbers[at]], numbers[at + 1]

@@ -29,7 +29,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.errors import PeerLost
-from pipeline.transport.buffer_pool import ReceiveSlot, Ring
+from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
 from pipeline.transport.protocol import (
     CHANNELS,
     NEIGHBOURS,
@@ -38,10 +38,10 @@ from pipeline.transport.protocol import (
     Tensors,
     WorkerId,
     bytes_of,
+    decode_layouts,
     dense,
-    describe,
+    encode_layouts,
     layout_of,
-    undescribe,
 )
 
 SMALL_BYTES = 16 << 10
@@ -136,13 +136,13 @@ class _DistInbox(_DistEnd):
         self.envelope = _Envelope(())
         self.header: Any = None
         self.tensor: tuple[ReceiveSlot, Any] | None = None
-        self.rings: tuple[Ring, ...] = ()
+        self.rings: tuple[SlotRing, ...] = ()
 
     def expect(self, layouts: tuple[Layout, ...]) -> None:
         """From now on messages are laid out like that."""
         self.adopt(layouts)
         self.envelope = _Envelope(layouts if self.small else ())
-        self.rings = tuple(map(Ring, layouts))
+        self.rings = tuple(map(SlotRing, layouts))
 
 
 class TorchTransport(BaseTransport):
@@ -208,7 +208,7 @@ class TorchTransport(BaseTransport):
         wake = not outbox.small
         tensors = tuple(dense(tensor) for tensor in tensors)
         layouts = tuple(layout_of(tensor) for tensor in tensors)
-        numbers = describe(layouts)
+        numbers = encode_layouts(layouts)
         outbox.adopt(layouts)
         outbox.envelopes.clear()
         header = _Envelope(())
@@ -340,7 +340,7 @@ class TorchTransport(BaseTransport):
         if length:
             self._await(self._irecv(inbox, numbers, _TAG_OTHER), inbox, microbatch)
         inbox.tensor = None
-        inbox.expect(undescribe(numbers.tolist()))
+        inbox.expect(decode_layouts(numbers.tolist()))
         return self._tensors(inbox, microbatch, _TAG_OTHER)
 
     def _tensors(self, inbox: _DistInbox, microbatch: int, tag: int) -> Tensors:

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from pipeline.hetero.emulator.spec import Emulation
 from pipeline.models.criterion import LogFormat, TensorSums, per
 from pipeline.models.layered import Block, LayeredModel, Tensors
-from pipeline.transport.buffer_pool import Memory
+from pipeline.transport.buffer_pool import BufferPool
 
 SPREAD = 0.5  # standard deviation of the samples
 MEASURED = 4096  # weights whose loss is shown
@@ -31,7 +31,7 @@ class _Effort(torch.autograd.Function):
     """What a block does."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, memory: Memory) -> Tensor:
+    def forward(ctx: Any, x: Tensor, weight: Tensor, memory: BufferPool) -> Tensor:
         number, so_far = x.unbind(1)  # (batch,) each
         measured = weight[:MEASURED]
         square = torch.dot(measured, measured) / len(measured)
@@ -56,7 +56,7 @@ class EmulatedBlock(nn.Module):
     def __init__(self, emulation: Emulation) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.randn(max(1, round(emulation.param_mb * 1e6 / 4))))
-        self._memory = Memory()  # of gradients
+        self._memory = BufferPool()  # of gradients
 
     def forward(self, x: Tensor) -> Tensor:
         y: Tensor = _Effort.apply(x, self.weight, self._memory)

@@ -17,7 +17,7 @@ from pipeline.replicas.nccl.handshake import MakePair, NcclRound, PairKey, PairT
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.replicas.p2p.frames import ALIGNED, stream_id
 from pipeline.sync.comm_ops import Payload
-from pipeline.transport.protocol import Layout, bytes_of, dense, describe, layout_of, undescribe
+from pipeline.transport.protocol import Layout, bytes_of, decode_layouts, dense, encode_layouts, layout_of
 
 
 class NcclCarrier:
@@ -108,12 +108,12 @@ class NcclCarrier:
             return self._mesh.exchange(payloads, stream, number, generations=generations)
         here = {peer: [tensor.device == self._device for tensor in payload] for peer, payload in payloads.items()}
         outgoing = {peer: [dense(t) for t in payload if t.device == self._device] for peer, payload in payloads.items()}
-        contents = {peer: [here[peer], describe(tuple(map(layout_of, outgoing[peer])))] for peer in payloads}
+        contents = {peer: [here[peer], encode_layouts(tuple(map(layout_of, outgoing[peer])))] for peer in payloads}
         with self._round(number, list(payloads), generations, stream=stream_id(stream)) as nccl:
             theirs, problems = nccl.hello(contents, all_or_none=False)
             peers = [peer for peer in payloads if not problems[peer]]
             nccl.connect(peers)
-            incoming = {peer: _allocate(undescribe(theirs[peer][1]), self._device) for peer in peers}
+            incoming = {peer: _allocate(decode_layouts(theirs[peer][1]), self._device) for peer in peers}
             nccl.transfer({peer: (_packed(outgoing[peer], self._device), incoming[peer][0]) for peer in peers})
             good, problem = nccl.verdict(peers)
         self._note(next(filter(None, problems.values()), problem))

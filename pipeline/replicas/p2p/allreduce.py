@@ -17,7 +17,7 @@ from torch import Tensor
 from pipeline.errors import PeerLost
 from pipeline.replicas.p2p.frames import FrameKind, Header, View, view_of
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
-from pipeline.transport.buffer_pool import Memory
+from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.protocol import bytes_of
 
 SMALL_BYTES = 1 << 16  # up to here everybody sends everything to everybody: one exchange instead of two
@@ -28,7 +28,7 @@ class RoundSender(Protocol):
     """What a round needs of the mesh."""
 
     pipeline: int
-    memory: Memory  # for results
+    memory: BufferPool  # for results
 
     def send(self, peer: int, header: Header, *payload: View | bytes) -> None: ...
     def is_cut(self, peer: int) -> bool: ...

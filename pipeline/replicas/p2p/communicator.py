@@ -20,11 +20,11 @@ from pipeline.core.peers import Peer, named
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.allreduce import Round
-from pipeline.replicas.p2p.frames import FrameKind, Header, Sent, stream_id
+from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes, stream_id
 from pipeline.replicas.p2p.mailbox import Mailbox
 from pipeline.replicas.p2p.packing import on_host, pack, unpack
 from pipeline.sync.comm_ops import Payload
-from pipeline.transport.buffer_pool import Memory
+from pipeline.transport.buffer_pool import BufferPool
 
 Pieces = list[frames.View | bytes]
 Server = Callable[[Peer, Payload], "Payload | None"]
@@ -54,11 +54,11 @@ class Communicator(ABC):
     def __init__(
         self, pipeline: int, mailbox: Mailbox, *, timeout_s: float, now: Callable[[], float] = monotonic
     ) -> None:
-        self.pipeline, self.memory = pipeline, Memory()
+        self.pipeline, self.memory = pipeline, BufferPool()
         self._mailbox, self.timeout_s, self.now = mailbox, timeout_s, now
         self._servers: dict[int, Server] = {}  # by stream
         self._provide: StateProvider | None = None
-        self.sent = Sent()
+        self.sent = SentBytes()
 
     # what carries it
 
@@ -87,9 +87,9 @@ class Communicator(ABC):
 
     def count_sent(self, nbytes: int) -> None:
         """Add bytes of tensors that another carrier has sent to this replica's traffic."""
-        self._count(Sent(nbytes, nbytes))
+        self._count(SentBytes(nbytes, nbytes))
 
-    def _count(self, sent: Sent) -> None:
+    def _count(self, sent: SentBytes) -> None:
         self.sent = self.sent.and_then(sent)
 
     def pause(self, seconds: float) -> None:

@@ -15,7 +15,7 @@ from queue import Queue
 from typing import TYPE_CHECKING
 
 from pipeline.replicas.p2p import frames
-from pipeline.replicas.p2p.frames import Header, Sent
+from pipeline.replicas.p2p.frames import Header, SentBytes
 
 if TYPE_CHECKING:
     from pipeline.replicas.p2p.communicator import Pieces
@@ -30,7 +30,7 @@ class Answers:
         count: is told of bytes that were sent.
     """
 
-    def __init__(self, sock: socket.socket, count: Callable[[Sent], None]) -> None:
+    def __init__(self, sock: socket.socket, count: Callable[[SentBytes], None]) -> None:
         self._sock, self._count = sock, count
         self._waiting: Queue[tuple[Header, Pieces] | None] = Queue(AHEAD)
         self._sender: threading.Thread | None = None
@@ -129,7 +129,7 @@ class OutgoingConnection:
 class Incoming:
     """An incoming connection: whose it is, with which generations of both it was made, and how it ended."""
 
-    def __init__(self, sock: socket.socket, own: int, count: Callable[[Sent], None]) -> None:
+    def __init__(self, sock: socket.socket, own: int, count: Callable[[SentBytes], None]) -> None:
         self.sock, self.own = sock, own
         self.answers = Answers(sock, count)
         self.sender, self.generation, self.kind = -1, 0, -1

@@ -76,14 +76,14 @@ _LENGTH = struct.Struct("!Q")
 _LEAST_ROUND_TRIP = struct.Struct("=148xI")  # tcpi_min_rtt of Linux' tcp_info, in microseconds
 
 
-class Sent(NamedTuple):
+class SentBytes(NamedTuple):
     """Bytes that have left: all, and those of them that are tensors' own."""
 
     frames: int = 0
     payload: int = 0
 
-    def and_then(self, other: Sent) -> Sent:
-        return Sent(self.frames + other.frames, self.payload + other.payload)
+    def and_then(self, other: SentBytes) -> SentBytes:
+        return SentBytes(self.frames + other.frames, self.payload + other.payload)
 
 
 def tensor_bytes(payload: Iterable[View | bytes]) -> int:
@@ -91,7 +91,7 @@ def tensor_bytes(payload: Iterable[View | bytes]) -> int:
     return sum(len(piece) for piece in payload if isinstance(piece, View))
 
 
-def send_frame(sock: socket.socket, header: Header, *payload: View | bytes) -> Sent:
+def send_frame(sock: socket.socket, header: Header, *payload: View | bytes) -> SentBytes:
     """Sends one frame, whose payload may lie in pieces.
 
     Raises:
@@ -107,7 +107,7 @@ def send_frame(sock: socket.socket, header: Header, *payload: View | bytes) -> S
             left -= sent
             if left:
                 pieces = _rest(pieces, sent)
-    return Sent(total, tensor_bytes(payload))
+    return SentBytes(total, tensor_bytes(payload))
 
 
 def _rest(pieces: Sequence[View | bytes], sent: int) -> Sequence[View | bytes]:

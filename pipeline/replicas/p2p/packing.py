@@ -14,7 +14,7 @@ from torch import Tensor
 
 from pipeline.replicas.p2p.frames import ALIGNED, View, view_of
 from pipeline.sync.comm_ops import Payload
-from pipeline.transport.protocol import Layout, bytes_of, dense, describe, layout_of, undescribe
+from pipeline.transport.protocol import Layout, bytes_of, decode_layouts, dense, encode_layouts, layout_of
 
 _WORD = 8  # bytes of a number
 MOST_NUMBERS = 1 << 16
@@ -37,7 +37,7 @@ def pack(payload: Payload) -> list[View | bytes]:
 
 @lru_cache(KNOWN)
 def _head(layouts: tuple[Layout, ...]) -> bytes:
-    numbers = describe(layouts)
+    numbers = encode_layouts(layouts)
     head = struct.pack(f"={1 + len(numbers)}q", len(numbers), *numbers)
     return head + bytes(-len(head) % ALIGNED)
 
@@ -64,7 +64,7 @@ def unpack(memory: Tensor) -> Payload:
 @lru_cache(KNOWN)
 def _places(head: bytes) -> tuple[tuple[tuple[int, Layout], ...], int]:
     """At which byte each tensor begins, and how it lies; and where all ends."""
-    layouts = undescribe(struct.unpack(f"={len(head) // _WORD}q", head)[1:])
+    layouts = decode_layouts(struct.unpack(f"={len(head) // _WORD}q", head)[1:])
     *starts, end = accumulate([_padded(len(head)), *(_padded(layout.nbytes) for layout in layouts)])
     return tuple(zip(starts, layouts, strict=True)), end
 

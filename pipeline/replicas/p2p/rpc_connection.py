@@ -19,7 +19,7 @@ from torch import Tensor
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Pieces
 from pipeline.replicas.p2p.flow_control import Credit
-from pipeline.replicas.p2p.frames import Header, Sent
+from pipeline.replicas.p2p.frames import Header, SentBytes
 
 
 class SocketRpcConnection:
@@ -33,7 +33,7 @@ class SocketRpcConnection:
         self,
         sock: socket.socket,
         blaming: Callable[[], AbstractContextManager[None]],
-        count: Callable[[Sent], None],
+        count: Callable[[SentBytes], None],
     ) -> None:
         self._sock, self._blaming, self._count = sock, blaming, count
         self._credit = Credit(frames.round_trip_s(sock))

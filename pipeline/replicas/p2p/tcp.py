@@ -19,7 +19,7 @@ from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Communicator, RpcConnection
 from pipeline.replicas.p2p.connections import Incoming, OutgoingConnection, end_all
-from pipeline.replicas.p2p.frames import FrameKind, Header, Sent
+from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.replicas.p2p.rpc_connection import SocketRpcConnection
 
@@ -189,7 +189,7 @@ class TcpCommunicator(Communicator):
                 del self._links[peer, purpose]
         link.end()
 
-    def _count(self, sent: Sent) -> None:
+    def _count(self, sent: SentBytes) -> None:
         with self._lock:
             self.sent = self.sent.and_then(sent)
 

@@ -11,7 +11,15 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.transport.buffer_pool import MAX_SLOTS, CountingSlot, LendingSlot, Memory, ReceiveSlot, Ring, best_slot
+from pipeline.transport.buffer_pool import (
+    MAX_SLOTS,
+    BufferPool,
+    CountingSlot,
+    LendingSlot,
+    ReceiveSlot,
+    SlotRing,
+    best_slot,
+)
 from pipeline.transport.protocol import Layout, layout_of
 
 LAYOUT = Layout(torch.float32, torch.Size([4, 8]), (8, 1))
@@ -30,7 +38,7 @@ def place(tensor: Tensor) -> int:
 
 
 def test_memory_is_used_again_once_its_tensor_is_gone(kind: Make) -> None:
-    ring = Ring(LAYOUT, make=kind)
+    ring = SlotRing(LAYOUT, make=kind)
     first = ring.take().fresh()
     where = place(first)
     assert place(ring.take().fresh()) != where
@@ -41,7 +49,7 @@ def test_memory_is_used_again_once_its_tensor_is_gone(kind: Make) -> None:
 
 def test_tensors_have_the_layout_of_the_ring(kind: Make) -> None:
     example = torch.empty(2, 3, 4, 5, dtype=torch.bfloat16).to(memory_format=torch.channels_last)
-    slot = Ring(layout_of(example), make=kind).take()
+    slot = SlotRing(layout_of(example), make=kind).take()
     assert layout_of(slot.fresh()) == layout_of(example)
     assert slot.flat.dtype == torch.uint8 and slot.flat.shape == (example.nbytes,)
     slot.flat.fill_(0)
@@ -73,7 +81,7 @@ HOLDERS: dict[str, Callable[[Tensor], Any]] = {
 
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_memory_is_not_used_again_while_somebody_holds(kind: Make, holder: str) -> None:
-    ring = Ring(LAYOUT, make=kind)
+    ring = SlotRing(LAYOUT, make=kind)
     slot = ring.take()
     where = place(slot.tensor)
     held = HOLDERS[holder](slot.fresh())
@@ -85,7 +93,7 @@ def test_memory_is_not_used_again_while_somebody_holds(kind: Make, holder: str) 
 
 
 def test_a_backward_lets_go_of_what_it_saved(kind: Make) -> None:
-    slot = Ring(LAYOUT, make=kind).take()
+    slot = SlotRing(LAYOUT, make=kind).take()
     loss = saved_by_autograd(slot.fresh())
     assert not slot.idle
     loss.backward()
@@ -94,7 +102,7 @@ def test_a_backward_lets_go_of_what_it_saved(kind: Make) -> None:
 
 def test_gradients_through_memory_used_again_are_right(kind: Make) -> None:
     """Three forwards before their backwards, over and over, as under 1F1B."""
-    ring = Ring(LAYOUT, make=kind)
+    ring = SlotRing(LAYOUT, make=kind)
     weight = torch.randn(8, 8, requires_grad=True)
     alive: list[tuple[Tensor, Tensor]] = []
     for number in range(20):
@@ -115,7 +123,7 @@ def test_gradients_through_memory_used_again_are_right(kind: Make) -> None:
 def test_a_ring_gives_up_its_oldest_slot_when_everything_is_kept(kind: Make) -> None:
     made: list[ReceiveSlot] = []
     given_up: list[ReceiveSlot] = []
-    ring = Ring(LAYOUT, make=kind, prepare=made.append, discard=given_up.append)
+    ring = SlotRing(LAYOUT, make=kind, prepare=made.append, discard=given_up.append)
     kept = [ring.take().fresh() for _ in range(MAX_SLOTS + 5)]
     assert len({place(tensor) for tensor in kept}) == MAX_SLOTS + 5
     assert len(ring) == MAX_SLOTS and given_up == made[:5]
@@ -124,13 +132,13 @@ def test_a_ring_gives_up_its_oldest_slot_when_everything_is_kept(kind: Make) -> 
 
 
 def test_a_tensor_without_elements_has_a_slot_too(kind: Make) -> None:
-    slot = Ring(Layout(torch.int64, torch.Size([0, 3]), (3, 1)), make=kind).take()
+    slot = SlotRing(Layout(torch.int64, torch.Size([0, 3]), (3, 1)), make=kind).take()
     assert slot.fresh().shape == (0, 3) and slot.flat.shape == (0,)
 
 
 def test_groups_of_every_size_do_not_each_keep_a_vector() -> None:
     """Under partial reduce a replica kept the thirds, the quarters, the fifths ... that it had ever received."""
-    memory, whole = Memory(), 840 << 16
+    memory, whole = BufferPool(), 840 << 16
     handed = {}
     for members in range(2, 9):
         came = [memory.take(whole if members == 2 else whole // members) for _ in range(members - 1)]

@@ -26,7 +26,15 @@ from pipeline.hetero.throttled_transport import ThrottledTransport
 from pipeline.transport import resolve_backend
 from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
-from pipeline.transport.protocol import HOST_CHANNELS, Layout, WorkerId, dense, describe, layout_of, undescribe
+from pipeline.transport.protocol import (
+    HOST_CHANNELS,
+    Layout,
+    WorkerId,
+    decode_layouts,
+    dense,
+    encode_layouts,
+    layout_of,
+)
 from tests.helpers.transport_worker import HOSTS, OF_ONE_BACKEND, STAGES, TOGETHER, World, run_scenarios
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -179,13 +187,13 @@ def test_layouts_survive_their_description() -> None:
         torch.empty(2, 3, 4, 5, dtype=torch.bool).to(memory_format=torch.channels_last),
     ]
     layouts = tuple(layout_of(tensor) for tensor in tensors)
-    assert undescribe(describe(layouts)) == layouts
-    assert undescribe(describe(())) == ()
+    assert decode_layouts(encode_layouts(layouts)) == layouts
+    assert decode_layouts(encode_layouts(())) == ()
 
 
 def test_a_dtype_that_does_not_travel_is_named() -> None:
     with pytest.raises(ValueError, match=r"complex64 .* cannot be sent"):
-        describe((Layout(torch.complex64, torch.Size([2]), (1,)),))
+        encode_layouts((Layout(torch.complex64, torch.Size([2]), (1,)),))
 
 
 def test_dense_tensors_are_sent_as_they_lie() -> None:
