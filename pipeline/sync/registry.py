@@ -21,7 +21,7 @@ Given = Callable[[str], "str | bool | None"]  # field of the settings -> what wa
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sync(RegistryEntry):
+class SynchroniserEntry(RegistryEntry):
     """`home` makes one from settings.
 
     elastic: a job survives the loss of a pipeline. mixes: it averages weights, not gradients.
@@ -54,7 +54,7 @@ class Sync(RegistryEntry):
     varying: Footprint = ALONE
 
 
-CHOCO = Sync(
+CHOCO = SynchroniserEntry(
     home="pipeline.sync.decentralized.choco:parallel_choco",
     help="CHOCO-SGD: neighbours tell each other, made small by `--compressor`, how their weights differ from what is "
     "known of them, beside the next forward and backward; `--consensus-stepsize`",
@@ -64,15 +64,15 @@ CHOCO = Sync(
     buckets=True,
     footprint=Footprint(8.2, 7.4, 8.4),  # 6.1 at rest, but it works beside the forward
 )
-SYNCHRONISERS: dict[str, Sync] = {
-    ALLREDUCE: Sync(
+SYNCHRONISERS: dict[str, SynchroniserEntry] = {
+    ALLREDUCE: SynchroniserEntry(
         home="pipeline.sync.factory:allreduce",
         help="gradients, all with all, before every update, at the pace of the slowest: without a flag",
         elastic=False,
         mixes=False,
         footprint=Footprint(1, 1, 1),
     ),
-    "preduce": Sync(
+    "preduce": SynchroniserEntry(
         home="pipeline.sync.factory:partial_reduce",
         help="partial reduce: after every update, with whoever is ready. A coordinator forms the groups; their union "
         "connects all replicas within `--connect-within` rounds. With `--overlap-sync` the same during the next step; "
@@ -80,14 +80,14 @@ SYNCHRONISERS: dict[str, Sync] = {
         short=True,
         varying=Footprint(0.8, 0.8, 0.8),  # pairs send whole vectors, larger groups chunks: there are buffers for both
     ),
-    "adpsgd": Sync(
+    "adpsgd": SynchroniserEntry(
         home="pipeline.sync.factory:adpsgd",
         help="AD-PSGD: pairs swap weights in the background while gradients are computed; `--adpsgd-matching sync` is "
         "the SDPipe reference's perfect matching per step",
         short=True,
         footprint=Footprint(5, 7, 8),
     ),
-    "local_sgd": Sync(
+    "local_sgd": SynchroniserEntry(
         home="pipeline.sync.factory:local_sgd",
         help="local SGD: everybody, every `--local-steps` updates; `--initial-steps`, `--host-steps` (inside a host "
         "more often), `--outer slowmo` or `--outer diloco`, `--sync-momentum`",
@@ -95,7 +95,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         local=True,
         footprint=Footprint(3, 2, 4),
     ),
-    "ef_sgd": Sync(
+    "ef_sgd": SynchroniserEntry(
         home="pipeline.sync.factory:ef_sgd",
         help="error-feedback SGD: gradients, all with all, before every update, made small by `--compressor`; what "
         "that leaves out is added to the next ones. `ef_sign_sgd` is the same with `--momentum-order before`, as in "
@@ -105,7 +105,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         buckets=True,
         footprint=Footprint(2.2, 4.3, 5.3),
     ),
-    "ef21": Sync(
+    "ef21": SynchroniserEntry(
         home="pipeline.sync.gradient.ef21:ef21",
         help="EF21 with momentum: replicas tell all others, made small by `--compressor`, how their gradients have "
         "changed, so that nothing is left out in the end; for replicas whose data differ",
@@ -116,7 +116,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         buckets=True,
         footprint=Footprint(5, 8, 9),
     ),
-    "signum": Sync(
+    "signum": SynchroniserEntry(
         home="pipeline.sync.gradient.signum:signum",
         help="Signum: replicas vote with one bit per weight, by the sign of their momentum, and all follow the "
         "majority by `--learning-rate`, which has to be small",
@@ -126,7 +126,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         footprint=Footprint(1.1, 3.2, 4.2),
     ),
-    "sign_sgd": Sync(
+    "sign_sgd": SynchroniserEntry(
         home="pipeline.sync.gradient.signum:sign_sgd",
         help="signSGD: the same, but a weight goes by the mean of the votes, the farther the more agree",
         beside=("--momentum", "0"),
@@ -135,7 +135,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         mixes=False,
         footprint=Footprint(1.1, 3.2, 4.2),
     ),
-    "powersgd": Sync(
+    "powersgd": SynchroniserEntry(
         home="pipeline.sync.gradient.powersgd:powersgd",
         help="PowerSGD: gradients, all with all, before every update, as products of two thin matrices that are "
         "averaged one after the other: `--compressor low-rank:4`; what they leave out is added to the next ones",
@@ -143,7 +143,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         compresses=True,
         footprint=Footprint(1, 5.2, 6.2),
     ),
-    "dgc": Sync(
+    "dgc": SynchroniserEntry(
         home="pipeline.sync.gradient.dgc:dgc",
         help="Deep Gradient Compression: the largest numbers of everybody's momentum, all with all, before every "
         "update; `--compressor top-k:0.001` of them, and the rest when it has become large. With `--optimizer sgd`; "
@@ -154,7 +154,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         buckets=True,
         footprint=Footprint(3.1, 9.4, 10.4),
     ),
-    "hetpipe": Sync(
+    "hetpipe": SynchroniserEntry(
         home="pipeline.sync.factory:hetpipe",
         help="HetPipe, as `--pipeline hetpipe`: servers keep the weights, pipelines push the sum of a `--wave` of "
         "updates and run ahead of the slowest by `--staleness` waves at most",
@@ -163,7 +163,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         schedule="hetpipe",
         footprint=Footprint(2.2, 4.2, 5.2),
     ),
-    "dist_sync": Sync(
+    "dist_sync": SynchroniserEntry(
         home="pipeline.sync.factory:dist_sync",
         help="parameter server, as `--kvstore dist_sync`: gradients of all who live are added up by servers before "
         "every update",
@@ -171,7 +171,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         servers=True,
         footprint=Footprint(2.2, 3, 4.9),
     ),
-    "dist_async": Sync(
+    "dist_async": SynchroniserEntry(
         home="pipeline.sync.factory:dist_async",
         help="parameter server, as `--kvstore dist_async`: servers make an update with every gradient at once, and "
         "nobody waits; `--async-rule` for old gradients",
@@ -180,7 +180,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         servers=True,
         footprint=Footprint(6.2, 7.2, 11.1),
     ),
-    "d_psgd": Sync(
+    "d_psgd": SynchroniserEntry(
         home="pipeline.sync.decentralized.d_psgd:d_psgd",
         help="D-PSGD, gossip SGD: after every update each takes a part of the weights of its neighbours in a "
         "`--topology`; on the complete graph it is all-reduce",
@@ -189,7 +189,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         footprint=Footprint(3, 3, 4.8),
         whole_mean=True,
     ),
-    "sgp": Sync(
+    "sgp": SynchroniserEntry(
         home="pipeline.sync.decentralized.sgp:sgp",
         help="SGP, stochastic gradient push: D-PSGD that keeps the mean also in a `--topology` whose replicas do not "
         "take as much as they give; `one-peer-exponential` is the paper's",
@@ -197,7 +197,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         local=True,
         footprint=Footprint(3, 3, 5.8),
     ),
-    "osgp": Sync(
+    "osgp": SynchroniserEntry(
         home="pipeline.sync.decentralized.sgp:osgp",
         help="overlapped SGP: the same beside the next `--overlap-steps` updates",
         gossips=True,
@@ -205,7 +205,7 @@ SYNCHRONISERS: dict[str, Sync] = {
     ),
     "parallel_choco": CHOCO,
     "parallel_choco_v": CHOCO,
-    "dcd_psgd": Sync(
+    "dcd_psgd": SynchroniserEntry(
         home="pipeline.sync.decentralized.dcd_psgd:dcd_psgd",
         help="DCD-PSGD: after every update neighbours tell each other, made small by `--compressor`, how their weights "
         "go on, and these go on by just that; it diverges with coarse compressors, where CHOCO-SGD does not",
@@ -215,7 +215,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         buckets=True,
         footprint=Footprint(5.2, 8.3, 9.3),
     ),
-    "ecd_psgd": Sync(
+    "ecd_psgd": SynchroniserEntry(
         home="pipeline.sync.decentralized.ecd_psgd:ecd_psgd",
         help="ECD-PSGD: neighbours tell each other where their weights are heading, made small by a fine "
         "`--compressor`: `bf16` if none is given; it diverges with coarser ones",
@@ -226,7 +226,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         footprint=Footprint(6, 8.6, 9.6),
         neighbour=Footprint(1.5, 1.5, 1.5),
     ),
-    "deep_squeeze": Sync(
+    "deep_squeeze": SynchroniserEntry(
         home="pipeline.sync.decentralized.deep_squeeze:deep_squeeze",
         help="DeepSqueeze: after every update neighbours tell each other their weights, made small by `--compressor`; "
         "what that leaves out is added to the next ones. It needs no memory of others, and small steps",
@@ -236,14 +236,14 @@ SYNCHRONISERS: dict[str, Sync] = {
         buckets=True,
         footprint=Footprint(3.2, 6.2, 7.2),
     ),
-    "d2": Sync(
+    "d2": SynchroniserEntry(
         home="pipeline.sync.decentralized.d2:d2",
         help="D2: D-PSGD for replicas whose data differ: each corrects what its own data add, and all reach the same "
         "optimum",
         gossips=True,
         footprint=Footprint(4, 7, 8),
     ),
-    "motef": Sync(
+    "motef": SynchroniserEntry(
         home="pipeline.sync.decentralized.motef:motef",
         help="MoTEF, for replicas whose data differ: neighbours tell each other, made small by `--compressor`, how "
         "their weights and the gradients that they follow go on; `--motef-lambda`",
@@ -255,7 +255,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         footprint=Footprint(11.3, 15.4, 16.4),
         neighbour=Footprint(2, 2, 2),
     ),
-    "beer": Sync(
+    "beer": SynchroniserEntry(
         home="pipeline.sync.decentralized.motef:beer",
         help="BEER: the same without MoTEF's own momentum",
         beside=("--momentum", "0"),
@@ -266,7 +266,7 @@ SYNCHRONISERS: dict[str, Sync] = {
         footprint=Footprint(11.3, 15.4, 16.4),
         neighbour=Footprint(2, 2, 2),
     ),
-    "relaysum": Sync(
+    "relaysum": SynchroniserEntry(
         home="pipeline.sync.decentralized.relaysum:relaysum",
         help="RelaySGD, for replicas whose data differ: sums of weights are passed on along a tree, so that "
         "everybody's count as much; `--topology chain`, `star` or `binary-trees`",
@@ -275,14 +275,14 @@ SYNCHRONISERS: dict[str, Sync] = {
         footprint=Footprint(5, 8.1, 9.1),
         neighbour=Footprint(2, 3, 3),
     ),
-    "local_sign_sgd": Sync(
+    "local_sign_sgd": SynchroniserEntry(
         home="pipeline.sync.model_averaging.local_sign_sgd:local_sign_sgd",
         help="local SGD that sends a bit for every weight: which way it has gone in `--local-steps` updates",
         local=True,
         buckets=True,
         footprint=Footprint(2.2, 4.2, 5.9),
     ),
-    "local_ef_sign_sgd": Sync(
+    "local_ef_sign_sgd": SynchroniserEntry(
         home="pipeline.sync.model_averaging.local_sign_sgd:local_ef_sign_sgd",
         help="the same, and what a bit leaves out is added to the next ones",
         local=True,

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.protocol import Memoryless
+from pipeline.sync.compression.protocol import StatelessCompressor
 
 
-class BFloat16(Memoryless):
+class BFloat16(StatelessCompressor):
     """To the nearest, ties to even; beyond the largest, to the largest."""
 
     dtype = torch.bfloat16
@@ -27,7 +27,7 @@ class BFloat16(Memoryless):
         return payload[0].to(like)
 
 
-class Uncompressed(Memoryless):
+class Uncompressed(StatelessCompressor):
     """x itself."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:

@@ -19,12 +19,12 @@ from pipeline.sync.compression.ops.chunking import chunk_size, max_abs_along, pi
 from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.ops.rng import noise, rounded
 from pipeline.sync.compression.ops.stochastic_rounding import quantisation_step
-from pipeline.sync.compression.protocol import Drawing, Memoryless
+from pipeline.sync.compression.protocol import RandomCompressor, StatelessCompressor
 
 BLOCK, MOST = 256, 127
 
 
-class Int8(Memoryless):
+class Int8(StatelessCompressor):
     """To the nearest. Payload: (n,) int8; u of the blocks, float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
@@ -42,7 +42,7 @@ class Int8(Memoryless):
         return found
 
 
-class UnbiasedInt8(Drawing, Int8):
+class UnbiasedInt8(RandomCompressor, Int8):
     """Up or down by chance, so that E[C(x)] = x."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:

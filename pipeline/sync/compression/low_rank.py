@@ -17,11 +17,11 @@ from torch import Tensor
 
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.protocol import Memoryless
+from pipeline.sync.compression.protocol import StatelessCompressor
 
 
 @dataclass(frozen=True)
-class LowRank(Memoryless):
+class LowRank(StatelessCompressor):
     """Payload: P (n, r) and Q (m, r); or x and nothing. Memory: Q; without rows where x goes as it is."""
 
     rank: float

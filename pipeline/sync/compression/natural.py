@@ -16,13 +16,13 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.ops.rng import noise
-from pipeline.sync.compression.protocol import Drawing
+from pipeline.sync.compression.protocol import RandomCompressor
 
 MANTISSA, CODE = 23, 9  # bits
 LARGEST = 2.0**127
 
 
-class Natural(Drawing):
+class Natural(RandomCompressor):
     """Payload: 9 bits per number, packed."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:

@@ -18,10 +18,10 @@ from torch import Tensor
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import flags, looked_up, pack, table
 from pipeline.sync.compression.ops.chunking import pieces
-from pipeline.sync.compression.protocol import Memoryless
+from pipeline.sync.compression.protocol import StatelessCompressor
 
 
-class OneBit(Memoryless):
+class OneBit(StatelessCompressor):
     """Payload: the bits as those of `sign`; both means, the lower one first, (2,) float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:

@@ -45,7 +45,7 @@ class Compressor(Protocol):
         """C(x), of the size, type and device of `like`, (n,); the payload may lie on another device."""
 
 
-class Memoryless:
+class StatelessCompressor:
     """The part of those compressors that remember nothing."""
 
     @property
@@ -56,7 +56,7 @@ class Memoryless:
         return ()
 
 
-class Drawing:
+class RandomCompressor:
     """The part of those that draw: their memory is the state of `chance`, (), int64."""
 
     @property

@@ -20,13 +20,13 @@ from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.chunking import norm
 from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, most, quantisation_step
-from pipeline.sync.compression.protocol import Drawing
+from pipeline.sync.compression.protocol import RandomCompressor
 
 MOST_BITS = 17  # of ChocoSGD's level 16
 
 
 @dataclass(frozen=True)
-class Qsgd(Drawing):
+class Qsgd(RandomCompressor):
     """Payload: the codes, level + s, packed; |x|_2 / s as a float32. `biased`: C(x) / (1 + w) instead."""
 
     bits: float

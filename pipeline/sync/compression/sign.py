@@ -16,10 +16,10 @@ from torch import Tensor
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import flags, looked_up, pack, table
 from pipeline.sync.compression.ops.chunking import pieces, sum_of_sizes
-from pipeline.sync.compression.protocol import Memoryless
+from pipeline.sync.compression.protocol import StatelessCompressor
 
 
-class ScaledSign(Memoryless):
+class ScaledSign(StatelessCompressor):
     """Payload: the bits, 8 to a byte, lowest first; the mean size as a float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:

@@ -26,13 +26,13 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import filled, flags
 from pipeline.sync.compression.ops.chunking import PIECE, pieces
 from pipeline.sync.compression.ops.rng import take
-from pipeline.sync.compression.protocol import Drawing, Memoryless
+from pipeline.sync.compression.protocol import RandomCompressor, StatelessCompressor
 
 SAMPLE = 1 << 15  # numbers
 
 
 @dataclass(frozen=True)
-class TopK(Memoryless):
+class TopK(StatelessCompressor):
     """Payload: k values and their int32 places; k is this part of all, and one at least."""
 
     part: float
@@ -84,7 +84,7 @@ def _not_below(x: Tensor, bound: float) -> Tensor:
 
 
 @dataclass(frozen=True)
-class RandomK(Drawing):
+class RandomK(RandomCompressor):
     """Payload: k values, and the state of chance from which their places follow; k is this part of all, at least one.
 
     They are as they are, and E|C(x) - x|^2 = (1 - k / n) |x|^2; or, unless `biased`, n / k times that, so that

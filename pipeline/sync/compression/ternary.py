@@ -14,11 +14,11 @@ from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.chunking import pieces, sum_of_sizes
-from pipeline.sync.compression.protocol import Memoryless
+from pipeline.sync.compression.protocol import StatelessCompressor
 from pipeline.sync.compression.two_bit import decode_signs, encode_signs
 
 
-class Ternary(Memoryless):
+class Ternary(StatelessCompressor):
     """Payload: the words of `two_bit`; a as a float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:

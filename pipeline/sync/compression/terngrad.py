@@ -13,10 +13,10 @@ from torch import Tensor
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.chunking import max_abs
 from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, quantisation_step
-from pipeline.sync.compression.protocol import Drawing
+from pipeline.sync.compression.protocol import RandomCompressor
 
 
-class TernGrad(Drawing):
+class TernGrad(RandomCompressor):
     """Payload: the codes 0, 1 and 2 for -1, 0 and 1, of two bits; m as a float32: ceil(n / 4) + 4 bytes."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:

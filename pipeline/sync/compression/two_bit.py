@@ -19,14 +19,14 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import filled, flags, looked_up, table
 from pipeline.sync.compression.ops.chunking import chunk_size, pieces
 from pipeline.sync.compression.ops.dispatch import numba_kernels_for
-from pipeline.sync.compression.protocol import Memoryless
+from pipeline.sync.compression.protocol import StatelessCompressor
 
 WORD = 16  # numbers
 _GATHER = 0x40100401  # times 4 bytes that are codes: the highest byte has them side by side, the first one highest
 
 
 @dataclass(frozen=True)
-class TwoBit(Memoryless):
+class TwoBit(StatelessCompressor):
     """Payload: (ceil(n / 16),) int32."""
 
     threshold: float

@@ -24,9 +24,9 @@ from pipeline.simulation.events.job import JobRun, VirtualJob
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.cast import Uncompressed
-from pipeline.sync.compression.registry import COMPRESSORS, Compression, compressors_as_markdown
+from pipeline.sync.compression.registry import COMPRESSORS, CompressorEntry, compressors_as_markdown
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
-from pipeline.sync.registry import SYNCHRONISERS, Sync
+from pipeline.sync.registry import SYNCHRONISERS, SynchroniserEntry
 from tests.helpers.sync_harness import Replicas
 
 
@@ -58,7 +58,7 @@ def test_a_model_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_synchroniser_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SYNCHRONISERS, "toy", Sync(home=f"{__name__}:toy_synchroniser", help="a toy"))
+    monkeypatch.setitem(SYNCHRONISERS, "toy", SynchroniserEntry(home=f"{__name__}:toy_synchroniser", help="a toy"))
     settings = parse_resnet(["--sync", "toy", "--min-replicas", "2"])
     assert settings.elastic and isinstance(make_synchroniser(settings), PartialReduce)
     with pytest.raises(
@@ -69,7 +69,7 @@ def test_a_synchroniser_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_compressor_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(COMPRESSORS, "toy", Compression(home=f"{__name__}:Halved", help="a toy"))
+    monkeypatch.setitem(COMPRESSORS, "toy", CompressorEntry(home=f"{__name__}:Halved", help="a toy"))
     settings = parse_resnet(["--sync", "ef-sgd", "--compressor", "toy"])
     offered = "".join(make_parser("resnet").format_help().split())
     assert f"{','.join(COMPRESSORS)}orFILE.py:NAME" in offered and "toy" in COMPRESSORS
@@ -114,7 +114,7 @@ def test_what_was_just_added_is_trained(monkeypatch: pytest.MonkeyPatch, tmp_pat
     train_resnet.main()
     assert "schedule toy" in capfd.readouterr().out
 
-    monkeypatch.setitem(SYNCHRONISERS, "toy", Sync(home=f"{__name__}:toy_synchroniser", help="a toy"))
+    monkeypatch.setitem(SYNCHRONISERS, "toy", SynchroniserEntry(home=f"{__name__}:toy_synchroniser", help="a toy"))
     run = JobRun(VirtualJob(sync=lambda: make_synchroniser(Settings(sync="toy")))).run()
     assert not run.unfinished() and run.scheduler.sizes[2] > 3
 
