@@ -14,7 +14,7 @@ from pathlib import Path
 from pipeline import datasets
 from pipeline.cli import parse_bert
 from pipeline.cluster.world import join_world, report_failures
-from pipeline.data.sampler import order_of_text
+from pipeline.data.sampler import sequential_order
 from pipeline.datasets.nlp.wordpiece import read_tokens
 from pipeline.errors import UserError
 from pipeline.models import make_model
@@ -62,7 +62,7 @@ def reading(settings: Settings, splits: datasets.Splits) -> Task:
         init_seed=settings.seed,
         **settings.model_options,
     )
-    return Task(model=model, criterion=NextWord(), train=splits.train, val=splits.val, order=order_of_text)
+    return Task(model=model, criterion=NextWord(), train=splits.train, val=splits.val, order=sequential_order)
 
 
 def main() -> None:

@@ -31,11 +31,11 @@ from torchvision.transforms import v2
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Split
 from pipeline.datasets.recordio.files import RecordWriter, open_records
 from pipeline.datasets.recordio.images import record_split
-from pipeline.datasets.recordio.packing import Encoding, images_of, records_of
+from pipeline.datasets.recordio.packing import Encoding, encode_records, list_images
 from pipeline.datasets.vision.imagefolder import NORMALISE, treatments
 
 SIDE, BATCH = 224, 32
@@ -44,16 +44,18 @@ TARGET = 0.9  # of ImageFolder's samples/s
 
 def packed(folder: Path, stem: Path) -> Split:
     """The images of the folder, in a .rec as they are."""
-    images, _ = images_of(folder, (".jpeg", ".jpg", ".png"), recursive=True)
+    images, _ = list_images(folder, (".jpeg", ".jpg", ".png"), recursive=True)
     with RecordWriter(stem) as writer:
-        for record in records_of(images, folder, Encoding(pass_through=True), all_labels=False, processes=1, say=print):
+        for record in encode_records(
+            images, folder, Encoding(pass_through=True), all_labels=False, processes=1, say=print
+        ):
             writer.write(*record)
     return record_split(open_records([stem.with_suffix(".rec")]), treatments(SIDE)[0], seed=0)
 
 
 def ours(split: Split, images: int, workers: int) -> Iterator[int]:
     """The samples of one batch after the other."""
-    plan = Plan(size=split.size, batch_size=BATCH)
+    plan = TrainSampler(size=split.size, batch_size=BATCH)
     feed = MicrobatchFeed(split.inputs, plan, stop_microbatch=images // BATCH, workers=workers)
     return (len(tensors[0]) for _, tensors in feed)
 

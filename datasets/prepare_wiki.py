@@ -36,7 +36,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
 from pipeline.core.io.text_files import open_text
-from pipeline.datasets.nlp.bert_samples import Article, Recipe, Sample, Special, samples_of
+from pipeline.datasets.nlp.bert_samples import Article, Sample, SampleConfig, SpecialTokens, make_samples
 from pipeline.datasets.nlp.sentence_splitter import articles, sentences
 from pipeline.datasets.nlp.wordpiece import COVERAGE, SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
 from pipeline.errors import UserError
@@ -50,7 +50,7 @@ ROWS_PER_CHUNK = 32  # a chunk of a few kilobytes: a row can be read alone witho
 class Job:
     """What the shards shall be like; `test_shards` of them are held out under other names."""
 
-    recipe: Recipe
+    recipe: SampleConfig
     shards: int = 16
     test_shards: int = 0
     dup_factor: int = 5
@@ -249,7 +249,7 @@ def write_shard(part: Path, target: Path, number: int, job: Job, vocabulary: dic
         sample
         for repeat in range(job.dup_factor)
         for article in range(len(tokenised))
-        for sample in samples_of(
+        for sample in make_samples(
             article,
             tokenised,
             recipe=job.recipe,
@@ -275,11 +275,11 @@ def _in_pieces(article: Article, longest: int) -> Article:
     ]
 
 
-def special_tokens(vocabulary: dict[str, int]) -> Special:
+def special_tokens(vocabulary: dict[str, int]) -> SpecialTokens:
     """The ids that stand for no word, and those that do."""
     special = {vocabulary[token] for token in SPECIAL}
     words = [number for token, number in vocabulary.items() if number not in special and not _unused(token)]
-    return Special(vocabulary["[CLS]"], vocabulary["[SEP]"], vocabulary["[MASK]"], words)
+    return SpecialTokens(vocabulary["[CLS]"], vocabulary["[SEP]"], vocabulary["[MASK]"], words)
 
 
 def _unused(token: str) -> bool:
@@ -297,7 +297,7 @@ def _tokenise(part: Path, vocabulary: dict[str, int], lowercase: bool) -> list[A
     return [article for article in result if article]
 
 
-def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: Recipe) -> None:
+def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: SampleConfig) -> None:
     """In one step: a reader sees the whole shard or none.
 
     HDF5 makes the file in memory, since it crashes when the disk fills up while it writes one.
@@ -317,7 +317,7 @@ def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: Recipe) -> None
         partial.unlink(missing_ok=True)
 
 
-def to_arrays(samples: Sequence[Sample], recipe: Recipe) -> dict[str, NDArray[np.signedinteger[Any]]]:
+def to_arrays(samples: Sequence[Sample], recipe: SampleConfig) -> dict[str, NDArray[np.signedinteger[Any]]]:
     """The six arrays of pipeline/datasets/nlp/bert_shards.py, padded with zeros."""
     rows, length, predictions = len(samples), recipe.sequence_length, recipe.max_predictions
     arrays: dict[str, NDArray[np.signedinteger[Any]]] = {
@@ -357,10 +357,10 @@ def parser() -> argparse.ArgumentParser:
         help="what becomes of sentences longer than a sequence: cut off as by NVIDIA, or in pieces (default: cut)",
     )
     made.add_argument("--cased", action="store_true", help="keep capitals and accents (default: lower case)")
-    made.add_argument("--seq-length", type=int, default=Recipe.sequence_length, metavar="N")
-    made.add_argument("--max-predictions", type=int, default=Recipe.max_predictions, metavar="N")
-    made.add_argument("--masked-lm-prob", type=float, default=Recipe.masked_lm_prob, metavar="P")
-    made.add_argument("--short-seq-prob", type=float, default=Recipe.short_seq_prob, metavar="P")
+    made.add_argument("--seq-length", type=int, default=SampleConfig.sequence_length, metavar="N")
+    made.add_argument("--max-predictions", type=int, default=SampleConfig.max_predictions, metavar="N")
+    made.add_argument("--masked-lm-prob", type=float, default=SampleConfig.masked_lm_prob, metavar="P")
+    made.add_argument("--short-seq-prob", type=float, default=SampleConfig.short_seq_prob, metavar="P")
     made.add_argument("--dup-factor", type=int, default=Job.dup_factor, metavar="N", help="masks per article")
     made.add_argument("--shards", type=int, default=Job.shards, metavar="N", help="files to train on")
     made.add_argument("--test-shards", type=int, default=0, metavar="N", help="more files, to validate on")
@@ -372,7 +372,7 @@ def parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str] | None = None) -> int:
     given = parser().parse_args(arguments)
     try:
-        recipe = Recipe(
+        recipe = SampleConfig(
             sequence_length=given.seq_length,
             max_predictions=given.max_predictions,
             masked_lm_prob=given.masked_lm_prob,

@@ -164,7 +164,7 @@ class Placement:
         return Placement(values["name"], tuple(tuple(Device(*device) for device in row) for row in values["rows"]))
 
 
-class Offer(NamedTuple):
+class AvailableDevice(NamedTuple):
     """A device that may be used, and what its owner says of it; speed: times that of the device that was profiled."""
 
     device: Device

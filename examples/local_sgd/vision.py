@@ -28,7 +28,7 @@ from pipeline.compat.sgd_for_vision import log_format
 from pipeline.compat.sgd_for_vision.flags import CIFAR, parse
 from pipeline.compat.sgd_for_vision.launch import Start, start_of
 from pipeline.compat.sgd_for_vision.translate import in_their_words, translate
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.criterion import NO_LOG_LINES, Classification
@@ -134,7 +134,7 @@ def begin(job: ZooJob, world: World, script: str) -> None:
 def carry_out(job: ZooJob, splits: Splits, world: World, script: str) -> None:
     """Trains, or only tests."""
     settings, classes = job.settings, splits.train.num_classes
-    plan = Plan(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.size)
+    plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.size)
     wording = log_format.CIFAR_WORDING if script == CIFAR else log_format.IMAGENET_WORDING
 
     def listen(rank: int) -> log_format.ScriptLines:

@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from pipeline.core.io.text_files import open_text
 from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.index_files import list_line, read_list
-from pipeline.datasets.recordio.packing import Encoding, images_of, lists_of, records_of, shuffled
+from pipeline.datasets.recordio.packing import Encoding, encode_records, list_images, shuffled, split_lists
 from pipeline.errors import UserError
 
 SAID_EVERY = 1000  # records
@@ -71,14 +71,14 @@ def make_lists(asked: argparse.Namespace) -> int:
     for option, share in (("--train-ratio", asked.train_ratio), ("--test-ratio", asked.test_ratio)):
         if not 0 <= share <= 1:
             raise UserError(f"{option} is {share:g}; give a share from 0 to 1")
-    images, folders = images_of(asked.root, [suffix.lower() for suffix in asked.exts], recursive=asked.recursive)
+    images, folders = list_images(asked.root, [suffix.lower() for suffix in asked.exts], recursive=asked.recursive)
     if not images:
         raise UserError(f"{asked.root}: no images ({' '.join(asked.exts)}) in it; --recursive looks in folders below")
     if asked.recursive:
         for label, folder in enumerate(folders):
             print(folder, label)
     images = shuffled(images) if asked.shuffle else images
-    for name, listed in lists_of(images, chunks=asked.chunks, train=asked.train_ratio, test=asked.test_ratio):
+    for name, listed in split_lists(images, chunks=asked.chunks, train=asked.train_ratio, test=asked.test_ratio):
         path = Path(f"{os.path.abspath(asked.prefix)}{name}.lst")
         path.write_text("".join(map(list_line, listed)), encoding="utf-8", errors="surrogateescape")
     return 0
@@ -130,7 +130,7 @@ def pack_list(path: Path, asked: argparse.Namespace) -> None:
     with open_text(path, errors="surrogateescape") as lines:
         images = list(read_list(lines, skip_line))
     with RecordWriter(path.with_suffix("")) as writer:
-        made = records_of(
+        made = encode_records(
             images, asked.root, encoding, all_labels=asked.pack_label, processes=asked.num_thread, say=skip_image
         )
         for number, record in made:

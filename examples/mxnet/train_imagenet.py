@@ -31,7 +31,7 @@ from pipeline.compat.mxnet.monitor import Monitor
 from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
 from pipeline.compat.mxnet.translate import MxJob, counted, gpus_of, in_their_words, needs_servers, translate
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, make_model
 from pipeline.models.criterion import NO_LOG_LINES, Classification
@@ -44,7 +44,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lie
 
 from pipeline import datasets
 from pipeline.datasets.base import Labels, Split, Splits
-from pipeline.datasets.images import Images, Stored
+from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.recordio.augment import Augmentation
 from pipeline.datasets.recordio.files import find_files, open_records
 from pipeline.datasets.recordio.images import record_split
@@ -146,7 +146,7 @@ def digits(folder: Path, name: str, *, seed: int) -> Split:
     """MNIST's images, (1, 28, 28) from 0 to 1."""
     labels = read_idx(folder / f"{name}-labels-idx1-ubyte.gz").long()
     pixels = read_idx(folder / f"{name}-images-idx3-ubyte.gz")[:, None]
-    images = Images(Stored(pixels), len(labels), from_zero_to_one, seed)
+    images = Images(TensorImages(pixels), len(labels), from_zero_to_one, seed)
     return Split(inputs=images, targets=Labels(labels), size=len(labels), num_classes=10)
 
 
@@ -156,7 +156,7 @@ def from_zero_to_one(pixels: Tensor, generator: torch.Generator) -> Tensor:
 
 def read(split: Split, job: MxJob, say: Say) -> None:
     """--test-io 1: reads all images once."""
-    plan = Plan(size=split.size, batch_size=job.settings.batch_size)
+    plan = TrainSampler(size=split.size, batch_size=job.settings.batch_size)
     feed = MicrobatchFeed(split.inputs, plan, stop_microbatch=plan.batches_per_epoch, workers=job.settings.workers or 0)
     sizes = {"batch_size": plan.batch_size, "disp_batches": job.settings.disp_batches}
     for line in reading_lines(feed, now=perf_counter, **sizes):
@@ -180,7 +180,7 @@ def work(asked: MxAsked, job: MxJob, splits: Splits, world: World, say: Say) -> 
     settings, model = job.settings, network(asked, job)
     monitor = Monitor(asked["monitor"], say=say) if asked["monitor"] else None
     if settings.optimizer == "lbsgd":
-        plan = Plan(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.num_pipelines)
+        plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.num_pipelines)
         scale = batches_per_update(settings, pipelines=world.num_pipelines)
         for line in large_batch_lines(settings, scale=max(1, scale), batches_per_epoch=plan.batches_per_epoch):
             say(line)

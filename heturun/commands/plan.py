@@ -14,7 +14,7 @@ from pipeline.errors import UserError
 
 if TYPE_CHECKING:
     from heturun.launch.cluster_config import Cluster
-    from pipeline.placement import Offer
+    from pipeline.placement import AvailableDevice
 
 USAGE = "heturun plan (-c FILE.yml | -w N) [--profile FILE] [options] -- python3 train_resnet.py ..."
 EPILOG = """The command is the training to come; nothing is started. What it says of --pipeline, --microbatches and
@@ -56,14 +56,16 @@ def planned_command(
     return said, [*command[: at + 1], *words]
 
 
-def offers_of(cluster: Cluster) -> list[Offer]:
+def offers_of(cluster: Cluster) -> list[AvailableDevice]:
     """The GPUs of every host, as many as it may have workers; the CPU of one that has none, once for every worker."""
-    from pipeline.placement import Offer, rcpu, rgpu
+    from pipeline.placement import AvailableDevice, rcpu, rgpu
 
     offers = []
     for node in cluster.nodes:
         if node.cards:
-            offers += [Offer(rgpu(node.host, at), *card) for at, card in enumerate(node.cards[: node.workers])]
+            offers += [
+                AvailableDevice(rgpu(node.host, at), *card) for at, card in enumerate(node.cards[: node.workers])
+            ]
         else:
-            offers += [Offer(rcpu(node.host, at)) for at in range(node.workers)]
+            offers += [AvailableDevice(rcpu(node.host, at)) for at in range(node.workers)]
     return offers

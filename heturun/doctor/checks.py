@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from heturun.doctor.host_info import HostFacts
-from heturun.doctor.runner import Road, Visited
+from heturun.doctor.host_info import HostInfo
+from heturun.doctor.runner import HostReport, LinkResult
 from heturun.launch.error_hints import login, remedy_for
 
 SKEW_S = 0.1  # timelines of several hosts are laid over each other by their clocks
@@ -33,20 +33,20 @@ class Finding(NamedTuple):
         return f"{'WRONG' if self.remedy else 'well '}  {self.about:<12}  {self.text}{end}"
 
 
-class Known(NamedTuple):
+class ReachedHost(NamedTuple):
     """A host that was reached."""
 
-    visit: Visited
-    facts: HostFacts
+    visit: HostReport
+    facts: HostInfo
 
     @property
     def host(self) -> str:
         return self.visit.node.host
 
 
-def findings(seen: Sequence[Visited], roads: Sequence[Road], *, directory: str) -> list[Finding]:
+def findings(seen: Sequence[HostReport], roads: Sequence[LinkResult], *, directory: str) -> list[Finding]:
     """All there is to say; hosts that were not reached come first, for nothing else is known of them."""
-    known = [Known(visit, visit.facts) for visit in seen if visit.facts is not None]
+    known = [ReachedHost(visit, visit.facts) for visit in seen if visit.facts is not None]
     lost = [_not_reached(visit) for visit in seen if visit.facts is None]
     if not known:
         return lost
@@ -60,7 +60,7 @@ def findings(seen: Sequence[Visited], roads: Sequence[Road], *, directory: str) 
     ]
 
 
-def _not_reached(visit: Visited) -> Finding:
+def _not_reached(visit: HostReport) -> Finding:
     node, said = visit.node, visit.trouble.strip().splitlines() or ["no word"]
     remedy = remedy_for(visit.trouble, node) or f"try ssh {login(node)}"
     return Finding("hosts", f"{node.host} was not reached: {said[-1]}", remedy)
@@ -80,10 +80,12 @@ def shared(values: Sequence[tuple[str, str]]) -> str:
     return "; ".join(f"{value} on {', '.join(hosts)}" for value, hosts in by_value.items())
 
 
-def _same(about: str, value: Callable[[HostFacts], str], remedy: str) -> Callable[[Sequence[Known]], list[Finding]]:
+def _same(
+    about: str, value: Callable[[HostInfo], str], remedy: str
+) -> Callable[[Sequence[ReachedHost]], list[Finding]]:
     """A check that all hosts have the same."""
 
-    def check(known: Sequence[Known]) -> list[Finding]:
+    def check(known: Sequence[ReachedHost]) -> list[Finding]:
         values = [(each.host, value(each.facts)) for each in known]
         return [Finding(about, shared(values), remedy if len({value for _, value in values}) > 1 else "")]
 
@@ -91,18 +93,18 @@ def _same(about: str, value: Callable[[HostFacts], str], remedy: str) -> Callabl
 
 
 def _each(
-    about: str, value: Callable[[Known], str], remedy: Callable[[Known], str]
-) -> Callable[[Sequence[Known]], list[Finding]]:
+    about: str, value: Callable[[ReachedHost], str], remedy: Callable[[ReachedHost], str]
+) -> Callable[[Sequence[ReachedHost]], list[Finding]]:
     """A check of every host by itself: one line where all are well, else one for each that is not."""
 
-    def check(known: Sequence[Known]) -> list[Finding]:
+    def check(known: Sequence[ReachedHost]) -> list[Finding]:
         wrong = [Finding(about, f"{each.host}: {value(each)}", why) for each in known if (why := remedy(each))]
         return wrong or [Finding(about, shared([(each.host, value(each)) for each in known]))]
 
     return check
 
 
-def _network(each: Known) -> str:
+def _network(each: ReachedHost) -> str:
     address = each.facts.address
     if address is None:
         return f"{each.facts.no_address}"
@@ -110,7 +112,7 @@ def _network(each: Known) -> str:
     return f"{address} ({name})"
 
 
-def _network_remedy(each: Known) -> str:
+def _network_remedy(each: ReachedHost) -> str:
     if each.facts.address is None:
         return "correct `interface:` or `address:` in the cluster file"
     local = address_is_local(each.facts.address) and not each.visit.here
@@ -122,11 +124,11 @@ def address_is_local(address: str) -> bool:
     return address.startswith("127.") or address == "::1"
 
 
-def _gpus(each: Known) -> str:
+def _gpus(each: ReachedHost) -> str:
     return shared([(f"GPU {i}", gpu) for i, gpu in enumerate(each.facts.gpus)]) if each.facts.gpus else "none"
 
 
-def _gpus_remedy(each: Known) -> str:
+def _gpus_remedy(each: ReachedHost) -> str:
     wanted, found = each.visit.node.gpus, len(each.facts.gpus)
     if wanted is not None and found < wanted:
         return f"the cluster file has `gpus: {wanted}`; correct it, or look at nvidia-smi and CUDA_VISIBLE_DEVICES"
@@ -135,7 +137,7 @@ def _gpus_remedy(each: Known) -> str:
     return ""
 
 
-def _clocks(known: Sequence[Known]) -> Iterator[Finding]:
+def _clocks(known: Sequence[ReachedHost]) -> Iterator[Finding]:
     """Against this machine's."""
     most = max(known, key=lambda each: abs(each.visit.skew_s) - each.visit.unsure_s)
     off_s = abs(most.visit.skew_s)
@@ -147,26 +149,26 @@ def _clocks(known: Sequence[Known]) -> Iterator[Finding]:
         yield Finding("clocks", f"agree within {max(off_s, most.visit.unsure_s) * 1e3:.2g} ms")
 
 
-def _ports_remedy(each: Known) -> str:
+def _ports_remedy(each: ReachedHost) -> str:
     least = PORTS_PER_WORKER * max(1, each.visit.node.workers)
     few = each.facts.ports is not None and each.facts.ports < least
     return f"{least} or more are needed: sysctl net.ipv4.ip_local_port_range='15000 60999'" if few else ""
 
 
-def _files_remedy(each: Known) -> str:
+def _files_remedy(each: ReachedHost) -> str:
     least = max(FEWEST_FILES, FILES_PER_WORKER * each.visit.node.workers)
     return (
         f"raise it to {least} or more: ulimit -Hn, /etc/security/limits.conf" if each.facts.open_files < least else ""
     )
 
 
-def _memory_remedy(each: Known) -> str:
+def _memory_remedy(each: ReachedHost) -> str:
     free = each.facts.shared_bytes
     few = free is not None and free < LEAST_SHARED_BYTES
     return "1 GB or more is wanted: docker run --shm-size=8g, or mount -o remount,size=8G /dev/shm" if few else ""
 
 
-CHECKS: tuple[Callable[[Sequence[Known]], list[Finding] | Iterator[Finding]], ...] = (
+CHECKS: tuple[Callable[[Sequence[ReachedHost]], list[Finding] | Iterator[Finding]], ...] = (
     _same("heturun", lambda facts: facts.edition, "install the same on every host"),
     _same("python", lambda facts: facts.python, "install the same on every host"),
     _same("torch", lambda facts: facts.torch or "none", "install the same on every host"),
@@ -188,14 +190,14 @@ CHECKS: tuple[Callable[[Sequence[Known]], list[Finding] | Iterator[Finding]], ..
 )
 
 
-def _directory(known: Sequence[Known], directory: str) -> Finding:
+def _directory(known: Sequence[ReachedHost], directory: str) -> Finding:
     lacking = [each.host for each in known if not each.facts.directory]
     if lacking:
         return Finding("directory", f"{', '.join(lacking)}: no {directory}", "make it there, or share the folder")
     return Finding("directory", f"{directory} is on all hosts" if len(known) > 1 else directory)
 
 
-def _road(road: Road) -> Finding:
+def _road(road: LinkResult) -> Finding:
     about = f"{road.source} to {road.to}"
     if road.carried is None:
         return Finding(about, road.why, "open TCP between the hosts in their firewalls, or choose another `interface:`")

@@ -27,7 +27,7 @@ CONNECTIONS = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 
 
 @dataclass(frozen=True, kw_only=True)
-class HostFacts:
+class HostInfo:
     """One host.
 
     Attributes:
@@ -53,20 +53,20 @@ class HostFacts:
     directory: bool
 
 
-def look(*, address: str | None, interface: str | None, connected: str, directory: str) -> HostFacts:
+def look(*, address: str | None, interface: str | None, connected: str, directory: str) -> HostInfo:
     """This host.
 
     Args:
         address, interface: as the cluster file has them. connected: its address on the way to the launcher.
         directory: where the job would run.
     """
-    version, cuda = torch_here()
+    version, cuda = installed_torch()
     mpirun, own, why = find_mpirun(), None, None
     try:
         own = advertised_address(address, interface, connected)
     except (OSError, ValueError) as error:
         why = str(error)
-    return HostFacts(
+    return HostInfo(
         hostname=socket.gethostname(),
         edition=edition(),
         python=platform.python_version(),
@@ -84,7 +84,7 @@ def look(*, address: str | None, interface: str | None, connected: str, director
     )
 
 
-def torch_here() -> tuple[str | None, str | None]:
+def installed_torch() -> tuple[str | None, str | None]:
     """The version of torch and the CUDA that it was built for, from its files: to load it takes seconds."""
     found = importlib.util.find_spec("torch")
     if found is None or found.origin is None:

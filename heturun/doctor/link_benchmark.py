@@ -24,7 +24,7 @@ SETTLE_S, COUNT_S = 0.05, 0.2  # a connection takes a moment to get up to speed
 CHUNK = 1 << 18
 
 
-class Carried(NamedTuple):
+class LinkSpeed(NamedTuple):
     """A link in one direction."""
 
     latency_s: float
@@ -61,7 +61,7 @@ class Responder:
                     sock.sendall(data)
 
 
-def measure(address: str, port: int, token: bytes) -> Carried:
+def measure(address: str, port: int, token: bytes) -> LinkSpeed:
     """The link from a responder to this host.
 
     Raises:
@@ -70,7 +70,7 @@ def measure(address: str, port: int, token: bytes) -> Carried:
     with _connected(address, port, token + b"e") as sock:
         latency_s = median(_echo(sock) for _ in range(ECHOES)) / 2
     with _connected(address, port, token + b"p") as sock:
-        return Carried(latency_s, _speed(sock))
+        return LinkSpeed(latency_s, _speed(sock))
 
 
 def _connected(address: str, port: int, first: bytes) -> socket.socket:

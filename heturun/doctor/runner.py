@@ -19,8 +19,8 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from heturun.agent.main import LOOPBACK, interface_address
-from heturun.doctor.host_info import HostFacts
-from heturun.doctor.link_benchmark import TOKEN_BYTES, Carried, rounds
+from heturun.doctor.host_info import HostInfo
+from heturun.doctor.link_benchmark import TOKEN_BYTES, LinkSpeed, rounds
 from heturun.doctor.probe import MARK
 from heturun.launch import hosts
 from heturun.launch.backends import ssh
@@ -35,12 +35,12 @@ CLOCKS = 3
 BOOT = f"import sys; sys.path.insert(0, {PACKAGE_PARENT!r}); from heturun.doctor.probe import main; main()"
 
 
-class Unanswered(Exception):
+class ProbeError(Exception):
     """A host has not answered; the words are what it or ssh has said instead."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Visited:
+class HostReport:
     """What became of a host.
 
     facts: None, and `trouble` in ssh's words, if it was not reached. skew_s: how far its clock is ahead of this one's,
@@ -49,19 +49,19 @@ class Visited:
 
     node: Node
     here: bool
-    facts: HostFacts | None = None
+    facts: HostInfo | None = None
     trouble: str = ""
     skew_s: float = 0.0
     unsure_s: float = 0.0
     port: int = 0
 
 
-class Road(NamedTuple):
+class LinkResult(NamedTuple):
     """How bytes get from one host to another; `why` they do not."""
 
     source: str
     to: str
-    carried: Carried | None
+    carried: LinkSpeed | None
     why: str = ""
 
 
@@ -96,15 +96,15 @@ class Probe:
         """The answer to a question.
 
         Raises:
-            Unanswered: there is none.
+            ProbeError: there is none.
         """
         self._write(json.dumps({"type": kind, **question}))
         try:
             answer = self._answers.get(timeout=within_s)
         except Empty:
-            raise Unanswered(f"no answer within {within_s:g} s") from None
+            raise ProbeError(f"no answer within {within_s:g} s") from None
         if answer is None:
-            raise Unanswered("\n".join(self._words) or f"it ended with status {self._process.wait()}")
+            raise ProbeError("\n".join(self._words) or f"it ended with status {self._process.wait()}")
         return answer
 
     def end(self) -> None:
@@ -118,7 +118,7 @@ class Probe:
 
 def examine(
     cluster: Cluster, *, identity: Path | None, directory: str, within_s: float
-) -> tuple[list[Visited], list[Road]]:
+) -> tuple[list[HostReport], list[LinkResult]]:
     """All hosts of a cluster, and this one if it is none of them; and every link between those that were reached.
 
     Args:
@@ -135,13 +135,13 @@ def examine(
             ssh.write_config(config, far, identity=identity)
         own = _own_address(here[0], config, far)
 
-        def visit(node: Node) -> Visited:
+        def visit(node: Node) -> HostReport:
             at_home = node in here
             try:
                 probes[node.host] = Probe(_argv(None if at_home else config, node), token)
                 return _visited(probes[node.host], node, own if at_home else None, directory, within_s)
-            except (Unanswered, OSError) as error:
-                return Visited(node=node, here=at_home, trouble=str(error))
+            except (ProbeError, OSError) as error:
+                return HostReport(node=node, here=at_home, trouble=str(error))
 
         seen = list(pool.map(visit, nodes))
         return seen, _ways(seen, probes, pool.map)
@@ -176,12 +176,12 @@ def _own_address(node: Node, config: Path, far: Sequence[Node]) -> str:
     return LOOPBACK
 
 
-def _visited(probe: Probe, node: Node, own: str | None, directory: str, within_s: float) -> Visited:
+def _visited(probe: Probe, node: Node, own: str | None, directory: str, within_s: float) -> HostReport:
     asked = {"address": node.address, "interface": node.interface, "connected": own, "directory": directory}
     told = probe.ask("look", within_s=within_s, **asked)
     skew_s, unsure_s = min((_clock(probe, within_s) for _ in range(CLOCKS)), key=lambda clock: clock.within_s)
-    facts = HostFacts(**told["facts"])
-    return Visited(node=node, here=own is not None, facts=facts, skew_s=skew_s, unsure_s=unsure_s, port=told["port"])
+    facts = HostInfo(**told["facts"])
+    return HostReport(node=node, here=own is not None, facts=facts, skew_s=skew_s, unsure_s=unsure_s, port=told["port"])
 
 
 def _clock(probe: Probe, within_s: float) -> HostClock:
@@ -191,21 +191,25 @@ def _clock(probe: Probe, within_s: float) -> HostClock:
     return compared(asked, theirs, asked + time.perf_counter() - began)
 
 
-def _ways(seen: Sequence[Visited], probes: Mapping[str, Probe], together: Callable[..., Any]) -> list[Road]:
+def _ways(seen: Sequence[HostReport], probes: Mapping[str, Probe], together: Callable[..., Any]) -> list[LinkResult]:
     """Every link in both directions; `together`: as `map`, at the same time."""
     known = {each.node.host: each for each in seen if each.facts is not None and each.facts.address is not None}
 
-    def way(source: str, to: str) -> Road:
+    def way(source: str, to: str) -> LinkResult:
         """`to` asks, so that it also learns whether `source` lets it in."""
         facts = known[source].facts
         assert facts is not None
         try:
             answer = probes[to].ask("link", within_s=LINK_S, address=facts.address, port=known[source].port)
-        except Unanswered as error:
-            return Road(source, to, None, str(error))
-        return Road(source, to, None, answer["why"]) if "why" in answer else Road(source, to, Carried(**answer))
+        except ProbeError as error:
+            return LinkResult(source, to, None, str(error))
+        return (
+            LinkResult(source, to, None, answer["why"])
+            if "why" in answer
+            else LinkResult(source, to, LinkSpeed(**answer))
+        )
 
-    def both(pair: tuple[str, str]) -> list[Road]:
+    def both(pair: tuple[str, str]) -> list[LinkResult]:
         return [way(*pair), way(*reversed(pair))]
 
     return [way for pairs in rounds(list(known)) for ways in together(both, pairs) for way in ways]

@@ -19,7 +19,7 @@ from pipeline.errors import UserError
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Profile, read_costs
 from pipeline.models.profiler import tied_size
-from pipeline.placement import Offer, Placement
+from pipeline.placement import AvailableDevice, Placement
 from pipeline.planning.device_types import kinds_of
 from pipeline.planning.formatting import Judged, device_list, left_out, options_of, reason, table, without
 from pipeline.planning.problem import Manner, Proposal, Question
@@ -40,7 +40,7 @@ REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--pro
 
 
 def propose(
-    script: str, words: Sequence[str], offers: Sequence[Offer], *, profiles: Sequence[Path], out: Path
+    script: str, words: Sequence[str], offers: Sequence[AvailableDevice], *, profiles: Sequence[Path], out: Path
 ) -> tuple[str, list[str]]:
     """What is to be said, and the options of the fastest run; its layout and the next ones are written to `out`.
 
@@ -81,7 +81,12 @@ def _switches(settings: Settings) -> tuple[str, ...]:
 
 
 def question_of(
-    settings: Settings, words: Sequence[str], offers: Sequence[Offer], profiles: Sequence[Profile], *, pace: HostPace
+    settings: Settings,
+    words: Sequence[str],
+    offers: Sequence[AvailableDevice],
+    profiles: Sequence[Profile],
+    *,
+    pace: HostPace,
 ) -> Question:
     """What the search is asked."""
     first, measured = profiles[0], [each for profile in profiles for each in profile.everywhere]

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from pipeline.data.epochs import Segments
-from pipeline.data.loader import Microbatches
-from pipeline.data.sampler import Plan
+from pipeline.data.loader import MicrobatchSampler
+from pipeline.data.sampler import TrainSampler
 
 
-class Tickets(Protocol):
+class BatchIndexSource(Protocol):
     """The tickets of a pipeline's batches."""
 
     def batch_index(self, k: int) -> int | None:
@@ -26,7 +26,7 @@ class Tickets(Protocol):
 
 
 @dataclass(frozen=True)
-class OwnBatches:
+class StaticBatchIndices:
     """Tickets that are the batches themselves, up to `stop`."""
 
     stop: int
@@ -46,10 +46,10 @@ class Work:
     """
 
     segments: Segments
-    plan: Plan
-    batch_indices: Tickets
+    plan: TrainSampler
+    batch_indices: BatchIndexSource
     first: int
-    samples: Microbatches
+    samples: MicrobatchSampler
     begin: int
     end: int | None
 

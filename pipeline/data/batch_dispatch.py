@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import torch
 
 from pipeline.coordination.rpc.client_api import Questions
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.transport.protocol import Transport
 
@@ -27,7 +27,7 @@ UNNUMBERED = 0  # messages about tickets of an earlier life may be of any batch
 REMEMBERED = 256  # tickets of batches long past are forgotten
 
 
-class TicketBook:
+class BatchDispatcher:
     """The tickets of one stage; `batch_index(k)` may be asked for in any order, and gives the same answer on all stages."""
 
     def __init__(self, ask: Questions, transport: Transport, *, stage: int, stages: int, accumulate: int = 1) -> None:
@@ -99,11 +99,11 @@ class TicketBook:
 
 
 @dataclass(frozen=True)
-class TicketPlan:
+class DispatchedSampler:
     """The samples of the micro-batches of this pipeline; `plan` is the common order, as one pipeline would read it."""
 
-    plan: Plan
-    book: TicketBook
+    plan: TrainSampler
+    book: BatchDispatcher
 
     @property
     def count(self) -> None:

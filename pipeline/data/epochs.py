@@ -23,18 +23,18 @@ from functools import cached_property
 from typing import NamedTuple
 
 
-class Position(NamedTuple):
+class DataPosition(NamedTuple):
     """How far a run has come in the data, whoever reads it: whole epochs, and samples of the next one's order."""
 
     epoch: int = 0
     samples: int = 0
 
 
-BEGINNING = Position()
+START_OF_DATA = DataPosition()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Calendar:
+class StepSchedule:
     """The plan of a run.
 
     max_updates: ends the run early. validate_every: epochs between validations, 0 for none. checkpoint_every: updates
@@ -120,7 +120,7 @@ class Calendar:
             self.checkpoint_every > 0 and updates % self.checkpoint_every == 0 and self.batch_after(updates) == batches
         )
 
-    def next_stop(self, batches: int) -> int:
+    def next_sync_point(self, batches: int) -> int:
         """The first point after `batches` at which the pipe has to be empty."""
         updates, shift, total = self.updates_after(batches), self.shift, self.total_updates
         while updates < total:
@@ -140,7 +140,7 @@ class Segments:
     global_batches_per_epoch: batches of an epoch, over all pipelines. first_batch_index: that of the calendar's first batch.
     """
 
-    calendar: Calendar
+    calendar: StepSchedule
     pipelines: int
     global_batches_per_epoch: int
     first_batch_index: int = 0
@@ -150,7 +150,7 @@ class Segments:
         """The batches (per pipeline, of the calendar) at which segments end."""
         stops, at = [], self.calendar.start
         while at < self.calendar.total_batches:
-            at = self.calendar.next_stop(at)
+            at = self.calendar.next_sync_point(at)
             stops.append(at)
         return tuple(stops)
 

@@ -49,20 +49,20 @@ class Samples(Protocol):
 
 
 @runtime_checkable
-class Stacked(Protocol):
+class BatchReadable(Protocol):
     """Samples that read those of a whole micro-batch at once, faster than one by one."""
 
     def together(self, keys: list[tuple[int, int]], /) -> Batch: ...
 
 
 @runtime_checkable
-class Placed(Protocol):
+class Locatable(Protocol):
     """Samples that can say where one of them lies: a file, and perhaps a row of it."""
 
     def place(self, index: int, /) -> str: ...
 
 
-class Microbatches(Protocol):
+class MicrobatchSampler(Protocol):
     """Which samples stand in micro-batch n; `count` is None where their end is not known.
 
     An empty list of keys ends such a feed.
@@ -90,7 +90,7 @@ class MicrobatchFeed:
     def __init__(
         self,
         samples: Samples,
-        plan: Microbatches,
+        plan: MicrobatchSampler,
         *,
         start_microbatch: int = 0,
         stop_microbatch: int | None = None,
@@ -129,7 +129,7 @@ class MicrobatchFeed:
     def _opened(self) -> DataLoader[Batch]:
         if self._loader is None:
             first = next(iter(self._keys), [])
-            by_pipe = self._workers > 0 and not shared_memory_serves(
+            by_pipe = self._workers > 0 and not can_use_shared_memory(
                 needed_bytes=self._samples.size_bytes(first) * IN_FLIGHT * self._workers,
                 free_bytes=_free_shared_memory(),
                 temporary=tempfile.gettempdir(),
@@ -219,7 +219,7 @@ class _Guarded:
 
     def __init__(self, samples: Samples, workers: int = 0) -> None:
         self._samples = samples
-        self._read = samples.together if isinstance(samples, Stacked) else self._one_by_one
+        self._read = samples.together if isinstance(samples, BatchReadable) else self._one_by_one
         self._stack: Callable[[list[Tensor]], Tensor] = default_collate  # into shared memory, in a worker
         self._reading = multiprocessing.RawArray("q", [-1] * workers) if workers else None
 
@@ -252,7 +252,7 @@ class _Guarded:
         return ", ".join(f"process {worker} was reading {self._place(index)}" for worker, index in reading)
 
     def _place(self, index: int) -> str:
-        return self._samples.place(index) if isinstance(self._samples, Placed) else f"sample {index}"
+        return self._samples.place(index) if isinstance(self._samples, Locatable) else f"sample {index}"
 
     def _note(self, index: int) -> None:
         process = get_worker_info()
@@ -272,7 +272,7 @@ class _Guarded:
 class _KeyLists:
     """The batch sampler of the loader: one list of keys per micro-batch."""
 
-    plan: Microbatches
+    plan: MicrobatchSampler
     start: int
     stop: int | None
 
@@ -287,7 +287,7 @@ class _KeyLists:
             microbatch += 1
 
 
-def shared_memory_serves(*, needed_bytes: int, free_bytes: int | None, temporary: str) -> bool:
+def can_use_shared_memory(*, needed_bytes: int, free_bytes: int | None, temporary: str) -> bool:
     """Whether worker processes can hand over tensors in shared memory; otherwise they send them through pipes.
 
     torch needs room in /dev/shm (None: nobody knows how much there is), and a socket in the temporary folder, whose

@@ -6,7 +6,7 @@
                      classes (Hsu, Qi, Brown, "Measuring the Effects of Non-Identical Data Distribution for Federated
                      Visual Classification", 2019)
 
-The order of an epoch brings everybody its own: batch k of share p stands where `plan.Plan` looks for it.
+The order of an epoch brings everybody its own: batch k of share p stands where `plan.TrainSampler` looks for it.
 
     shares a, b, c with a batch of 2    a a b b c c  a a b b c c ...       each shuffled anew in every epoch
 """
@@ -26,10 +26,10 @@ HOW = ("random", "fixed", "sorted", "dirichlet")
 FEWEST = 1e-9  # of the weight of a class that a share does not want, and gets when nothing else is left
 
 
-def read_partition(given: str) -> tuple[str, float]:
+def parse_data_partition(given: str) -> tuple[str, float]:
     """How data are divided, and Dirichlet's alpha.
 
-    >>> read_partition("sorted"), read_partition("dirichlet:0.1")
+    >>> parse_data_partition("sorted"), parse_data_partition("dirichlet:0.1")
     (('sorted', 1.0), ('dirichlet', 0.1))
 
     Raises:
@@ -49,7 +49,7 @@ def read_partition(given: str) -> tuple[str, float]:
 
 def shares(labels: Tensor, count: int, *, how: str, seed: int) -> list[Tensor]:
     """The samples of each of `count` shares, equally many; at most count - 1 are in none. labels: (size,) classes."""
-    name, alpha = read_partition(how)
+    name, alpha = parse_data_partition(how)
     size = len(labels) // count
     if name == "fixed":
         order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(draw(seed)))
@@ -68,7 +68,7 @@ def shares(labels: Tensor, count: int, *, how: str, seed: int) -> list[Tensor]:
     return found
 
 
-class InTurn:
+class InterleavedOrder:
     """The order of any epoch: as many batches of everybody as all have, a batch of each share after the other."""
 
     def __init__(self, shares: Sequence[Tensor], *, batch_size: int) -> None:

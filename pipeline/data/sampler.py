@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core.stateless_rng import draw
-from pipeline.data.epochs import BEGINNING, Position
+from pipeline.data.epochs import START_OF_DATA, DataPosition
 from pipeline.errors import UserError
 
 
@@ -37,7 +37,7 @@ def epoch_order(size: int, *, epoch: int, seed: int) -> Tensor:
 
 
 @lru_cache(maxsize=2)
-def order_of_text(size: int, *, epoch: int, seed: int) -> Tensor:
+def sequential_order(size: int, *, epoch: int, seed: int) -> Tensor:
     """The samples as they are numbered, in every epoch: those of a text, which is read on."""
     return torch.arange(size)
 
@@ -66,7 +66,7 @@ def _slice(order: Tensor, batch: int, batch_size: int, pipelines: int, pipeline:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class TrainSampler:
     """The training samples of one pipeline, by a batch number that never ends; see the picture above.
 
     `begun`: where another run has come to, perhaps with another number of pipelines. The rest of that epoch is cut
@@ -89,7 +89,7 @@ class Plan:
     least: int = 1
     seed: int = 0
     drop_last: bool = False
-    begun: Position = BEGINNING
+    begun: DataPosition = START_OF_DATA
     order: EpochOrder | None = None
 
     def __post_init__(self) -> None:
@@ -154,9 +154,9 @@ class Plan:
         left = self._batches(self.size - self.begun.samples)
         return (self.begun.epoch + 1) * self.batches_per_epoch - left
 
-    def position(self, batch: int) -> Position:
+    def position(self, batch: int) -> DataPosition:
         """Where a run is before that batch."""
-        return Position(batch // self.batches_per_epoch, self._before(batch))
+        return DataPosition(batch // self.batches_per_epoch, self._before(batch))
 
     def _before(self, batch: int) -> int:
         """Samples of the epoch's order that batches before this one have taken, of all pipelines."""
@@ -211,8 +211,8 @@ class Plan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RowPlan(Plan):
-    """The batches of all pipelines of a `Plan`, numbered row by row, to be handed out as tickets.
+class InterleavedSampler(TrainSampler):
+    """The batches of all pipelines of a `TrainSampler`, numbered row by row, to be handed out as tickets.
 
     With T teams, batch n is what team n % T reads as its batch n // T. So replicas that take tickets in turns read
     exactly what all-reduce between processes reads, and share the short end of an epoch evenly.
@@ -230,8 +230,8 @@ class RowPlan(Plan):
         return self.pipelines // self.team
 
     @cached_property
-    def _rows(self) -> Plan:
-        return Plan(**_plan_values(self))
+    def _rows(self) -> TrainSampler:
+        return TrainSampler(**_plan_values(self))
 
     @cached_property
     def batches_per_epoch(self) -> int:
@@ -273,17 +273,19 @@ class RowPlan(Plan):
         return self.epoch(batch) * self.size + self._span(batch)[0] + self._bounds(batch, part)[0]
 
 
-def in_rows(plan: Plan, *, team: int = 1, keep_tail: bool = False) -> RowPlan:
+def interleaved_sampler(plan: TrainSampler, *, team: int = 1, keep_tail: bool = False) -> InterleavedSampler:
     """The batches of all pipelines of `plan` as tickets, for its pipeline's place in a team of this size."""
-    return RowPlan(**{**_plan_values(plan), "pipeline": plan.pipeline % team}, team=team, keep_tail=keep_tail)
+    return InterleavedSampler(
+        **{**_plan_values(plan), "pipeline": plan.pipeline % team}, team=team, keep_tail=keep_tail
+    )
 
 
-def _plan_values(plan: Plan) -> dict[str, Any]:
-    return {field.name: getattr(plan, field.name) for field in fields(Plan)}
+def _plan_values(plan: TrainSampler) -> dict[str, Any]:
+    return {field.name: getattr(plan, field.name) for field in fields(TrainSampler)}
 
 
 @dataclass(frozen=True, kw_only=True)
-class ValidationPlan:
+class ValidationSampler:
     """The samples of one pipeline in a validation: every sample once, in order, in contiguous parts.
 
     Pipelines may have different numbers of micro-batches (`count`, 0 where there are fewer samples than

@@ -42,9 +42,9 @@ def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None,
     folder = None if data_dir is None else Path(data_dir)
     asked = Options(data_dir=folder, **options)
     if is_plugin(name):
-        from pipeline.datasets.user_dataset import own_splits
+        from pipeline.datasets.user_dataset import load_user_dataset
 
-        return own_splits(name, asked)
+        return load_user_dataset(name, asked)
     table = DATASETS[kind]
     if name not in table:
         near = core_registry.did_you_mean(name, table)

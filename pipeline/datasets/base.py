@@ -103,15 +103,15 @@ class Labels:
         return (self.labels[index],)
 
 
-def existing_folder(path: Path, *, what: str, remedy: str) -> Path:
+def existing_directory(path: Path, *, what: str, remedy: str) -> Path:
     """`path` itself; a UserError that names it where it is no folder."""
     if not path.is_dir():
         raise UserError(f"{what}: no folder {path}; {remedy}")
     return path
 
 
-def given_folder(data_dir: Path | None, *, what: str, remedy: str) -> Path:
+def required_data_dir(data_dir: Path | None, *, what: str, remedy: str) -> Path:
     """The folder given by --data."""
     if data_dir is None:
         raise UserError(f"{what}: no folder given; {remedy}")
-    return existing_folder(data_dir.expanduser(), what=what, remedy=remedy)
+    return existing_directory(data_dir.expanduser(), what=what, remedy=remedy)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from pipeline.data.loader import Key, Placed
+from pipeline.data.loader import Key, Locatable
 from pipeline.datasets.base import epoch_and_index, generator_for
 from pipeline.datasets.transforms import Image, Step
 
@@ -30,11 +30,11 @@ class Images:
 
     def place(self, index: int) -> str:
         """Where image `index` lies."""
-        return self.read.place(index) if isinstance(self.read, Placed) else f"image {index}"
+        return self.read.place(index) if isinstance(self.read, Locatable) else f"image {index}"
 
 
 @dataclass(frozen=True, eq=False)
-class Stored:
+class TensorImages:
     """Images that lie in one tensor, (size, channels, height, width)."""
 
     pixels: Tensor

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from pipeline.data.loader import Batch, Key, MicrobatchFeed, Samples
-from pipeline.data.sampler import Plan, order_of_text
+from pipeline.data.sampler import TrainSampler, sequential_order
 from pipeline.datasets.base import Split
 
 
@@ -25,7 +25,9 @@ def test_io(
     Inputs and targets are both read, as by one process that holds the first and the last stage. The clock starts
     when the first batch is there, which is not counted.
     """
-    plan = Plan(size=split.size, batch_size=min(batch_size, split.size), order=order_of_text if split.places else None)
+    plan = TrainSampler(
+        size=split.size, batch_size=min(batch_size, split.size), order=sequential_order if split.places else None
+    )
     feed = iter(MicrobatchFeed(_Both(split.inputs, split.targets), plan, workers=workers))
     next(feed)
     begin = last = time_s = now()

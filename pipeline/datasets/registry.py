@@ -9,63 +9,63 @@ from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataSet(RegistryEntry):
+class DatasetEntry(RegistryEntry):
     """photos: files that take time to decode; trained on at the rates of ImageNet, where none are asked for."""
 
     photos: bool = False
 
 
 CIFAR = "`--data DIR` with torchvision's `cifar-10-batches-py` or `cifar-100-python`"
-MADE_UP = "images or tokens made up on the fly, for measuring"
+SYNTHETIC_HELP = "images or tokens made up on the fly, for measuring"
 
-DATASETS: Mapping[str, dict[str, DataSet]] = {  # by what a sample is
+DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by what a sample is
     "images": {
-        "cifar10": DataSet(home="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
-        "cifar100": DataSet(home="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
-        "imagenet": DataSet(
+        "cifar10": DatasetEntry(home="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
+        "cifar100": DatasetEntry(home="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
+        "imagenet": DatasetEntry(
             home="pipeline.datasets.vision.imagenet:load",
             help="`--data DIR` with `train/` and `val/`, a folder per class; or `IMAGENET_TRAIN_ROOT` and "
             "`IMAGENET_VAL_ROOT`",
             photos=True,
         ),
-        "imagenet-lmdb": DataSet(
+        "imagenet-lmdb": DatasetEntry(
             home="pipeline.datasets.vision.imagenet_lmdb:load",
             help="`--data DIR` with `train.lmdb` and `val.lmdb`, as tensorpack packs them for ChocoSGD",
             photos=True,
         ),
-        "imagefolder": DataSet(
+        "imagefolder": DatasetEntry(
             home="pipeline.datasets.vision.imagefolder:load",
             help="`--data DIR` with `train/` and `val/` (or `test/`), any classes, any size",
             photos=True,
         ),
-        "recordio": DataSet(
+        "recordio": DatasetEntry(
             home="pipeline.datasets.recordio.images:load",
             help="`--data DIR` with MXNet's `*train*.rec` and `*val*.rec`, or `--data FILE.rec`; "
             "`examples/mxnet/im2rec.py` makes them of folders",
             photos=True,
         ),
-        "digits": DataSet(
+        "digits": DatasetEntry(
             home="pipeline.datasets.vision.digits:load",
             help="scikit-learn's 1797 handwritten digits, upscaled to 32x32; nothing to download",
         ),
-        "fashion-mnist": DataSet(
+        "fashion-mnist": DatasetEntry(
             home="pipeline.datasets.vision.fashion_mnist:load",
             help="70,000 pictures of clothes; Debian's and Ubuntu's package `dataset-fashion-mnist` brings them, or "
             "`--data DIR` with the four files",
         ),
-        "synthetic": DataSet(home="pipeline.datasets.synthetic:load_images", help=MADE_UP),
+        "synthetic": DatasetEntry(home="pipeline.datasets.synthetic:load_images", help=SYNTHETIC_HELP),
     },
     "tokens": {
-        "synthetic": DataSet(home="pipeline.datasets.synthetic:load_tokens", help=MADE_UP),
-        "wiki": DataSet(
+        "synthetic": DatasetEntry(home="pipeline.datasets.synthetic:load_tokens", help=SYNTHETIC_HELP),
+        "wiki": DatasetEntry(
             home="pipeline.datasets.nlp.bert_shards:load",
             help="`--data DIR` of HDF5 shards as NVIDIA's DeepLearningExamples writes them",
         ),
-        "wikitext2": DataSet(
+        "wikitext2": DatasetEntry(
             home="pipeline.datasets.nlp.language_modeling:load_wikitext2",
             help="for an lstm: `--data DIR` with `wiki.train.tokens` and `wiki.valid.tokens`, or torchtext's folder",
         ),
-        "ptb": DataSet(
+        "ptb": DatasetEntry(
             home="pipeline.datasets.nlp.language_modeling:load_ptb",
             help="for an lstm: `--data DIR` with the Penn Treebank's `ptb.train.txt` and `ptb.valid.txt`",
         ),

@@ -122,22 +122,22 @@ class Normalise:
         return normal
 
 
-def photo_training(size: int) -> tuple[Step, ...]:
+def imagenet_train_transforms(size: int) -> tuple[Step, ...]:
     return RandomResizedCrop(size), RandomFlip()
 
 
-def photo_validation(size: int) -> tuple[Step, ...]:
+def imagenet_eval_transforms(size: int) -> tuple[Step, ...]:
     """The middle of an image enlarged by 256/224, as ImageNet's 224 out of 256."""
     return (ResizeAndCrop(round(size * 256 / 224), size),)
 
 
-def thumbnail_training(size: int, rotation_degrees: float = 0.0) -> tuple[Step, ...]:
+def cifar_train_transforms(size: int, rotation_degrees: float = 0.0) -> tuple[Step, ...]:
     """CIFAR's: 4 pixels of padding where the image has 32, then a flip."""
     turn: tuple[Step, ...] = (RandomRotation(rotation_degrees),) if rotation_degrees else ()
     return ResizeAndCrop(size, size), PadAndCrop(max(1, size // 8)), RandomFlip(), *turn
 
 
-def thumbnail_validation(size: int) -> tuple[Step, ...]:
+def cifar_eval_transforms(size: int) -> tuple[Step, ...]:
     return (ResizeAndCrop(size, size),)
 
 

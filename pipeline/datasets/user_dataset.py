@@ -49,7 +49,7 @@ class Pairs(Protocol):
     def __getitem__(self, index: int, /) -> Any: ...
 
 
-def own_splits(given: str, options: Options) -> Splits:
+def load_user_dataset(given: str, options: Options) -> Splits:
     """Call FILE.py:NAME with the fields of `options` that it asks for (or `options` itself), and return its data.
 
     Raises:
@@ -115,7 +115,9 @@ def _split(given: str, data: Any, seed: int, split: int) -> Split:
     _check_labels_repeat(given, reader)
     with seeded_for_loading(seed):
         num_classes = _declared_classes(data) or _counted_classes(data, at_most=_classes_behind(data))
-    return Split(inputs=Half(reader, 0), targets=Half(reader, 1), size=len(data), num_classes=num_classes)
+    return Split(
+        inputs=PairComponent(reader, 0), targets=PairComponent(reader, 1), size=len(data), num_classes=num_classes
+    )
 
 
 def _check_first_sample(given: str, data: Any) -> None:
@@ -206,7 +208,7 @@ def _size_bytes(half: Batch) -> int:
 
 
 @dataclass(frozen=True, eq=False)
-class Half:
+class PairComponent:
     """The inputs (0) or the labels (1) of pairs."""
 
     pairs: PairReader

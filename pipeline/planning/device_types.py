@@ -8,7 +8,7 @@ from math import inf, log
 
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost, DeviceCosts
-from pipeline.placement import Device, Offer
+from pipeline.placement import AvailableDevice, Device
 from pipeline.planning.problem import DeviceKind
 
 GB = 1e9
@@ -16,7 +16,7 @@ CPU = "cpu"  # as a profile calls it
 
 
 def kinds_of(
-    offers: Sequence[Offer], measured: Sequence[DeviceCosts], *, batch: int, parts: Collection[int]
+    offers: Sequence[AvailableDevice], measured: Sequence[DeviceCosts], *, batch: int, parts: Collection[int]
 ) -> tuple[tuple[DeviceKind, ...], tuple[tuple[Device, int], ...]]:
     """The kinds, and every device with the number of its own.
 
@@ -43,7 +43,7 @@ def kinds_of(
     return tuple(kinds), tuple(devices)
 
 
-def _memory(offer: Offer, like: Sequence[DeviceCosts], offers: Sequence[Offer]) -> float:
+def _memory(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequence[AvailableDevice]) -> float:
     """As its owner says, else as measured on its host, or of such a card elsewhere; workers on cores share theirs."""
     if offer.memory_gb is not None:
         return offer.memory_gb * GB
@@ -54,7 +54,7 @@ def _memory(offer: Offer, like: Sequence[DeviceCosts], offers: Sequence[Offer]) 
     return min(known) / (sum(each.device.host == host for each in offers) if on_cores else 1)
 
 
-def _like(offer: Offer, measured: Sequence[DeviceCosts]) -> tuple[list[DeviceCosts], float]:
+def _like(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -> tuple[list[DeviceCosts], float]:
     """What was measured of such a device, or of another, and how many times as fast this one is."""
     host = offer.device.host
     for fits in (

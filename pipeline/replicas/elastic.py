@@ -24,9 +24,9 @@ from torch import Tensor
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.retry import Patience
 from pipeline.data.batch_assignment import Work
-from pipeline.data.batch_dispatch import TicketBook, TicketPlan
+from pipeline.data.batch_dispatch import BatchDispatcher, DispatchedSampler
 from pipeline.data.epochs import Segments
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import Assembly
@@ -56,8 +56,8 @@ class ElasticReplicas:
         *,
         late: bool,
         segments: Segments,
-        plan: Plan,
-        book: TicketBook,
+        plan: TrainSampler,
+        book: BatchDispatcher,
         sync: Synchroniser,
         reducer: Reducer,
         mixer: Mixer | NullMixer,
@@ -215,7 +215,7 @@ class ElasticReplicas:
             plan=plan,
             batch_indices=book,
             first=self.k,
-            samples=TicketPlan(plan, book),
+            samples=DispatchedSampler(plan, book),
             begin=self.k * plan.microbatches,
             end=None,
         )

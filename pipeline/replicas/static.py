@@ -12,9 +12,9 @@ from dataclasses import replace
 import torch
 import torch.distributed as dist
 
-from pipeline.data.batch_assignment import OwnBatches, Work
+from pipeline.data.batch_assignment import StaticBatchIndices, Work
 from pipeline.data.epochs import Segments
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.replicas.loop import Company, Held
 from pipeline.replicas.reducer import GradientReducer
@@ -33,7 +33,13 @@ class FixedReplicas:
     lost: tuple[int, ...] = ()
 
     def __init__(
-        self, collectives: FixedCollectives, stage: Stage, plan: Plan, segments: Segments, *, late: frozenset[str]
+        self,
+        collectives: FixedCollectives,
+        stage: Stage,
+        plan: TrainSampler,
+        segments: Segments,
+        *,
+        late: frozenset[str],
     ) -> None:
         self._collectives, self._stage = collectives, stage
         self._pipelines = collectives.world.num_pipelines
@@ -41,7 +47,7 @@ class FixedReplicas:
         self._work = Work(
             segments=segments,
             plan=plan,
-            batch_indices=OwnBatches(start),
+            batch_indices=StaticBatchIndices(start),
             first=start,
             samples=plan,
             begin=start * plan.microbatches,
@@ -71,7 +77,7 @@ class FixedReplicas:
 
     def work(self) -> Work:
         first, stop = self._work.segments.batch_indices(self.segment)
-        return replace(self._work, first=first, batch_indices=OwnBatches(stop))
+        return replace(self._work, first=first, batch_indices=StaticBatchIndices(stop))
 
     def updated(self, work: Work, microbatch: int) -> None:
         return None

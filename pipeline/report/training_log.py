@@ -22,7 +22,7 @@ from torch import Tensor
 
 from pipeline.core.io.encoding import finite, write_line
 from pipeline.core.io.stdout import print_line
-from pipeline.data.epochs import Calendar
+from pipeline.data.epochs import StepSchedule
 from pipeline.models.criterion import Criterion
 from pipeline.report.divergence import LossWatch
 from pipeline.report.log_format import add_sums
@@ -138,7 +138,7 @@ class TrainingLog:
     def __init__(
         self,
         settings: Settings,
-        calendar: Calendar,
+        calendar: StepSchedule,
         criterion: Criterion,
         *,
         speaks: Callable[[], bool],

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 
-from pipeline.data.batch_dispatch import TicketBook
+from pipeline.data.batch_dispatch import BatchDispatcher
 from pipeline.data.epochs import Segments
-from pipeline.data.sampler import Plan, in_rows
+from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from pipeline.errors import UserError
 from pipeline.replicas.background import AtOnce, Background, OwnThread
 from pipeline.replicas.carrier import mixes_on_device
@@ -54,7 +54,7 @@ class Companions:
     stateful: tuple[Stateful, ...] = ()
 
 
-def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, Plan]:
+def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
     """The run cut at its stops, and what each ticket holds: a batch of this pipeline, or of whoever gets it."""
     pipelines, calendar = collectives.world.num_pipelines, plan.calendar
     handed_out = isinstance(collectives, CoordinatedCollectives)
@@ -72,7 +72,9 @@ def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Seg
         order=task.order or own_shares(plan.settings, task.train, pipelines=pipelines, team=share if handed_out else 1),
     )
     if rows:
-        own = in_rows(own, team=share, keep_tail=plan.settings.elastic)  # all-reduce reads what processes read
+        own = interleaved_sampler(
+            own, team=share, keep_tail=plan.settings.elastic
+        )  # all-reduce reads what processes read
     segments = Segments(
         calendar=calendar,
         pipelines=pipelines // share,
@@ -89,7 +91,7 @@ def make_companions(
     transport: Transport,
     *,
     segments: Segments,
-    batches: Plan,
+    batches: TrainSampler,
     guard: AbstractContextManager[Any],
     tell_distance: Callable[[int, float], object],
     returned: Callable[[], object],
@@ -126,7 +128,7 @@ def _elastic(
     transport: Transport,
     *,
     segments: Segments,
-    batches: Plan,
+    batches: TrainSampler,
     guard: AbstractContextManager[Any],
     tell: Callable[[int, float], object],
     returned: Callable[[], object],
@@ -137,7 +139,7 @@ def _elastic(
     vector = _make_vector(settings, sync, stage)
     mixes = "parameters" in sync.acts_on
     mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport) if mixes else NullMixer()
-    book = TicketBook(
+    book = BatchDispatcher(
         assembly.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )
     replicas = ElasticReplicas(

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 
 from pipeline.core.actions import Op
-from pipeline.data.epochs import BEGINNING, Calendar, Position
+from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
-from pipeline.data.non_iid import InTurn, shares, whole_batches
-from pipeline.data.sampler import EpochOrder, Plan
+from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
+from pipeline.data.sampler import EpochOrder, TrainSampler
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import Waiting
 from pipeline.hetero.slowdowns import Slowdowns
@@ -103,16 +103,16 @@ class RunPlan:
     counts: tuple[int, ...]  # blocks per stage of the model
     schedule: Schedule
     shape: PipelineSpec
-    calendar: Calendar
+    calendar: StepSchedule
     ties: tuple[Tie, ...]
     pipelines: int
     least: int = 1  # samples in a micro-batch
     begun: Begun | None = None  # where it goes on from
 
     @property
-    def position(self) -> Position:
+    def position(self) -> DataPosition:
         """Where the run begins in the data."""
-        return BEGINNING if self.begun is None else self.begun.position
+        return START_OF_DATA if self.begun is None else self.begun.position
 
     @property
     def microbatches(self) -> int:
@@ -138,7 +138,7 @@ def plan_run(
         UserError: settings that contradict each other or the data.
         DeadlockError: programs that would wait for each other for ever.
     """
-    position = BEGINNING if begun is None else begun.position
+    position = START_OF_DATA if begun is None else begun.position
     if not settings.evaluate:
         stored = {} if begun is None else begun.settings
         settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored, say=say)
@@ -178,7 +178,7 @@ def plan_run(
     )
 
 
-def _prove(schedule: Schedule, shape: PipelineSpec, calendar: Calendar) -> None:
+def _prove(schedule: Schedule, shape: PipelineSpec, calendar: StepSchedule) -> None:
     validate(schedule, shape, (calendar.total_batches - calendar.start) * shape.microbatches)
 
 
@@ -202,7 +202,7 @@ def check_parts(settings: Settings, task: Task, *, elastic: bool) -> None:
         )
 
 
-def _runs_across_epochs(settings: Settings, calendar: Calendar, *, stale: bool) -> bool:
+def _runs_across_epochs(settings: Settings, calendar: StepSchedule, *, stale: bool) -> bool:
     """Whether all-reduce between threads must keep the pipeline full at the end of an epoch, as processes do.
 
     Draining changes the result only where weights are `stale`, and only if no validation or checkpoint drains anyway.
@@ -213,11 +213,11 @@ def _runs_across_epochs(settings: Settings, calendar: Calendar, *, stale: bool) 
     return stale and aligned and not settings.elastic and not stops_anyway
 
 
-def _calendar(settings: Settings, data: Plan, task: Task, *, begun: Begun | None, agrees: bool) -> Calendar:
+def _calendar(settings: Settings, data: TrainSampler, task: Task, *, begun: Begun | None, agrees: bool) -> StepSchedule:
     """When the run stops, and for what."""
     if settings.lr_schedule == "plateau" and task.val is None:
         raise UserError("--lr-schedule plateau follows the validation loss, and these data have none; choose step")
-    return Calendar(
+    return StepSchedule(
         batches_per_epoch=data.batches_per_epoch,
         epochs=settings.epochs,
         accumulate=settings.accumulate,
@@ -233,8 +233,8 @@ def _calendar(settings: Settings, data: Plan, task: Task, *, begun: Begun | None
 def _shape(
     settings: Settings,
     counts: tuple[int, ...],
-    data: Plan,
-    calendar: Calendar,
+    data: TrainSampler,
+    calendar: StepSchedule,
     *,
     ties: tuple[Tie, ...],
     pipelines: int,
@@ -264,7 +264,7 @@ def samples_at_once(settings: Settings) -> int:
     return max(1, settings.batch_size // settings.num_microbatches)
 
 
-def least_in_microbatch(settings: Settings, task: Task, position: Position, *, pipelines: int) -> int:
+def least_in_microbatch(settings: Settings, task: Task, position: DataPosition, *, pipelines: int) -> int:
     """The fewest samples of a micro-batch: one, unless it came to that and the model cannot do with one."""
     if position.samples:  # what is left of that epoch is cut anew, and may end in a smaller batch than whole ones
         return task.least_samples
@@ -293,7 +293,7 @@ def own_shares(settings: Settings, train: Split, *, pipelines: int, team: int) -
     else:
         labels = torch.tensor([int(train.targets[index][0]) for index in range(train.size)])
     own = shares(labels, pipelines // team, how=settings.partition_data, seed=settings.seed)
-    return InTurn(own, batch_size=settings.batch_size * team)
+    return InterleavedOrder(own, batch_size=settings.batch_size * team)
 
 
 def data_plan(
@@ -303,11 +303,11 @@ def data_plan(
     pipelines: int,
     pipeline: int,
     least: int = 1,
-    begun: Position = BEGINNING,
+    begun: DataPosition = START_OF_DATA,
     order: EpochOrder | None = None,
-) -> Plan:
+) -> TrainSampler:
     """Which samples which pipeline sees when, from `begun` on."""
-    return Plan(
+    return TrainSampler(
         size=size,
         batch_size=settings.batch_size,
         pipelines=pipelines,

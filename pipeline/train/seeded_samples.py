@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from pipeline.core.stateless_rng import draw
-from pipeline.data.loader import Batch, Key, Placed, Samples
+from pipeline.data.loader import Batch, Key, Locatable, Samples
 from pipeline.errors import UserError
 from pipeline.models.model_function import seeded
 from pipeline.stage.rng import GENERATOR_LOCK, python_and_numpy_states
@@ -94,7 +94,7 @@ class SeededSamples:
             return self.samples[key]
 
     def place(self, index: int) -> str:
-        return self.samples.place(index) if isinstance(self.samples, Placed) else f"sample {index}"
+        return self.samples.place(index) if isinstance(self.samples, Locatable) else f"sample {index}"
 
 
 @dataclass(frozen=True)

@@ -23,9 +23,9 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.actions import Handlers
 from pipeline.core.trace import Recorder, shift
 from pipeline.data.batch_assignment import Work
-from pipeline.data.epochs import Position
-from pipeline.data.loader import InputSupply, Microbatches, MicrobatchFeed, Samples, TargetSupply
-from pipeline.data.sampler import ValidationPlan
+from pipeline.data.epochs import DataPosition
+from pipeline.data.loader import InputSupply, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
+from pipeline.data.sampler import ValidationSampler
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
@@ -130,7 +130,7 @@ class Trainer:
         self.log = self._make_log() if self.is_last else None
         self.work: Work  # of the segment under way
         self.stage.name_of = lambda microbatch: self.work.name(microbatch)
-        self._read: Microbatches | None = None  # what the supplies read
+        self._read: MicrobatchSampler | None = None  # what the supplies read
         self._counted = 0  # batches whose samples are counted
         self.seconds = 0.0
         self._sent: Mapping[str, float] = {}  # to other replicas, until the last stop
@@ -312,7 +312,9 @@ class Trainer:
             return self.settings.workers
         return 2 if self.task.photos else 0
 
-    def _feed(self, samples: Samples, plan: Microbatches, start: int, stop: int | None, workers: int) -> MicrobatchFeed:
+    def _feed(
+        self, samples: Samples, plan: MicrobatchSampler, start: int, stop: int | None, workers: int
+    ) -> MicrobatchFeed:
         return MicrobatchFeed(
             samples,
             plan,
@@ -373,7 +375,7 @@ class Trainer:
         """Pipeline `pipeline` of the `pipelines` that take part does its share; its sums, on the last stage."""
         val = self.task.val
         assert val is not None
-        plan = ValidationPlan(
+        plan = ValidationSampler(
             size=val.size, batch_size=self.settings.batch_size, pipelines=pipelines, pipeline=pipeline
         )
         hooks = validation_hooks(
@@ -426,7 +428,7 @@ class Trainer:
             self.world.control.publish("last checkpoint", str(folder))
 
     @property
-    def read_so_far(self) -> Position:
+    def read_so_far(self) -> DataPosition:
         """Where the run has come to in the data."""
         return self.batch_indices.position(self.segments.batch_index(self.batches))
 

@@ -25,8 +25,8 @@ from pipeline.compat.chocosgd.sync_options import (
 )
 from pipeline.compat.flag_table import Asked, remarks_of
 from pipeline.core.options.flags import option
-from pipeline.data.non_iid import read_partition
-from pipeline.data.sampler import Plan
+from pipeline.data.non_iid import parse_data_partition
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 
 ALL = 1_000_000  # checkpoints
@@ -74,7 +74,7 @@ def translate(asked: Asked, *, samples: int, started: str, cores: int, gpus: int
         )
     each = max(1, batch // asked["n_sub_process"])
     batch = each * asked["n_sub_process"]
-    iterations = Plan(size=samples, batch_size=batch, pipelines=asked["n_mpi_process"]).batches_per_epoch
+    iterations = TrainSampler(size=samples, batch_size=batch, pipelines=asked["n_mpi_process"]).batches_per_epoch
     words += ["--batch-size", str(each), "--workers", str(readers), *words_of_epochs(asked, iterations=iterations)]
     return ChocoJob(
         folder,
@@ -149,7 +149,7 @@ def _reading(asked: Asked) -> Iterator[str]:
 
 def _partition(given: str) -> str:
     try:
-        read_partition(given)
+        parse_data_partition(given)
     except UserError:
         raise UserError(f"--partition_data {given}: expected random, sorted or dirichlet:ALPHA; give random") from None
     return given

@@ -19,7 +19,7 @@ MASK_SHARE, KEEP_SHARE = 0.8, 0.1  # of the chosen words; the rest become random
 
 
 @dataclass(frozen=True)
-class Special:
+class SpecialTokens:
     """Ids of the tokens that are no words, and all others."""
 
     cls: int
@@ -29,7 +29,7 @@ class Special:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Recipe:
+class SampleConfig:
     """How long samples are and how much of them is masked."""
 
     sequence_length: int = 128
@@ -49,19 +49,19 @@ class Sample:
     not_next: bool
 
 
-def samples_of(
-    number: int, articles: Sequence[Article], *, recipe: Recipe, special: Special, random: Random
+def make_samples(
+    number: int, articles: Sequence[Article], *, recipe: SampleConfig, special: SpecialTokens, random: Random
 ) -> Iterator[Sample]:
     """The samples of article `number`; their random second halves come from the other articles."""
-    for first, second, not_next in pairs_of(number, articles, recipe=recipe, random=random):
+    for first, second, not_next in sentence_pairs(number, articles, recipe=recipe, random=random):
         truncate(first, second, recipe.sequence_length - 3, random)
         ids = [special.cls, *first, special.sep, *second, special.sep]
         positions, masked_ids = mask(ids, recipe=recipe, special=special, random=random)
         yield Sample(ids, len(first) + 2, positions, masked_ids, not_next)
 
 
-def pairs_of(
-    number: int, articles: Sequence[Article], *, recipe: Recipe, random: Random
+def sentence_pairs(
+    number: int, articles: Sequence[Article], *, recipe: SampleConfig, random: Random
 ) -> Iterator[tuple[Sentence, Sentence, bool]]:
     """(first half, second half, second is not next); together about a sequence long, now and then much shorter."""
     article = articles[number]
@@ -109,7 +109,9 @@ def truncate(first: Sentence, second: Sentence, room: int, random: Random) -> No
         longer.pop(0 if random.random() < 0.5 else -1)
 
 
-def mask(ids: list[int], *, recipe: Recipe, special: Special, random: Random) -> tuple[list[int], list[int]]:
+def mask(
+    ids: list[int], *, recipe: SampleConfig, special: SpecialTokens, random: Random
+) -> tuple[list[int], list[int]]:
     """Masks words of `ids` in place; (positions in rising order, the words that stood there).
 
     Of the words chosen 80 % become [MASK], 10 % another word, 10 % stay.

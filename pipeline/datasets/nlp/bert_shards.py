@@ -30,7 +30,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from pipeline.data.loader import Key
-from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, given_folder
+from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
 from pipeline.errors import UserError
 
 IGNORE = -1  # the label of a token that is not to be predicted
@@ -44,7 +44,7 @@ _CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # per key and f
 def load(options: Options) -> Splits:
     """The shards `*.hdf5` of a folder: those with `_test_` in their names for validation, all others to train on."""
     remedy = "give --data DIR with *.hdf5 shards in it, made by python -m datasets.prepare_wiki"
-    folder = given_folder(options.data_dir, what="wiki", remedy=remedy)
+    folder = required_data_dir(options.data_dir, what="wiki", remedy=remedy)
     files = sorted(folder.glob("*.hdf5"), key=_natural)
     train = [file for file in files if "_test_" not in file.name]
     val = [file for file in files if "_test_" in file.name]

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from pipeline.core.io.text_files import open_text
 from pipeline.data.loader import Key
-from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, given_folder
+from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
 from pipeline.errors import UserError
 
 UNKNOWN, PADDING, END = "<unk>", "<pad>", "<eos>"
@@ -42,12 +42,12 @@ def load_ptb(options: Options) -> Splits:
 def _load(name: str, files: str, folders: Sequence[str], options: Options) -> Splits:
     train, valid = files.format("train"), files.format("valid")
     remedy = f"give --data DIR with {train} and {valid} in it"
-    given = given_folder(options.data_dir, what=name, remedy=remedy)
+    given = required_data_dir(options.data_dir, what=name, remedy=remedy)
     found = next((given / folder for folder in folders if (given / folder / train).is_file()), None)
     if found is None:
         raise UserError(f"{name}: no {train} in {given}; {remedy}")
     text = list(words(found / train))
-    vocabulary = vocabulary_of(text)
+    vocabulary = build_vocabulary(text)
     val = None
     if options.validation and (found / valid).is_file():
         val = _split(numbered(words(found / valid), vocabulary), vocabulary, options, apart=options.pipelines)
@@ -66,10 +66,10 @@ def words(path: Path) -> Iterator[str]:
             yield END
 
 
-def vocabulary_of(text: Iterable[str]) -> dict[str, int]:
+def build_vocabulary(text: Iterable[str]) -> dict[str, int]:
     """Word -> number: <unk>, <pad>, and the others from the most to the least frequent, equally frequent ones by name.
 
-    >>> vocabulary_of("b a c b".split())
+    >>> build_vocabulary("b a c b".split())
     {'<unk>': 0, '<pad>': 1, 'b': 2, 'a': 3, 'c': 4}
     """
     counts = Counter(text)
@@ -84,10 +84,10 @@ def numbered(text: Iterable[str], vocabulary: Mapping[str, int]) -> Tensor:
 
 def _split(text: Tensor, vocabulary: Mapping[str, int], options: Options, *, apart: int) -> Split:
     length, places = options.sequence_length or PIECE, options.batch_size * options.pipelines
-    pieces = Pieces(in_columns(text, places, padding=vocabulary[PADDING]), length, apart)
+    pieces = Pieces(batchify(text, places, padding=vocabulary[PADDING]), length, apart)
     return Split(
-        inputs=PieceInputs(pieces),
-        targets=PieceTargets(pieces),
+        inputs=BpttInputs(pieces),
+        targets=BpttTargets(pieces),
         size=len(pieces),
         vocab_size=len(vocabulary),
         sequence_length=length,
@@ -95,7 +95,7 @@ def _split(text: Tensor, vocabulary: Mapping[str, int], options: Options, *, apa
     )
 
 
-def in_columns(text: Tensor, places: int, *, padding: int) -> Tensor:
+def batchify(text: Tensor, places: int, *, padding: int) -> Tensor:
     """(places, words of each): the text cut into as many equal parts, padded at its end.
 
     Raises:
@@ -141,7 +141,7 @@ class Pieces:
 
 
 @dataclass(frozen=True, eq=False)
-class PieceInputs:
+class BpttInputs:
     """(words (time,), place ()) int64; in a batch, time is that of the longest piece."""
 
     pieces: Pieces
@@ -162,7 +162,7 @@ class PieceInputs:
 
 
 @dataclass(frozen=True, eq=False)
-class PieceTargets:
+class BpttTargets:
     """(the word after each (length,),) int64, -1 behind the end of the text."""
 
     pieces: Pieces

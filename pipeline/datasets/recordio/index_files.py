@@ -19,7 +19,7 @@ from pipeline.core.limits import quoted
 LARGEST_LABEL = float(np.finfo(np.float32).max)
 
 
-class Listed(NamedTuple):
+class ListEntry(NamedTuple):
     """An image in a list; `path` is relative to the folder that the list was made of."""
 
     number: int
@@ -45,11 +45,11 @@ def read_offsets(index: Path) -> NDArray[np.int64]:
     return offsets
 
 
-def list_line(listed: Listed) -> str:
+def list_line(listed: ListEntry) -> str:
     return "\t".join((str(listed.number), *(f"{label:f}" for label in listed.labels), listed.path)) + "\n"
 
 
-def read_list(lines: Iterable[str], say: Callable[[str], None]) -> Iterator[Listed]:
+def read_list(lines: Iterable[str], say: Callable[[str], None]) -> Iterator[ListEntry]:
     """Yield the images of a .lst, and report each malformed line through `say`.
 
     As in MXNet, only tabs separate fields, and white space around a line or a field is dropped.
@@ -63,7 +63,7 @@ def read_list(lines: Iterable[str], say: Callable[[str], None]) -> Iterator[List
             say(f"line {place} passed over: {error}")
 
 
-def _listed(fields: list[str]) -> Listed:
+def _listed(fields: list[str]) -> ListEntry:
     if len(fields) < 3:
         raise ValueError("expected a number, a label and a path with tabs between them")
     try:
@@ -78,4 +78,4 @@ def _listed(fields: list[str]) -> Listed:
         raise ValueError("expected a number from 0 to 2**64 - 1 in the first field")
     if any(LARGEST_LABEL < abs(label) < math.inf for label in labels):
         raise ValueError("expected labels that fit into float32")
-    return Listed(number, labels, fields[-1])
+    return ListEntry(number, labels, fields[-1])

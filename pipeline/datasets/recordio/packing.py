@@ -14,44 +14,46 @@ from pathlib import Path
 from PIL import Image as Pillow
 
 from pipeline.datasets.image_io import decode, to_rgb
-from pipeline.datasets.recordio.index_files import Listed
+from pipeline.datasets.recordio.index_files import ListEntry
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.errors import UserError
 
 ORDER = 100  # the seed that im2rec.py shuffles with: the same folder gives the same list
 
 
-def images_of(root: Path, suffixes: Sequence[str], *, recursive: bool) -> tuple[list[Listed], list[str]]:
+def list_images(root: Path, suffixes: Sequence[str], *, recursive: bool) -> tuple[list[ListEntry], list[str]]:
     """The images in `root` in the order of their names, and the folders, whose places in this list are their labels.
 
     Without `recursive` only those in `root` itself, all of label 0.
     """
-    found: list[Listed] = []
+    found: list[ListEntry] = []
     folders: list[str] = []
     for place, below, files in os.walk(root, followlinks=True):
         below.sort()
         pictures = [file for file in sorted(files) if os.path.splitext(file)[1].lower() in suffixes]
         folder = os.path.relpath(place, root)
         for file in pictures:
-            found.append(Listed(len(found), (float(len(folders)),), os.path.normpath(os.path.join(folder, file))))
+            found.append(ListEntry(len(found), (float(len(folders)),), os.path.normpath(os.path.join(folder, file))))
         folders += [folder] if pictures else []
         if not recursive:
             break
     return found, folders
 
 
-def shuffled(images: Sequence[Listed]) -> list[Listed]:
+def shuffled(images: Sequence[ListEntry]) -> list[ListEntry]:
     """In im2rec.py's order, the same every time; every image keeps its number."""
     order = list(images)
     random.Random(ORDER).shuffle(order)
     return order
 
 
-def lists_of(images: Sequence[Listed], *, chunks: int, train: float, test: float) -> Iterator[tuple[str, list[Listed]]]:
+def split_lists(
+    images: Sequence[ListEntry], *, chunks: int, train: float, test: float
+) -> Iterator[tuple[str, list[ListEntry]]]:
     """(what follows the prefix in its name, images) of every list; `train` and `test` are shares of a chunk.
 
     >>> images = [Listed(number, (0.0,), "x.jpg") for number in range(10)]
-    >>> [(name, len(listed)) for name, listed in lists_of(images, chunks=1, train=0.75, test=0.1)]
+    >>> [(name, len(listed)) for name, listed in split_lists(images, chunks=1, train=0.75, test=0.1)]
     [('_test', 1), ('_val', 2), ('_train', 7)]
     """
     size = -(-len(images) // chunks)
@@ -125,8 +127,8 @@ def _resized(image: Pillow.Image, short: int) -> Pillow.Image:
     return image.resize((width, height), Pillow.Resampling.BILINEAR)
 
 
-def records_of(
-    images: Iterable[Listed],
+def encode_records(
+    images: Iterable[ListEntry],
     root: Path,
     encoding: Encoding,
     *,
@@ -151,7 +153,7 @@ def _readable(made: Iterable[tuple[int, bytes] | str], say: Callable[[str], None
             yield record
 
 
-def _record(listed: Listed, *, root: Path, encoding: Encoding, all_labels: bool) -> tuple[int, bytes] | str:
+def _record(listed: ListEntry, *, root: Path, encoding: Encoding, all_labels: bool) -> tuple[int, bytes] | str:
     """The record, or why there is none."""
     label = listed.labels if all_labels and len(listed.labels) > 1 else listed.labels[0]
     path = root / listed.path

@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from pipeline.datasets.base import Labels, Options, Split, Splits, existing_folder, given_folder
-from pipeline.datasets.images import Images, Stored
-from pipeline.datasets.transforms import Chain, Normalise, Step, thumbnail_training, thumbnail_validation
+from pipeline.datasets.base import Labels, Options, Split, Splits, existing_directory, required_data_dir
+from pipeline.datasets.images import Images, TensorImages
+from pipeline.datasets.transforms import Chain, Normalise, Step, cifar_eval_transforms, cifar_train_transforms
 from pipeline.errors import UserError
 
 
@@ -69,10 +69,12 @@ def load_variant(variant: Variant, options: Options) -> Splits:
     """One of the two, or one that is normalised otherwise."""
     folder = _find_folder(variant, options.data_dir)
     size = options.image_size or 32
-    training = thumbnail_training(size, options.rotation_degrees) if variant.augmented else thumbnail_validation(size)
+    training = (
+        cifar_train_transforms(size, options.rotation_degrees) if variant.augmented else cifar_eval_transforms(size)
+    )
     return Splits(
         _split(variant, folder, variant.train, training, options.seed),
-        _split(variant, folder, variant.val, thumbnail_validation(size), options.seed) if options.validation else None,
+        _split(variant, folder, variant.val, cifar_eval_transforms(size), options.seed) if options.validation else None,
     )
 
 
@@ -81,16 +83,16 @@ def _find_folder(variant: Variant, data_dir: Path | None) -> Path:
         f"give --data DIR with {variant.folder}/ in it, "
         f"unpacked from https://www.cs.toronto.edu/~kriz/{variant.archive}"
     )
-    given = given_folder(data_dir, what=variant.name, remedy=remedy)
+    given = required_data_dir(data_dir, what=variant.name, remedy=remedy)
     if given.name == variant.folder:
         return given
-    return existing_folder(given / variant.folder, what=variant.name, remedy=remedy)
+    return existing_directory(given / variant.folder, what=variant.name, remedy=remedy)
 
 
 def _split(variant: Variant, folder: Path, files: tuple[str, ...], steps: tuple[Step, ...], seed: int) -> Split:
     read = [_read(folder / file, variant) for file in files]
     pixels, labels = (torch.cat(parts) for parts in zip(*read, strict=True))
-    images = Images(Stored(pixels), len(labels), Chain((*steps, variant.normalise)), seed)
+    images = Images(TensorImages(pixels), len(labels), Chain((*steps, variant.normalise)), seed)
     return Split(inputs=images, targets=Labels(labels), size=len(labels), num_classes=variant.num_classes)
 
 

@@ -12,7 +12,7 @@ import torch.nn.functional
 from torch import Tensor
 
 from pipeline.datasets.base import Labels, Options, Split, Splits, generator_for
-from pipeline.datasets.images import Images, Stored
+from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop
 
 MEAN, STD = 0.3057, 0.3236  # of the enlarged training images, from 0 to 1
@@ -32,7 +32,7 @@ def load(options: Options) -> Splits:
 
 
 def _split(pixels: Tensor, labels: Tensor, transform: Chain | Normalise, seed: int) -> Split:
-    images = Images(Stored(pixels), len(labels), transform, seed)
+    images = Images(TensorImages(pixels), len(labels), transform, seed)
     return Split(inputs=images, targets=Labels(labels), size=len(labels), num_classes=10)
 
 

@@ -14,8 +14,8 @@ import torch
 import torch.nn.functional
 from torch import Tensor
 
-from pipeline.datasets.base import Labels, Options, Split, Splits, given_folder
-from pipeline.datasets.images import Images, Stored
+from pipeline.datasets.base import Labels, Options, Split, Splits, required_data_dir
+from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop, RandomFlip
 from pipeline.errors import UserError
 
@@ -27,7 +27,7 @@ BYTES = 8  # the type of what is read here
 def load(options: Options) -> Splits:
     """Images of (3, 28, 28), or as large as asked; 10 classes."""
     remedy = "apt-get install dataset-fashion-mnist, or give --data DIR with its four files"
-    folder = given_folder(options.data_dir or DEBIAN, what="Fashion-MNIST", remedy=remedy)
+    folder = required_data_dir(options.data_dir or DEBIAN, what="Fashion-MNIST", remedy=remedy)
     normalise = Normalise((MEAN,) * 3, (STD,) * 3)
     moved = Chain((PadAndCrop(2), RandomFlip(), normalise))
     return Splits(
@@ -43,7 +43,7 @@ def _split(folder: Path, name: str, transform: Chain | Normalise, options: Optio
         small = pixels.float()
         larger = torch.nn.functional.interpolate(small, size=options.image_size, mode="bilinear", align_corners=False)
         pixels = larger.round().to(torch.uint8)
-    images = Images(Stored(pixels), len(labels), transform, options.seed)
+    images = Images(TensorImages(pixels), len(labels), transform, options.seed)
     return Split(inputs=images, targets=Labels(labels), size=len(labels), num_classes=10)
 
 

@@ -17,17 +17,17 @@ import torch
 from numpy.typing import NDArray
 from PIL import Image as Pillow
 
-from pipeline.datasets.base import Labels, Options, Split, Splits, existing_folder, given_folder
+from pipeline.datasets.base import Labels, Options, Split, Splits, existing_directory, required_data_dir
 from pipeline.datasets.image_io import read_rgb, size_of
 from pipeline.datasets.images import Images
 from pipeline.datasets.transforms import (
     Chain,
     Normalise,
     Step,
-    photo_training,
-    photo_validation,
-    thumbnail_training,
-    thumbnail_validation,
+    cifar_eval_transforms,
+    cifar_train_transforms,
+    imagenet_eval_transforms,
+    imagenet_train_transforms,
 )
 from pipeline.errors import UserError
 
@@ -65,8 +65,8 @@ class ImageFiles:
 def load(options: Options) -> Splits:
     """DIR/train, and DIR/val or DIR/test where there is one."""
     remedy = "give --data DIR with train/<class>/*.jpg and val/<class>/*.jpg in it"
-    folder = given_folder(options.data_dir, what="imagefolder", remedy=remedy)
-    train = existing_folder(folder / "train", what="imagefolder", remedy=remedy)
+    folder = required_data_dir(options.data_dir, what="imagefolder", remedy=remedy)
+    train = existing_directory(folder / "train", what="imagefolder", remedy=remedy)
     held_out = [folder / name for name in ("val", "test") if (folder / name).is_dir()]
     if not held_out and options.validation:
         options.warn(f"imagefolder: neither val/ nor test/ in {folder}; training goes on without validation")
@@ -89,9 +89,9 @@ def from_folders(train: Path, val: Path | None, options: Options) -> Splits:
 def treatments(size: int) -> tuple[Step, Step]:
     """What is done to images that are to have `size` pixels: in training, and in validation."""
     if size <= THUMBNAIL:
-        training, validation = thumbnail_training(size), thumbnail_validation(size)
+        training, validation = cifar_train_transforms(size), cifar_eval_transforms(size)
     else:
-        training, validation = photo_training(size), photo_validation(size)
+        training, validation = imagenet_train_transforms(size), imagenet_eval_transforms(size)
     return Chain((*training, NORMALISE)), Chain((*validation, NORMALISE))
 
 

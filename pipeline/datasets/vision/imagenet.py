@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from pipeline.datasets.base import Options, Splits, existing_folder, given_folder
+from pipeline.datasets.base import Options, Splits, existing_directory, required_data_dir
 from pipeline.datasets.vision.imagefolder import from_folders
 
 _REMEDY = (
@@ -27,11 +27,11 @@ def load(options: Options) -> Splits:
 
 def _folders(options: Options) -> tuple[Path, Path | None]:
     if options.data_dir is not None:
-        folder = given_folder(options.data_dir, what="imagenet", remedy=_REMEDY)
-        train = existing_folder(folder / "train", what="imagenet", remedy=_REMEDY)
+        folder = required_data_dir(options.data_dir, what="imagenet", remedy=_REMEDY)
+        train = existing_directory(folder / "train", what="imagenet", remedy=_REMEDY)
         return train, folder / "val" if (folder / "val").is_dir() else None
     train_root, val_root = (options.environment.get(f"IMAGENET_{part}_ROOT") for part in ("TRAIN", "VAL"))
-    train = given_folder(Path(train_root) if train_root else None, what="imagenet", remedy=_REMEDY)
+    train = required_data_dir(Path(train_root) if train_root else None, what="imagenet", remedy=_REMEDY)
     if not val_root:
         return train, None
-    return train, existing_folder(Path(val_root).expanduser(), what="IMAGENET_VAL_ROOT", remedy=_REMEDY)
+    return train, existing_directory(Path(val_root).expanduser(), what="IMAGENET_VAL_ROOT", remedy=_REMEDY)

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from PIL import Image as Pillow
 
 from pipeline.data.loader import Key
-from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, given_folder
+from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
 from pipeline.datasets.image_io import decode, to_rgb
 from pipeline.datasets.images import Images
 from pipeline.datasets.transforms import Step
@@ -97,7 +97,7 @@ def load(options: Options) -> Splits:
     Raises:
         UserError: there is no train.lmdb, or a database is empty, cut off, or of something else.
     """
-    given = given_folder(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
+    given = required_data_dir(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
     folder = next((each for each in (given, given / "lmdb") if (each / "train.lmdb").exists()), None)
     if folder is None:
         raise UserError(f"imagenet-lmdb: no train.lmdb in {given} or {given / 'lmdb'}; {_REMEDY}")

@@ -24,8 +24,8 @@ from pipeline.coordination.rpc.serializer import AS_TEXT, Serializer
 from pipeline.core.actions import Handlers
 from pipeline.core.peers import SERVERS, is_server
 from pipeline.core.stateless_rng import draw
-from pipeline.data.epochs import Calendar, Segments
-from pipeline.data.sampler import Plan
+from pipeline.data.epochs import Segments, StepSchedule
+from pipeline.data.sampler import TrainSampler
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.placement import Place
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -144,10 +144,14 @@ class JobRun:
                 **job.rules,
             }
         )
-        self.plan = Plan(size=job.samples, batch_size=job.batch_size, microbatches=job.microbatches, seed=job.seed)
+        self.plan = TrainSampler(
+            size=job.samples, batch_size=job.batch_size, microbatches=job.microbatches, seed=job.seed
+        )
         apart = job.pipelines // job.team
-        whole = Plan(size=job.samples, batch_size=job.batch_size, microbatches=job.microbatches, pipelines=apart)
-        calendar = Calendar(
+        whole = TrainSampler(
+            size=job.samples, batch_size=job.batch_size, microbatches=job.microbatches, pipelines=apart
+        )
+        calendar = StepSchedule(
             batches_per_epoch=whole.batches_per_epoch,
             epochs=job.epochs,
             accumulate=job.accumulate,

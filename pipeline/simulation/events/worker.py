@@ -15,7 +15,7 @@ from pipeline.coordination.rpc.messages import Hello
 from pipeline.core.actions import Handlers, Op
 from pipeline.core.peers import server
 from pipeline.data.batch_assignment import Work
-from pipeline.data.batch_dispatch import TicketBook
+from pipeline.data.batch_dispatch import BatchDispatcher
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.straggler import Straggler, slowed
@@ -192,7 +192,7 @@ class VirtualWorker:
         self.sync = sync = self._make_sync()
         contacts = self.assembly.contacts
         self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NullMixer()
-        self.book = TicketBook(
+        self.book = BatchDispatcher(
             self.client,
             self.transport,
             stage=self.place.stage,

@@ -15,7 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from pipeline.data.epochs import Segments
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.replicas.loop import go_through
 from pipeline.replicas.mixers import NullMixer
 from pipeline.replicas.static import FixedReplicas
@@ -97,7 +97,7 @@ class SumsOfOne:
 class SharingReplicas(FixedReplicas):
     """`FixedReplicas` with another reducer, and without torch.distributed."""
 
-    def __init__(self, reducer: Reducer, plan: Plan, segments: Segments) -> None:
+    def __init__(self, reducer: Reducer, plan: TrainSampler, segments: Segments) -> None:
         self._given = reducer
         collectives: Any = SimpleNamespace(world=SimpleNamespace(num_pipelines=plan.pipelines, pipeline=plan.pipeline))
         stage: Any = None  # it is asked for statistics of BatchNorm alone
@@ -118,7 +118,7 @@ class SharingWorker(TimedWorker):
 
     def live(self) -> None:
         job, run, alone = self.job, self.run, self.job.pipelines == 1
-        plan = Plan(
+        plan = TrainSampler(
             size=job.samples,
             batch_size=job.batch_size,
             pipelines=job.pipelines,

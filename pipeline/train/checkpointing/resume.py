@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-from pipeline.data.epochs import Position
-from pipeline.data.sampler import Plan
+from pipeline.data.epochs import DataPosition
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 from pipeline.models.bert_config import read_shape, shape_of
 from pipeline.settings import Settings, default_settings, option
@@ -72,7 +72,7 @@ class Begun:
     """How far the run has come that is gone on with: its checkpoint, position, and updates."""
 
     folder: str
-    position: Position
+    position: DataPosition
     updates: int
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # the stored ones, migrated
 
@@ -86,7 +86,7 @@ class Begun:
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> Begun:
-        return cls(values["folder"], Position(*values["position"]), values["updates"], values.get("settings", {}))
+        return cls(values["folder"], DataPosition(*values["position"]), values["updates"], values.get("settings", {}))
 
 
 def find_begun(directory: str, settings: Settings, *, samples: int | None) -> Begun:
@@ -102,7 +102,7 @@ def find_begun(directory: str, settings: Settings, *, samples: int | None) -> Be
     folder = dcp.latest(directory)
     values = modern(dcp.read_values(folder))
     check_same(values, settings, samples=samples, folder=str(folder))
-    return Begun(str(folder), Position(**values["position"]), values["updates"], values["settings"])
+    return Begun(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
 
 
 def checkpoint_settings(directory: str) -> dict[str, Any]:
@@ -167,7 +167,9 @@ def _from_first_form(values: Mapping[str, Any], settings: Mapping[str, Any]) -> 
     """Convert the values of release caf1492, which counted batches instead of samples and had no named states."""
     data, batch_size = values["data"], settings["batch_size"]
     microbatches = settings["microbatches"] or (min(4, batch_size) if settings["pipeline"] in ("gpipe", "1f1b") else 1)
-    plan = Plan(size=data["samples"], batch_size=batch_size, pipelines=data["pipelines"], microbatches=microbatches)
+    plan = TrainSampler(
+        size=data["samples"], batch_size=batch_size, pipelines=data["pipelines"], microbatches=microbatches
+    )
     skipped = values.get("skipped", 0)
     states = {"updates": {"made": values["updates"] - skipped, "skipped": skipped}}
     if settings["amp"] == "fp16" and "scaler" in values:

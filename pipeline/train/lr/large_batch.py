@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 
-from pipeline.data.epochs import Calendar
+from pipeline.data.epochs import StepSchedule
 from pipeline.settings import Settings
 
 GROWTH: Mapping[str, Callable[[float], float]] = MappingProxyType(  # part of the warm-up -> part of the way to m
@@ -41,7 +41,7 @@ def multipliers(settings: Settings, *, batches_per_epoch: int) -> Callable[[int]
     strategy = settings.warmup_strategy
     if strategy not in GROWTH:
         return lambda update: 1.0
-    calendar = Calendar(batches_per_epoch=batches_per_epoch, epochs=settings.epochs, accumulate=settings.accumulate)
+    calendar = StepSchedule(batches_per_epoch=batches_per_epoch, epochs=settings.epochs, accumulate=settings.accumulate)
     seen = calendar.batch_after
     warmup = seen(settings.warmup_updates(calendar.updates_per_epoch))
     return lambda update: multiplier(strategy, seen(update + 1) - seen(update), seen=seen(update + 1), warmup=warmup)
@@ -64,7 +64,7 @@ def with_macrobatch(settings: Settings, *, pipelines: int, say: Callable[[str], 
     return replace(settings, accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
 
 
-def describe_large_batch(settings: Settings, calendar: Calendar) -> str:
+def describe_large_batch(settings: Settings, calendar: StepSchedule) -> str:
     """What lbsgd is about to do, in a few words."""
     scale = min(settings.accumulate, calendar.batches_per_epoch)
     updates, strategy = settings.warmup_updates(calendar.updates_per_epoch), settings.warmup_strategy

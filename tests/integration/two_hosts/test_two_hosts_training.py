@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from datasets.prepare_wiki import Job, prepare
-from pipeline.datasets.nlp.bert_samples import Recipe
+from pipeline.datasets.nlp.bert_samples import SampleConfig
 from tests.conftest import shared_data, thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import TwoHosts, two_hosts
@@ -161,7 +161,7 @@ def test_the_reference_command_for_bert_says_its_line(hosts: TwoHosts, tmp_path:
     """On shards of Wikipedia; the model is thinner, and as deep."""
     text, shards = tmp_path / "wiki.txt", tmp_path / "shards"
     text.write_text((shared_data("wiki") / "wiki.test.raw").read_text(encoding="utf-8")[:200_000], encoding="utf-8")
-    job = Job(recipe=Recipe(sequence_length=128, max_predictions=20), shards=2, dup_factor=1)
+    job = Job(recipe=SampleConfig(sequence_length=128, max_predictions=20), shards=2, dup_factor=1)
     prepare([text], shards, job, train_vocab=2000)
     line = "train_bert.py --batch-size 64 --learning-rate 1e-5 --epochs 5000 --pipeline pipedream --preduce"
     thinner = '{"hidden_size": 64, "num_attention_heads": 2, "intermediate_size": 128}'

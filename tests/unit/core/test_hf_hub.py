@@ -12,7 +12,7 @@ from torchvision.models import resnet18
 from datasets.prepare_wiki import Job, prepare
 from pipeline import datasets
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id
-from pipeline.datasets.nlp.bert_samples import Recipe
+from pipeline.datasets.nlp.bert_samples import SampleConfig
 from pipeline.datasets.nlp.wordpiece import read_vocabulary
 from pipeline.errors import UserError
 from pipeline.models import make_model
@@ -98,7 +98,10 @@ def test_googles_bert_knows_what_our_shards_ask_it(tmp_path: Path) -> None:
     """Masked words, and whether sentences follow each other: a fresh model has losses of 10.4 and 0.69."""
     here(BERT, ["config.json", "vocab.txt", "model*.safetensors*"])
     prepare(
-        [shared_data("wiki/wiki.test.raw")], tmp_path, Job(recipe=Recipe(), shards=1, dup_factor=1), vocab=Path(BERT)
+        [shared_data("wiki/wiki.test.raw")],
+        tmp_path,
+        Job(recipe=SampleConfig(), shards=1, dup_factor=1),
+        vocab=Path(BERT),
     )
     split = datasets.load("wiki", kind="tokens", data_dir=tmp_path, validation=False).train
     samples = range(0, split.size, split.size // 32)

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 import train_resnet
 from pipeline import datasets
 from pipeline.cli import make_parser, parse_resnet
-from pipeline.datasets.registry import DataSet, datasets_as_markdown
+from pipeline.datasets.registry import DatasetEntry, datasets_as_markdown
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, make_model
 from pipeline.models.registry import MODELS, Model, models_as_markdown
@@ -90,7 +90,7 @@ def test_a_schedule_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_data_set_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(datasets.DATASETS["images"], "toy", DataSet(home=f"{__name__}:toy_data", help="a toy"))
+    monkeypatch.setitem(datasets.DATASETS["images"], "toy", DatasetEntry(home=f"{__name__}:toy_data", help="a toy"))
     assert datasets.load("toy", samples=7).train.size == 7
     assert "| `toy` | a toy |" in datasets_as_markdown()
 
@@ -106,7 +106,7 @@ def test_what_was_just_added_is_trained(monkeypatch: pytest.MonkeyPatch, tmp_pat
     """Model, data set and schedule by the usual script; a synchroniser by two replicas."""
     monkeypatch.setitem(MODELS, "toy", Model(home=f"{__name__}:toy_model", help="a toy", task="resnet"))
     monkeypatch.setitem(SCHEDULES, "toy", replace(SCHEDULES["gpipe"], name="toy"))
-    monkeypatch.setitem(datasets.DATASETS["images"], "toy", DataSet(home=f"{__name__}:toy_data", help="a toy"))
+    monkeypatch.setitem(datasets.DATASETS["images"], "toy", DatasetEntry(home=f"{__name__}:toy_data", help="a toy"))
     names = ["--model", "toy", "--dataset", "toy", "--pipeline", "toy"]
     more = ["--placement", "1x1", "--max-steps", "3", "--batch-size", "8", "--out", "out", "--runs", "runs"]
     monkeypatch.chdir(tmp_path)

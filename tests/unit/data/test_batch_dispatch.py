@@ -6,8 +6,8 @@ from concurrent.futures import Future
 
 import pytest
 
-from pipeline.data.batch_dispatch import TicketBook, TicketPlan
-from pipeline.data.sampler import Plan
+from pipeline.data.batch_dispatch import BatchDispatcher, DispatchedSampler
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced
 from pipeline.transport.local import local_transports
 
@@ -31,10 +31,10 @@ class Coordinator:
         return answer
 
 
-def books(coordinator: Coordinator, stages: int, accumulate: int = 1) -> list[TicketBook]:
+def books(coordinator: Coordinator, stages: int, accumulate: int = 1) -> list[BatchDispatcher]:
     transports = local_transports(stages, timeout_s=5)
     made = [
-        TicketBook(coordinator, transports[stage], stage=stage, stages=stages, accumulate=accumulate)  # type: ignore[arg-type]
+        BatchDispatcher(coordinator, transports[stage], stage=stage, stages=stages, accumulate=accumulate)  # type: ignore[arg-type]
         for stage in range(stages)
     ]
     for book in made:
@@ -82,7 +82,7 @@ def test_whatever_ends_the_tickets_ends_them_at_the_same_batch_everywhere(error:
 
 def test_samples_are_those_of_the_ticket_in_the_common_order() -> None:
     (book,) = books(Coordinator([2, 0]), 1)
-    plan = Plan(size=12, batch_size=4, microbatches=2)
-    keys = TicketPlan(plan, book).keys
+    plan = TrainSampler(size=12, batch_size=4, microbatches=2)
+    keys = DispatchedSampler(plan, book).keys
     assert keys(0) + keys(1) == plan.keys(4) + plan.keys(5)
     assert keys(2) == plan.keys(0) and keys(4) == []

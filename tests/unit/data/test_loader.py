@@ -20,19 +20,19 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from pipeline.data.loader import Key, MicrobatchFeed, shared_memory_serves
-from pipeline.data.sampler import Plan, ValidationPlan, epoch_order, shard
+from pipeline.data.loader import Key, MicrobatchFeed, can_use_shared_memory
+from pipeline.data.sampler import TrainSampler, ValidationSampler, epoch_order, shard
 from pipeline.errors import UserError
 from tests.conftest import ROOT
 
 
 @st.composite
-def plans(draw: st.DrawFn) -> Plan:
+def plans(draw: st.DrawFn) -> TrainSampler:
     """Pipeline 0 of some plan."""
     least = draw(st.integers(1, 2))
     batch_size = draw(st.integers(least, 9))
     pipelines = draw(st.integers(1, 5))
-    return Plan(
+    return TrainSampler(
         size=draw(st.integers(pipelines * batch_size, 150)),
         batch_size=batch_size,
         pipelines=pipelines,
@@ -43,17 +43,19 @@ def plans(draw: st.DrawFn) -> Plan:
     )
 
 
-def all_pipelines(plan: Plan) -> list[Plan]:
+def all_pipelines(plan: TrainSampler) -> list[TrainSampler]:
     return [replace(plan, pipeline=pipeline) for pipeline in range(plan.pipelines)]
 
 
-def epoch_of(plan: Plan, epoch: int) -> list[list[int]]:
+def epoch_of(plan: TrainSampler, epoch: int) -> list[list[int]]:
     first = epoch * plan.batches_per_epoch
     return [plan.indices(first + batch) for batch in range(plan.batches_per_epoch)]
 
 
 @given(plans(), st.integers(0, 3))
-def test_no_sample_is_seen_twice_in_an_epoch_and_only_the_documented_tail_is_left_out(plan: Plan, epoch: int) -> None:
+def test_no_sample_is_seen_twice_in_an_epoch_and_only_the_documented_tail_is_left_out(
+    plan: TrainSampler, epoch: int
+) -> None:
     seen = [index for each in all_pipelines(plan) for batch in epoch_of(each, epoch) for index in batch]
     assert len(seen) == len(set(seen))
     assert set(seen) <= set(range(plan.size))
@@ -71,7 +73,9 @@ def test_no_sample_is_seen_twice_in_an_epoch_and_only_the_documented_tail_is_lef
 
 
 @given(plans(), st.integers(0, 3))
-def test_several_pipelines_see_the_batches_of_one_pipeline_with_their_joint_batch_size(plan: Plan, epoch: int) -> None:
+def test_several_pipelines_see_the_batches_of_one_pipeline_with_their_joint_batch_size(
+    plan: TrainSampler, epoch: int
+) -> None:
     joint = replace(plan, pipelines=1, batch_size=plan.pipelines * plan.batch_size, drop_last=True, microbatches=1)
     parts = [epoch_of(each, epoch) for each in all_pipelines(plan)]
     for batch, whole in enumerate(epoch_of(joint, epoch)):
@@ -79,14 +83,14 @@ def test_several_pipelines_see_the_batches_of_one_pipeline_with_their_joint_batc
 
 
 @given(plans(), st.integers(0, 40))
-def test_all_pipelines_have_equally_long_batches(plan: Plan, batch: int) -> None:
+def test_all_pipelines_have_equally_long_batches(plan: TrainSampler, batch: int) -> None:
     lengths = {len(each.indices(batch)) for each in all_pipelines(plan)}
     assert lengths == {plan.batch_length(batch)}
 
 
 @given(plans(), st.integers(0, 40))
 def test_a_batch_is_cut_into_exactly_m_microbatches_that_are_nearly_equal_and_never_empty(
-    plan: Plan, batch: int
+    plan: TrainSampler, batch: int
 ) -> None:
     parts = [plan.microbatch_indices(batch, part) for part in range(plan.microbatches)]
     lengths = [len(part) for part in parts]
@@ -99,7 +103,7 @@ def test_a_batch_is_cut_into_exactly_m_microbatches_that_are_nearly_equal_and_ne
 
 
 @given(plans(), st.integers(0, 3))
-def test_shard_lists_the_same_batches_as_the_plan(plan: Plan, epoch: int) -> None:
+def test_shard_lists_the_same_batches_as_the_plan(plan: TrainSampler, epoch: int) -> None:
     order = epoch_order(plan.size, epoch=epoch, seed=plan.seed)
     for each in all_pipelines(plan):
         batches = shard(
@@ -134,7 +138,7 @@ def test_every_epoch_and_every_seed_has_its_own_order_and_it_is_always_the_same(
 
 
 def test_the_keys_of_a_microbatch_carry_the_epoch() -> None:
-    plan = Plan(size=8, batch_size=4, microbatches=2)
+    plan = TrainSampler(size=8, batch_size=4, microbatches=2)
     assert [{epoch for epoch, _ in plan.keys(m)} for m in range(8)] == [{0}] * 4 + [{1}] * 4
 
 
@@ -144,7 +148,7 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
 ) -> None:
     seen = []
     for pipeline in range(pipelines):
-        plan = ValidationPlan(size=size, batch_size=batch_size, pipelines=pipelines, pipeline=pipeline)
+        plan = ValidationSampler(size=size, batch_size=batch_size, pipelines=pipelines, pipeline=pipeline)
         keys = [plan.keys(m) for m in range(plan.count)]
         assert all(len(batch) == batch_size for batch in keys[:-1])
         assert all(batch and len(batch) == plan.microbatch_length(m) for m, batch in enumerate(keys))
@@ -171,7 +175,7 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
 def test_a_plan_that_cannot_be_is_refused_in_one_line(wrong: dict[str, int], message: str) -> None:
     good = {"size": 100, "batch_size": 8, "pipelines": 2, "pipeline": 1, "microbatches": 4}
     with pytest.raises(UserError, match=message) as caught:
-        Plan(**good | wrong)
+        TrainSampler(**good | wrong)
     assert "\n" not in str(caught.value)
 
 
@@ -198,7 +202,7 @@ def keys_in(tensors: tuple[Tensor, ...]) -> list[tuple[int, int]]:
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_the_feed_brings_exactly_the_planned_microbatches_across_epochs(workers: int) -> None:
-    plan = Plan(size=23, batch_size=4, pipelines=2, pipeline=1, microbatches=2, seed=5)
+    plan = TrainSampler(size=23, batch_size=4, pipelines=2, pipeline=1, microbatches=2, seed=5)
     per_epoch = plan.batches_per_epoch * plan.microbatches
     feed = MicrobatchFeed(Numbers(23), plan, start_microbatch=3, stop_microbatch=3 * per_epoch, workers=workers)
     received = list(feed)
@@ -210,7 +214,7 @@ def test_the_feed_brings_exactly_the_planned_microbatches_across_epochs(workers:
 
 @settings(max_examples=25, deadline=None)
 @given(plans(), st.integers(0, 60))
-def test_a_feed_that_starts_later_goes_on_as_one_that_never_stopped(plan: Plan, start: int) -> None:
+def test_a_feed_that_starts_later_goes_on_as_one_that_never_stopped(plan: TrainSampler, start: int) -> None:
     assume(plan.size < 60)
     later = MicrobatchFeed(Numbers(plan.size), plan, start_microbatch=start, stop_microbatch=start + 5)
     throughout = MicrobatchFeed(Numbers(plan.size), plan, stop_microbatch=start + 5)
@@ -220,7 +224,7 @@ def test_a_feed_that_starts_later_goes_on_as_one_that_never_stopped(plan: Plan, 
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_validation_feed_ends_and_can_be_run_again(workers: int) -> None:
-    plan = ValidationPlan(size=11, batch_size=2, pipelines=2, pipeline=1)
+    plan = ValidationSampler(size=11, batch_size=2, pipelines=2, pipeline=1)
     feed = MicrobatchFeed(Numbers(11), plan, workers=workers)
     for _ in range(2):
         keys = [key for _, tensors in feed for key in keys_in(tensors)]
@@ -229,7 +233,7 @@ def test_a_validation_feed_ends_and_can_be_run_again(workers: int) -> None:
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_what_a_worker_cannot_read_is_one_line_in_the_main_process_after_the_good_ones(workers: int) -> None:
-    plan = ValidationPlan(size=12, batch_size=2)
+    plan = ValidationSampler(size=12, batch_size=2)
     received = []
     with pytest.raises(UserError) as caught:
         received.extend(m for m, _ in MicrobatchFeed(Numbers(12, bad=7), plan, workers=workers))
@@ -242,17 +246,17 @@ def test_reading_leaves_the_global_random_state_alone(workers: int) -> None:
     torch.manual_seed(3)
     expected = torch.rand(4)
     torch.manual_seed(3)
-    assert len(list(MicrobatchFeed(Numbers(8), ValidationPlan(size=8, batch_size=2), workers=workers))) == 4
+    assert len(list(MicrobatchFeed(Numbers(8), ValidationSampler(size=8, batch_size=2), workers=workers))) == 4
     assert torch.equal(torch.rand(4), expected)
 
 
 def test_a_negative_number_of_workers_is_refused() -> None:
     with pytest.raises(UserError, match="-1 loader workers"):
-        MicrobatchFeed(Numbers(8), ValidationPlan(size=8, batch_size=2), workers=-1)
+        MicrobatchFeed(Numbers(8), ValidationSampler(size=8, batch_size=2), workers=-1)
 
 
 def test_closing_a_feed_half_way_ends_its_workers() -> None:
-    feed = MicrobatchFeed(Numbers(100), Plan(size=100, batch_size=2), workers=2)
+    feed = MicrobatchFeed(Numbers(100), TrainSampler(size=100, batch_size=2), workers=2)
     reading = iter(feed)
     next(reading)
     assert len(multiprocessing.active_children()) == 2
@@ -268,7 +272,7 @@ def test_a_feed_that_nobody_holds_any_more_ends_its_workers_without_a_complaint(
 ) -> None:
     complaints: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", complaints.append)
-    reading = iter(MicrobatchFeed(Numbers(100), Plan(size=100, batch_size=2), workers=1))
+    reading = iter(MicrobatchFeed(Numbers(100), TrainSampler(size=100, batch_size=2), workers=1))
     next(reading)
     circle: list[object] = [reading]
     circle.append(circle)  # so that the collector finds it, which has cleared weak references by then
@@ -291,7 +295,7 @@ class Stuck(Numbers):
 
 
 def test_a_worker_that_hangs_is_waited_for_until_the_deadline_and_the_message_says_what_it_reads() -> None:
-    feed = MicrobatchFeed(Stuck(12), ValidationPlan(size=12, batch_size=2), workers=1, timeout_s=2.0)
+    feed = MicrobatchFeed(Stuck(12), ValidationSampler(size=12, batch_size=2), workers=1, timeout_s=2.0)
     with pytest.raises(UserError, match=r"sent nothing for 2 s; process 0 was reading /data/3\.jpg; .*--timeout"):
         list(feed)
     assert not multiprocessing.active_children()
@@ -299,10 +303,10 @@ def test_a_worker_that_hangs_is_waited_for_until_the_deadline_and_the_message_sa
 
 def test_shared_memory_serves_where_it_is_large_enough_and_its_socket_can_be_made() -> None:
     folder = "/tmp"
-    assert shared_memory_serves(needed_bytes=10, free_bytes=10, temporary=folder)
-    assert shared_memory_serves(needed_bytes=10, free_bytes=None, temporary=folder)
-    assert not shared_memory_serves(needed_bytes=11, free_bytes=10, temporary=folder)
-    assert not shared_memory_serves(needed_bytes=0, free_bytes=10, temporary="/tmp/" + "x" * 80)
+    assert can_use_shared_memory(needed_bytes=10, free_bytes=10, temporary=folder)
+    assert can_use_shared_memory(needed_bytes=10, free_bytes=None, temporary=folder)
+    assert not can_use_shared_memory(needed_bytes=11, free_bytes=10, temporary=folder)
+    assert not can_use_shared_memory(needed_bytes=0, free_bytes=10, temporary="/tmp/" + "x" * 80)
 
 
 def test_a_temporary_folder_whose_path_no_socket_can_have_changes_nothing(
@@ -311,7 +315,7 @@ def test_a_temporary_folder_whose_path_no_socket_can_have_changes_nothing(
     folder = tmp_path / ("x" * 100)
     folder.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
-    plan = ValidationPlan(size=11, batch_size=2)
+    plan = ValidationSampler(size=11, batch_size=2)
     keys = [key for _, tensors in MicrobatchFeed(Numbers(11), plan, workers=2) for key in keys_in(tensors)]
     assert keys == [(0, index) for index in range(11)]
 
@@ -319,12 +323,12 @@ def test_a_temporary_folder_whose_path_no_socket_can_have_changes_nothing(
 READ_LARGE = """
 import torch
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import ValidationPlan
+from pipeline.data.sampler import ValidationSampler
 class Large:
     def __len__(self): return 8
     def __getitem__(self, key): return (torch.full((1 << 18,), float(key[1])),)
 if __name__ == "__main__":
-    print([m for m, (x,) in MicrobatchFeed(Large(), ValidationPlan(size=8, batch_size=1), workers=2) if x[0, -1] == m])
+    print([m for m, (x,) in MicrobatchFeed(Large(), ValidationSampler(size=8, batch_size=1), workers=2) if x[0, -1] == m])
 """
 
 
@@ -380,7 +384,7 @@ def test_a_killed_worker_is_an_error_and_no_hang(state: str) -> None:
 def test_a_last_microbatch_of_one_is_left_out_where_the_model_needs_two(
     size: int, batch_size: int, microbatches: int, said: str
 ) -> None:
-    plan = Plan(size=size, batch_size=batch_size, microbatches=microbatches, least=2)
+    plan = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, least=2)
     assert re.match(said, plan.left_out) if said else not plan.left_out
     assert plan.shortest >= 2
     seen = {index for epoch in range(30) for batch in epoch_of(plan, epoch) for index in batch}

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline.data.non_iid import InTurn, read_partition, shares, whole_batches
-from pipeline.data.sampler import Plan
+from pipeline.data.non_iid import InterleavedOrder, parse_data_partition, shares, whole_batches
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 
 LABELS = torch.arange(1003) % 10
@@ -47,13 +47,13 @@ def test_every_pipeline_reads_its_own_and_nothing_else(team: int) -> None:
     """Whether batches are numbered beforehand, or tickets are handed out to everybody, or teams, in turn."""
     count, batch = 3, 4 * team
     own = shares(LABELS, count, how="dirichlet:0.1", seed=1)
-    order, size = InTurn(own, batch_size=batch), whole_batches(len(LABELS), together=count * batch)
+    order, size = InterleavedOrder(own, batch_size=batch), whole_batches(len(LABELS), together=count * batch)
     rounds = size // (count * batch)
     for place, share in enumerate(own):
-        beforehand = Plan(size=size, batch_size=batch, pipelines=count, pipeline=place, order=order)
+        beforehand = TrainSampler(size=size, batch_size=batch, pipelines=count, pipeline=place, order=order)
         read = [index for k in range(2 * rounds) for index in beforehand.indices(k)]
         mates = [
-            Plan(size=size, batch_size=batch // team, pipelines=team, pipeline=mate, order=order)
+            TrainSampler(size=size, batch_size=batch // team, pipelines=team, pipeline=mate, order=order)
             for mate in range(team)
         ]
         batch_indices = range(place, 2 * count * rounds, count)
@@ -66,4 +66,4 @@ def test_every_pipeline_reads_its_own_and_nothing_else(team: int) -> None:
 @pytest.mark.parametrize("given", ["by-hand", "dirichlet:0", "dirichlet:x", "sorted:3"])
 def test_what_is_no_way_to_divide_data_is_refused(given: str) -> None:
     with pytest.raises(UserError, match=f"--partition-data {given}: expected random, fixed, sorted or dirichlet:ALPHA"):
-        read_partition(given)
+        parse_data_partition(given)

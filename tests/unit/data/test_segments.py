@@ -5,27 +5,27 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.data.epochs import Calendar, Segments
-from pipeline.data.sampler import Plan, epoch_order
+from pipeline.data.epochs import Segments, StepSchedule
+from pipeline.data.sampler import TrainSampler, epoch_order
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 
 def test_a_segment_per_epoch_holds_all_its_batches() -> None:
-    calendar = Calendar(batches_per_epoch=4, epochs=2)
+    calendar = StepSchedule(batches_per_epoch=4, epochs=2)
     segments = Segments(calendar=calendar, pipelines=3, global_batches_per_epoch=10)
     assert segments.stops == (4, 8)
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 10), (10, 20)]
 
 
 def test_checkpoints_cut_an_epoch_where_all_reduce_would_write_them() -> None:
-    calendar = Calendar(batches_per_epoch=4, epochs=1, checkpoint_every=3)
+    calendar = StepSchedule(batches_per_epoch=4, epochs=1, checkpoint_every=3)
     segments = Segments(calendar=calendar, pipelines=2, global_batches_per_epoch=8)
     assert segments.stops == (3, 4)
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 6), (6, 8)]
 
 
 def test_a_resumed_run_begins_where_the_other_ended() -> None:
-    calendar = Calendar(batches_per_epoch=4, epochs=2, start=4, made=4)
+    calendar = StepSchedule(batches_per_epoch=4, epochs=2, start=4, made=4)
     assert Segments(calendar=calendar, pipelines=2, global_batches_per_epoch=8, first_batch_index=8).batch_indices(
         0
     ) == (8, 16)
@@ -37,7 +37,7 @@ def test_a_resumed_run_begins_where_the_other_ended() -> None:
 def test_segments_cover_every_ticket_once_and_updates_never_fall(
     pipelines: int, batches: int, epochs: int, accumulate: int, every: int, extra: int
 ) -> None:
-    calendar = Calendar(batches_per_epoch=batches, epochs=epochs, accumulate=accumulate, checkpoint_every=every)
+    calendar = StepSchedule(batches_per_epoch=batches, epochs=epochs, accumulate=accumulate, checkpoint_every=every)
     global_batches_per_epoch = max(1, pipelines * batches - extra % pipelines)
     segments = Segments(calendar=calendar, pipelines=pipelines, global_batches_per_epoch=global_batches_per_epoch)
     covered = [batch_index for n in range(len(segments.stops)) for batch_index in range(*segments.batch_indices(n))]
@@ -61,12 +61,12 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
 ) -> None:
     """The first run stops after an update; the second one's batches and tickets are the rest, and whole epochs."""
     batch_size = max(batch_size, microbatches)
-    old = Plan(size=size, batch_size=batch_size, pipelines=before, microbatches=microbatches, seed=3)
-    first = Calendar(batches_per_epoch=old.batches_per_epoch, epochs=4, accumulate=accumulate)
+    old = TrainSampler(size=size, batch_size=batch_size, pipelines=before, microbatches=microbatches, seed=3)
+    first = StepSchedule(batches_per_epoch=old.batches_per_epoch, epochs=4, accumulate=accumulate)
     made = min(updates, first.total_updates)
     begun = old.position(first.batch_after(made))
     pipelines = [
-        Plan(
+        TrainSampler(
             size=size,
             batch_size=batch_size,
             pipelines=after,
@@ -77,9 +77,9 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
         )
         for p in range(after)
     ]
-    common = Plan(size=size, batch_size=batch_size, microbatches=microbatches, seed=3, begun=begun)
+    common = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, seed=3, begun=begun)
     new = pipelines[0]
-    calendar = Calendar(
+    calendar = StepSchedule(
         batches_per_epoch=new.batches_per_epoch, epochs=4, accumulate=accumulate, start=new.first_batch, made=made
     )
     names = [
@@ -122,7 +122,7 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
 
 
 def test_the_picture_of_an_epoch_that_another_number_of_pipelines_began() -> None:
-    calendar = Calendar(batches_per_epoch=5, epochs=2, accumulate=2, start=2, made=5)
+    calendar = StepSchedule(batches_per_epoch=5, epochs=2, accumulate=2, start=2, made=5)
     assert [calendar.updates_after(n) for n in (2, 4, 5, 7, 9, 10)] == [5, 6, 7, 8, 9, 10]
     assert [calendar.batch_after(n) for n in range(5, 11)] == [2, 4, 5, 7, 9, 10]
     shape = PipelineSpec(stages=1, accumulate=2, batches_per_epoch=5, first=2)

@@ -16,7 +16,7 @@ import torch
 
 from pipeline import datasets
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import Plan, ValidationPlan
+from pipeline.data.sampler import TrainSampler, ValidationSampler
 from pipeline.datasets.nlp.bert_shards import IGNORE, KEYS, Shards, WikiInputs
 from pipeline.datasets.synthetic import CLS, FIRST_WORD, MASK, SEP
 from pipeline.errors import UserError
@@ -105,7 +105,7 @@ def test_shards_named_test_are_validated_on(folder: Path) -> None:
 def test_loader_processes_read_every_row_once_an_epoch(workers: int, folder: Path) -> None:
     train = load(folder, vocab_size=VOCABULARY).train
     train.inputs[0]  # the parent has a file open when the workers are forked
-    plan = Plan(size=33, batch_size=3)
+    plan = TrainSampler(size=33, batch_size=3)
     seen = [
         int(row[0])
         for _, (ids, *_) in MicrobatchFeed(train.inputs, plan, stop_microbatch=22, workers=workers)
@@ -259,7 +259,7 @@ def test_values_out_of_range_are_named_with_file_and_row(
     change_row(bad, key, value)
     train = load(folder, vocab_size=VOCABULARY).train
     for half, reads in ((train.inputs, key in KEYS[:3]), (train.targets, key not in KEYS[:3])):
-        feed = MicrobatchFeed(half, ValidationPlan(size=33, batch_size=4), workers=workers)
+        feed = MicrobatchFeed(half, ValidationSampler(size=33, batch_size=4), workers=workers)
         if not reads:
             assert len(list(feed)) == 9
             feed.close()

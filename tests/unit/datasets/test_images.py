@@ -17,7 +17,7 @@ from torchvision.transforms import v2
 
 from pipeline import datasets
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Split, generator_for
 from pipeline.datasets.image_io import read_rgb, to_rgb
 from pipeline.datasets.recordio.files import RecordWriter
@@ -139,7 +139,7 @@ def test_training_images_change_by_epoch_and_by_seed_and_validation_images_do_no
 @pytest.mark.parametrize("make", ALL)
 def test_loader_processes_bring_the_same_images_as_reading_in_place(make: Maker, tmp_path: Path) -> None:
     train = datasets.load(**make(tmp_path)).train
-    plan = Plan(size=train.size, batch_size=4, microbatches=2, seed=1)
+    plan = TrainSampler(size=train.size, batch_size=4, microbatches=2, seed=1)
     stop = min(30, 2 * plan.batches_per_epoch * plan.microbatches)
     here, there = (
         [image for _, (image,) in MicrobatchFeed(train.inputs, plan, stop_microbatch=stop, workers=workers)]
@@ -420,7 +420,7 @@ def test_a_damaged_jpeg_is_one_line_with_its_name(content: str, workers: int, tm
     bad = tmp_path / "train" / "bee" / "1.jpg"
     bad.write_bytes({"truncated": bad.read_bytes()[:-300], "empty": b"", "text": b"no image"}[content])
     train = datasets.load("imagefolder", data_dir=tmp_path, validation=False).train
-    feed = MicrobatchFeed(train.inputs, Plan(size=6, batch_size=2), stop_microbatch=3, workers=workers)
+    feed = MicrobatchFeed(train.inputs, TrainSampler(size=6, batch_size=2), stop_microbatch=3, workers=workers)
     with pytest.raises(UserError) as caught:
         list(feed)
     assert str(caught.value).startswith(f"{bad}: not a readable image (")
@@ -530,7 +530,7 @@ def test_real_cifar_images_in_folders() -> None:
 def test_real_photographs() -> None:
     train = datasets.load("imagenet", data_dir=shared_data("imagenet"), warn=lambda line: None, image_size=64).train
     assert train.num_classes is not None and train.num_classes <= train.size
-    plan = Plan(size=train.size, batch_size=8)
+    plan = TrainSampler(size=train.size, batch_size=8)
     for _, (images,) in MicrobatchFeed(train.inputs, plan, stop_microbatch=4, workers=2):
         assert images.shape == (8, 3, 64, 64) and 0.3 < images.std() < 2
 

@@ -24,7 +24,7 @@ from rich.console import Console
 
 from datasets.prepare_wiki import Job, losses, main, prepare, special_tokens
 from pipeline import datasets
-from pipeline.datasets.nlp.bert_samples import Recipe, Special, mask, pairs_of, samples_of, truncate
+from pipeline.datasets.nlp.bert_samples import SampleConfig, SpecialTokens, make_samples, mask, sentence_pairs, truncate
 from pipeline.datasets.nlp.bert_shards import IGNORE
 from pipeline.datasets.nlp.sentence_splitter import articles, sentences
 from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
@@ -59,7 +59,7 @@ def vocab(tmp_path: Path) -> Path:
     return path
 
 
-JOB = Job(recipe=Recipe(sequence_length=48, max_predictions=7), shards=3, dup_factor=2, seed=9)
+JOB = Job(recipe=SampleConfig(sequence_length=48, max_predictions=7), shards=3, dup_factor=2, seed=9)
 QUIET = Console(file=io.StringIO())
 
 
@@ -240,7 +240,7 @@ def test_an_unusable_vocabulary_is_named(content: str | bytes | None, message: s
 # ---- pairs and masks ---------------------------------------------------------------------------------------------
 
 CLS, SEP, MASK = 2, 3, 4
-SPECIAL_IDS = Special(CLS, SEP, MASK, range(5, 10_000))
+SPECIAL_IDS = SpecialTokens(CLS, SEP, MASK, range(5, 10_000))
 
 
 def numbered_articles(count: int, random: Random) -> list[list[list[int]]]:
@@ -256,7 +256,9 @@ def numbered_articles(count: int, random: Random) -> list[list[list[int]]]:
 def test_halves_follow_each_other_or_come_from_another_article(seed: int, length: int) -> None:
     random = Random(seed)
     corpus = numbered_articles(4, random)
-    for first, second, not_next in pairs_of(1, corpus, recipe=Recipe(sequence_length=length), random=random):
+    for first, second, not_next in sentence_pairs(
+        1, corpus, recipe=SampleConfig(sequence_length=length), random=random
+    ):
         assert first and second
         assert first == list(range(first[0], first[0] + len(first))) and first[0] // 1000 == 2
         if not_next:
@@ -270,7 +272,7 @@ def test_the_first_halves_and_following_halves_cover_the_article_once_in_order(s
     random = Random(seed)
     corpus = numbered_articles(3, random)
     used = []
-    for first, second, not_next in pairs_of(0, corpus, recipe=Recipe(sequence_length=32), random=random):
+    for first, second, not_next in sentence_pairs(0, corpus, recipe=SampleConfig(sequence_length=32), random=random):
         used += first + ([] if not_next else second)
     assert used == [token for sentence in corpus[0] for token in sentence]
 
@@ -278,7 +280,7 @@ def test_the_first_halves_and_following_halves_cover_the_article_once_in_order(s
 def test_about_half_of_the_pairs_are_not_next() -> None:
     random = Random(0)
     corpus = [[[1000 * (a + 1) + i] * 5 for i in range(2000)] for a in range(2)]
-    drawn = [not_next for _, _, not_next in pairs_of(0, corpus, recipe=Recipe(), random=random)]
+    drawn = [not_next for _, _, not_next in sentence_pairs(0, corpus, recipe=SampleConfig(), random=random)]
     assert len(drawn) >= 100 and 0.4 < np.mean(drawn) < 0.6
 
 
@@ -286,8 +288,8 @@ def test_about_half_of_the_pairs_are_not_next() -> None:
 def test_a_sample_fits_its_row_and_restores_the_words(seed: int, length: int, predictions: int) -> None:
     random = Random(seed)
     corpus = numbered_articles(3, random)
-    recipe = Recipe(sequence_length=length, max_predictions=predictions)
-    for sample in samples_of(0, corpus, recipe=recipe, special=SPECIAL_IDS, random=random):
+    recipe = SampleConfig(sequence_length=length, max_predictions=predictions)
+    for sample in make_samples(0, corpus, recipe=recipe, special=SPECIAL_IDS, random=random):
         assert len(sample.ids) <= length
         assert sample.ids[0] == CLS and sample.ids[sample.first_length - 1] == SEP == sample.ids[-1]
         assert 1 <= len(sample.positions) == len(sample.masked_ids) <= predictions
@@ -314,7 +316,7 @@ def test_fifteen_percent_are_chosen_of_which_80_are_masked_10_replaced_10_kept()
     for _ in range(400):
         words = [CLS, *(random.randint(5, 9999) for _ in range(98)), SEP]
         ids = list(words)
-        positions, originals = mask(ids, recipe=Recipe(max_predictions=99), special=SPECIAL_IDS, random=random)
+        positions, originals = mask(ids, recipe=SampleConfig(max_predictions=99), special=SPECIAL_IDS, random=random)
         assert len(positions) == 15 and originals == [words[place] for place in positions]
         assert all(ids[i] == words[i] for i in set(range(100)) - set(positions))
         masked += sum(ids[place] == MASK for place in positions)

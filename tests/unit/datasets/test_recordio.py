@@ -26,7 +26,7 @@ from PIL import Image
 
 from pipeline import datasets
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import generator_for
 from pipeline.datasets.recordio.augment import (
     MEAN,
@@ -40,7 +40,7 @@ from pipeline.datasets.recordio.augment import (
 )
 from pipeline.datasets.recordio.container import MAGIC_BYTES, chunks, frame, unframe
 from pipeline.datasets.recordio.files import RecordWriter, find_files, open_records
-from pipeline.datasets.recordio.index_files import Listed, list_line, read_list
+from pipeline.datasets.recordio.index_files import ListEntry, list_line, read_list
 from pipeline.datasets.recordio.record import ImageRecord, pack, unpack
 from pipeline.datasets.recordio.sharding import RoundBatches, part_by_bytes, part_by_index
 from pipeline.errors import UserError
@@ -129,7 +129,7 @@ def test_an_image_record_keeps_label_number_and_image(label: float | tuple[float
 
 
 def test_a_list_is_read_as_it_was_written_and_what_is_no_line_of_one_is_said() -> None:
-    images = [Listed(4, (3.0,), "ape/1 2.jpg"), Listed(0, (1.0, 2.5), "é.png")]
+    images = [ListEntry(4, (3.0,), "ape/1 2.jpg"), ListEntry(0, (1.0, 2.5), "é.png")]
     lines = [list_line(image) for image in images]
     assert lines[0] == "4\t3.000000\tape/1 2.jpg\n"
     said: list[str] = []
@@ -422,7 +422,7 @@ def test_a_damaged_image_in_a_record_is_one_line_with_its_place(workers: int, tm
     content[at + 32 : at + 48] = bytes(16)  # the head of the second picture
     path.write_bytes(bytes(content))
     train = datasets.load("recordio", data_dir=tmp_path, validation=False).train
-    feed = MicrobatchFeed(train.inputs, Plan(size=3, batch_size=3), stop_microbatch=1, workers=workers)
+    feed = MicrobatchFeed(train.inputs, TrainSampler(size=3, batch_size=3), stop_microbatch=1, workers=workers)
     with pytest.raises(UserError, match=rf"train\.rec, record at byte {at}: not a readable image"):
         list(feed)
 

@@ -18,7 +18,7 @@ from torch.utils.data import random_split
 
 from pipeline import datasets
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from pipeline.datasets import user_dataset
 from pipeline.errors import UserError
 from pipeline.stage.rng import GENERATOR_LOCK, Draws, generators_of
@@ -139,7 +139,7 @@ def test_loading_and_reading_leave_the_global_generators_alone():
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_loader_processes_read_the_same_samples_though_forked_while_a_stage_holds_the_generators(workers):
-    train, plan = load("Noisy()").train, Plan(size=24, batch_size=8)
+    train, plan = load("Noisy()").train, TrainSampler(size=24, batch_size=8)
     labels = [batch[0].tolist() for _, batch in MicrobatchFeed(train.targets, plan, stop_microbatch=6)]
     feed = MicrobatchFeed(train.inputs, plan, stop_microbatch=6, workers=workers, timeout_s=60)
     with GENERATOR_LOCK:

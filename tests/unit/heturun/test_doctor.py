@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from heturun.doctor.checks import Finding, findings
-from heturun.doctor.host_info import HostFacts
-from heturun.doctor.link_benchmark import Carried, Responder, measure, rounds
-from heturun.doctor.runner import Road, Visited
+from heturun.doctor.host_info import HostInfo
+from heturun.doctor.link_benchmark import LinkSpeed, Responder, measure, rounds
+from heturun.doctor.runner import HostReport, LinkResult
 from heturun.launch.cluster_config import Card, Node
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 
-WELL = HostFacts(
+WELL = HostInfo(
     hostname="w0",
     edition="0.1.0 (sources 3fa29c1b77aa)",
     python="3.11.4",
@@ -39,21 +39,21 @@ WELL = HostFacts(
 )
 
 
-def host(name: str, *, skew_s: float = 0.0, node: dict[str, Any] | None = None, **changes: Any) -> Visited:
+def host(name: str, *, skew_s: float = 0.0, node: dict[str, Any] | None = None, **changes: Any) -> HostReport:
     at = Node(host=name, workers=2, **(node or {}))
-    return Visited(node=at, here=name == "w0", facts=replace(WELL, **changes), skew_s=skew_s, unsure_s=0.001)
+    return HostReport(node=at, here=name == "w0", facts=replace(WELL, **changes), skew_s=skew_s, unsure_s=0.001)
 
 
-def said(*seen: Visited, roads: tuple[Road, ...] = ()) -> list[Finding]:
+def said(*seen: HostReport, roads: tuple[LinkResult, ...] = ()) -> list[Finding]:
     return findings(seen, roads, directory="/home/me")
 
 
-def wrong(*seen: Visited, roads: tuple[Road, ...] = ()) -> list[Finding]:
+def wrong(*seen: HostReport, roads: tuple[LinkResult, ...] = ()) -> list[Finding]:
     return [finding for finding in said(*seen, roads=roads) if finding.remedy]
 
 
 def test_hosts_that_are_well_get_one_line_per_question_and_no_remedy() -> None:
-    found = said(host("w0"), host("w1"), roads=(Road("w0", "w1", Carried(1e-4, 1.25e9)),))
+    found = said(host("w0"), host("w1"), roads=(LinkResult("w0", "w1", LinkSpeed(1e-4, 1.25e9)),))
     assert not any(finding.remedy for finding in found)
     assert len({finding.about for finding in found}) == len(found)
     assert str(found[-1]) == "well   w0 to w1      0.1 ms, 10 Gbit/s"
@@ -101,13 +101,13 @@ def test_what_is_wrong_with_a_host_is_one_line_that_names_it_and_the_remedy(
     ],
 )
 def test_a_host_that_was_not_reached_says_why_in_sshs_own_words(words: str, remedy: str) -> None:
-    lost = Visited(node=Node(host="w1", workers=2, user="alice"), here=False, trouble=f"a greeting\n{words}")
+    lost = HostReport(node=Node(host="w1", workers=2, user="alice"), here=False, trouble=f"a greeting\n{words}")
     (finding,) = wrong(host("w0"), lost)
     assert words in finding.text and remedy in finding.remedy
 
 
 def test_links_that_are_slow_or_closed_have_a_remedy() -> None:
-    slow, closed = Road("w0", "w1", Carried(0.03, 12.5e6)), Road("w1", "w0", None, "Connection refused")
+    slow, closed = LinkResult("w0", "w1", LinkSpeed(0.03, 12.5e6)), LinkResult("w1", "w0", None, "Connection refused")
     found = wrong(host("w0"), host("w1"), roads=(slow, closed))
     assert ["--bandwidth 100Mbit" in found[0].remedy, "firewall" in found[1].remedy] == [True, True]
 

@@ -19,15 +19,15 @@ from torch import Tensor, nn
 
 import train_bert
 from pipeline import datasets
-from pipeline.data.sampler import Plan, ValidationPlan, order_of_text
+from pipeline.data.sampler import TrainSampler, ValidationSampler, sequential_order
 from pipeline.datasets.nlp.language_modeling import (
     IGNORE,
-    PieceInputs,
+    BpttInputs,
+    BpttTargets,
     Pieces,
-    PieceTargets,
-    in_columns,
+    batchify,
+    build_vocabulary,
     numbered,
-    vocabulary_of,
     words,
 )
 from pipeline.errors import UserError
@@ -63,7 +63,7 @@ def test_words_are_small_and_lines_end(tmp_path: Path) -> None:
 
 
 def test_the_vocabulary_is_that_of_the_training_text(tmp_path: Path) -> None:
-    vocabulary = vocabulary_of(["b", "<unk>", "a", "c", "b", "<eos>"])
+    vocabulary = build_vocabulary(["b", "<unk>", "a", "c", "b", "<eos>"])
     assert list(vocabulary) == ["<unk>", "<pad>", "b", "<eos>", "a", "c"]
     assert numbered(["c", "new", "<unk>"], vocabulary).tolist() == [5, 0, 0]
 
@@ -77,36 +77,36 @@ def test_the_vocabulary_is_that_of_the_training_text(tmp_path: Path) -> None:
 )
 def test_every_pipeline_reads_its_columns_on(size: int, batch_size: int, pipelines: int, length: int) -> None:
     """As ChocoSGD: ceil((size / places - 1) / length) steps, worker r has columns r B to (r + 1) B."""
-    columns = in_columns(torch.arange(size), batch_size * pipelines, padding=-7)
+    columns = batchify(torch.arange(size), batch_size * pipelines, padding=-7)
     pieces = Pieces(columns, length)
     for pipeline in range(pipelines):
-        plan = Plan(
-            size=len(pieces), batch_size=batch_size, pipelines=pipelines, pipeline=pipeline, order=order_of_text
+        plan = TrainSampler(
+            size=len(pieces), batch_size=batch_size, pipelines=pipelines, pipeline=pipeline, order=sequential_order
         )
         assert plan.batches_per_epoch == math.ceil((columns.shape[1] - 1) / length)
-        read = [PieceInputs(pieces).together(plan.keys(batch)) for batch in range(plan.batches_per_epoch)]
+        read = [BpttInputs(pieces).together(plan.keys(batch)) for batch in range(plan.batches_per_epoch)]
         own = columns[pipeline * batch_size : (pipeline + 1) * batch_size]
         assert torch.equal(torch.cat([piece for piece, _ in read], 1), own[:, :-1])
         places = list(range(pipeline * batch_size, (pipeline + 1) * batch_size))
         assert all(place.tolist() == places for _, place in read)
-        told = torch.cat([PieceTargets(pieces).together(plan.keys(b))[0] for b in range(plan.batches_per_epoch)], 1)
+        told = torch.cat([BpttTargets(pieces).together(plan.keys(b))[0] for b in range(plan.batches_per_epoch)], 1)
         assert torch.equal(told[:, : own.shape[1] - 1], own[:, 1:]) and (told[:, own.shape[1] - 1 :] == IGNORE).all()
 
 
 def test_in_a_validation_too() -> None:
-    pieces = Pieces(in_columns(torch.arange(42), 6, padding=0), 4, apart=3)
+    pieces = Pieces(batchify(torch.arange(42), 6, padding=0), 4, apart=3)
     for pipeline in range(3):
-        plan = ValidationPlan(size=len(pieces), batch_size=2, pipelines=3, pipeline=pipeline)
-        read = torch.cat([PieceInputs(pieces).together(plan.keys(batch))[0] for batch in range(plan.count)], 1)
+        plan = ValidationSampler(size=len(pieces), batch_size=2, pipelines=3, pipeline=pipeline)
+        read = torch.cat([BpttInputs(pieces).together(plan.keys(batch))[0] for batch in range(plan.count)], 1)
         assert torch.equal(read, pieces.columns[2 * pipeline : 2 * pipeline + 2, :-1])
 
 
 def test_samples_alone_are_those_of_a_batch() -> None:
-    pieces = Pieces(in_columns(torch.arange(14), 2, padding=0), 4)
-    assert [piece.tolist() for piece, _ in map(PieceInputs(pieces).__getitem__, range(4))] == [
+    pieces = Pieces(batchify(torch.arange(14), 2, padding=0), 4)
+    assert [piece.tolist() for piece, _ in map(BpttInputs(pieces).__getitem__, range(4))] == [
         [0, 1, 2, 3], [7, 8, 9, 10], [4, 5], [11, 12]
     ]  # fmt: skip
-    assert PieceTargets(pieces)[2][0].tolist() == [5, 6, IGNORE, IGNORE]
+    assert BpttTargets(pieces)[2][0].tolist() == [5, 6, IGNORE, IGNORE]
 
 
 @pytest.mark.parametrize(
@@ -263,7 +263,7 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
     events = [json.loads(line) for line in Path("metrics.jsonl").read_text().splitlines()]
 
     text = list(words(folder / "wiki.train.tokens"))
-    vocabulary = vocabulary_of(text)
+    vocabulary = build_vocabulary(text)
     plain = Plain(len(vocabulary), 8)
     model = make_model("lstm-2-8", vocab_size=len(vocabulary))
     plain.load_state_dict(full_state(model, list(build_whole(model, 3).links)), strict=True)

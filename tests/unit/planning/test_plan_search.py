@@ -27,7 +27,7 @@ from pipeline.models.profile_file import (
     TiedSize,
     save_profile,
 )
-from pipeline.placement import Offer, load_placement, rcpu, rgpu
+from pipeline.placement import AvailableDevice, load_placement, rcpu, rgpu
 from pipeline.planning.cost_tables import WayTables
 from pipeline.planning.device_types import kinds_of
 from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question, Seats
@@ -202,14 +202,14 @@ def test_a_plan_knows_what_cores_lose_side_by_side_and_takes_no_card_for_them() 
     measured = [DeviceCosts(Conditions("m", 32, "3x32x32", "cpu", "float32"), costs, "w0", None, SharedCores(0.0, 4e5))]
     given = settings_of("train_resnet.py", ["--batch-size", "32"])
 
-    def batch_s(offers: list[Offer]) -> float:
+    def batch_s(offers: list[AvailableDevice]) -> float:
         kinds, devices = kinds_of(offers, measured, batch=32, parts=[FLUSHED.microbatches])
         asked = Question(kinds=kinds, devices=devices, ways=(FLUSHED,), moments=1)
         both = Proposal(FLUSHED, ((0, 1),), (1,), 0.0)
         return 64 / simulated(given, asked, lambda *hosts: LinkPace(0.0, 1e12), both).samples_per_s
 
-    assert batch_s([Offer(rcpu("w0", number)) for number in range(2)]) == pytest.approx(0.03 + 0.01, rel=0.01)
-    assert batch_s([Offer(rgpu("w0", number), "A card", speed=1.0) for number in range(2)]) == pytest.approx(
+    assert batch_s([AvailableDevice(rcpu("w0", number)) for number in range(2)]) == pytest.approx(0.03 + 0.01, rel=0.01)
+    assert batch_s([AvailableDevice(rgpu("w0", number), "A card", speed=1.0) for number in range(2)]) == pytest.approx(
         0.03, rel=0.01
     )
 
@@ -301,7 +301,7 @@ def test_where_a_gpu_was_measured_a_plan_has_gpus_though_the_cluster_file_does_n
         DeviceCosts(Conditions("m", 32, "3x32x32", device, "float32"), costs, host)
         for host, device in (("w0", "NVIDIA H200"), ("w1", "cpu"))
     ]
-    offers = [Offer(rcpu(host, number)) for host in ("w0", "w1") for number in range(2)]
+    offers = [AvailableDevice(rcpu(host, number)) for host in ("w0", "w1") for number in range(2)]
     _, devices = kinds_of(offers, measured, batch=32, parts=[1])
     assert [str(device) for device, _ in devices] == ["w0:gpu0", "w0:gpu1", "w1:cpu0", "w1:cpu1"]
 
@@ -312,8 +312,16 @@ def test_memory_is_what_its_owner_says_or_what_was_measured_and_workers_on_cores
         DeviceCosts(Conditions("m", 32, "3x32x32", device, "float32"), costs, host, memory)
         for host, device, memory in (("w0", "A card", 80), ("w1", "cpu", 64))
     ]
-    offers = [Offer(rgpu("w0", 0), "A card", 16.0), Offer(rgpu("w0", 1), "A card"), Offer(rgpu("w2", 0), "A card")]
-    offers += [Offer(rcpu("w1", 0)), Offer(rcpu("w1", 1)), Offer(rcpu("w3", 0), speed=2.0)]
+    offers = [
+        AvailableDevice(rgpu("w0", 0), "A card", 16.0),
+        AvailableDevice(rgpu("w0", 1), "A card"),
+        AvailableDevice(rgpu("w2", 0), "A card"),
+    ]
+    offers += [
+        AvailableDevice(rcpu("w1", 0)),
+        AvailableDevice(rcpu("w1", 1)),
+        AvailableDevice(rcpu("w3", 0), speed=2.0),
+    ]
     kinds, devices = kinds_of(offers, measured, batch=32, parts=[1])
     assert [kinds[number].memory_bytes for _, number in devices][:5] == [16e9, 80, 80, 32, 32]
 
@@ -321,5 +329,5 @@ def test_memory_is_what_its_owner_says_or_what_was_measured_and_workers_on_cores
 def test_gradients_and_updates_do_not_shrink_with_the_micro_batch() -> None:
     costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 4000 + 800, update_s=0.5),)
     measured = [DeviceCosts(Conditions("m", 32, "3x32x32", "cpu", "float32"), costs, "w0")]
-    (kind,), _ = kinds_of([Offer(rcpu("w0", 0), speed=2.0)], measured, batch=32, parts=[4])
+    (kind,), _ = kinds_of([AvailableDevice(rcpu("w0", 0), speed=2.0)], measured, batch=32, parts=[4])
     assert [(cost.workspace_bytes, cost.update_s) for cost in kind.costs[4]] == [(4000 + 200, 0.25)]

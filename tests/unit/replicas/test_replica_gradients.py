@@ -13,8 +13,8 @@ from pipeline.coordination.groups.events import Form, Ready
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.core.peers import COUNTS
-from pipeline.data.epochs import Position
-from pipeline.data.sampler import Plan, in_rows
+from pipeline.data.epochs import DataPosition
+from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from pipeline.models.criterion import Classification
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
@@ -152,11 +152,11 @@ def test_all_reduce_does_not_depend_on_the_launcher(tmp_path):
 
 
 @pytest.mark.parametrize("team", [1, 2])
-@pytest.mark.parametrize("begun", [Position(), Position(1, 10)])
+@pytest.mark.parametrize("begun", [DataPosition(), DataPosition(1, 10)])
 def test_tickets_in_rows_hold_what_each_pipeline_of_an_all_reduce_reads(team, begun):
     for pipeline in range(4):
-        own = Plan(size=43, batch_size=4, pipelines=4, pipeline=pipeline, microbatches=2, seed=3, begun=begun)
-        rows, teams = in_rows(own, team=team), 4 // team
+        own = TrainSampler(size=43, batch_size=4, pipelines=4, pipeline=pipeline, microbatches=2, seed=3, begun=begun)
+        rows, teams = interleaved_sampler(own, team=team), 4 // team
         assert rows.first_batch == teams * own.first_batch
         for batch in range(own.first_batch, own.first_batch + 7):
             batch_index = batch * teams + pipeline // team

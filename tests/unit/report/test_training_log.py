@@ -11,7 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.data.epochs import Calendar
+from pipeline.data.epochs import StepSchedule
 from pipeline.models.criterion import Classification
 from pipeline.report.training_log import AtWill, InStep, TrainingLog, line_due
 from tests.helpers.tiny_task import tiny_settings
@@ -46,7 +46,7 @@ class Desk:
         self.told_to_others: list[Any] = []
         self.from_others: list[Any] = []
         settings = tiny_settings(folder, metrics=None, batch_size=BATCH, microbatches=None, pipeline="dp", **values)
-        self.calendar = Calendar(batches_per_epoch=10, epochs=2, accumulate=settings.accumulate, validate_every=0)
+        self.calendar = StepSchedule(batches_per_epoch=10, epochs=2, accumulate=settings.accumulate, validate_every=0)
         options: dict[str, Any] = {
             "speaks": lambda: speaks, "rate": lambda update: 0.1,
             "progress": lambda *_: None, "busy_s": lambda: 0.0, "device": "cpu", "run_name": "run",

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load_file
 
-from pipeline.data.epochs import Calendar
+from pipeline.data.epochs import StepSchedule
 from pipeline.errors import UserError
 from pipeline.models.layered import build_whole, load_full_state
 from pipeline.models.mlp import mlp
@@ -185,22 +185,22 @@ def test_settings_of_a_short_run_are_valid(tmp_path: Path) -> None:
 
 
 def test_the_calendar_stops_for_validation_and_checkpoints_only() -> None:
-    every = Calendar(batches_per_epoch=5, epochs=2, accumulate=2, checkpoint_every=2)
+    every = StepSchedule(batches_per_epoch=5, epochs=2, accumulate=2, checkpoint_every=2)
     assert every.updates_per_epoch == 3 and every.total_updates == 6 and every.total_batches == 10
     assert [every.batch_after(n) for n in range(7)] == [0, 2, 4, 5, 7, 9, 10]
     assert [every.updates_after(every.batch_after(n)) for n in range(7)] == list(range(7))
-    assert [every.next_stop(n) for n in (0, 4, 5, 7)] == [4, 5, 7, 10]
-    free = Calendar(batches_per_epoch=5, epochs=4, validate_every=0)
-    assert free.next_stop(0) == 20
-    rare = Calendar(batches_per_epoch=5, epochs=4, validate_every=3, max_updates=17)
-    assert [rare.next_stop(0), rare.next_stop(15)] == [15, 17]
+    assert [every.next_sync_point(n) for n in (0, 4, 5, 7)] == [4, 5, 7, 10]
+    free = StepSchedule(batches_per_epoch=5, epochs=4, validate_every=0)
+    assert free.next_sync_point(0) == 20
+    rare = StepSchedule(batches_per_epoch=5, epochs=4, validate_every=3, max_updates=17)
+    assert [rare.next_sync_point(0), rare.next_sync_point(15)] == [15, 17]
     assert rare.validates(17) and not rare.validates(10)
-    agreeing = Calendar(batches_per_epoch=5, epochs=4, validate_every=0, agrees=True)
-    assert [agreeing.next_stop(n) for n in (0, 5, 15)] == [5, 10, 20]
+    agreeing = StepSchedule(batches_per_epoch=5, epochs=4, validate_every=0, agrees=True)
+    assert [agreeing.next_sync_point(n) for n in (0, 5, 15)] == [5, 10, 20]
 
 
 calendars = st.builds(
-    Calendar,
+    StepSchedule,
     batches_per_epoch=st.integers(1, 12),
     epochs=st.integers(1, 5),
     accumulate=st.integers(1, 5),
@@ -211,11 +211,11 @@ calendars = st.builds(
 
 
 @given(calendars, st.integers(0, 60))
-def test_the_next_stop_is_the_first_update_after_which_something_is_due(calendar: Calendar, updates: int) -> None:
+def test_the_next_stop_is_the_first_update_after_which_something_is_due(calendar: StepSchedule, updates: int) -> None:
     begin = min(updates, calendar.total_updates)
     ends = (calendar.batch_after(update) for update in range(begin + 1, calendar.total_updates + 1))
     due = (end for end in ends if calendar.validates(end) or calendar.checkpoints(end))
-    assert calendar.next_stop(calendar.batch_after(begin)) == next(due, calendar.total_batches)
+    assert calendar.next_sync_point(calendar.batch_after(begin)) == next(due, calendar.total_batches)
 
 
 def test_a_last_batch_of_one_sample_is_left_out_where_batchnorm_could_not_use_it(
