@@ -19,7 +19,7 @@ from pipeline.core.peers import Peer, named
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Communicator, Pieces, RpcConnection
-from pipeline.replicas.p2p.frames import FrameKind, Header, Sent
+from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
 
@@ -114,7 +114,7 @@ class VirtualMesh(Communicator):
         if address is None or self._mailbox.is_gone(peer):
             return
         data = b"".join(payload)
-        self.sent = self.sent.and_then(Sent(len(data), frames.tensor_bytes(payload)))
+        self.sent = self.sent.and_then(SentBytes(len(data), frames.tensor_bytes(payload)))
         self._wires.carry(self.address, address, len(data), lambda: self._arrive(address, header, data))
 
     def _arrive(self, address: str, header: Header, data: bytes) -> None:
@@ -141,7 +141,7 @@ class VirtualMesh(Communicator):
         """Sends a question; the answer that will come, if it does within so long."""
         future: Future[Frame] = self._wires.engine.future()
         data = b"".join(payload)
-        self.sent = self.sent.and_then(Sent(len(data), frames.tensor_bytes(payload)))
+        self.sent = self.sent.and_then(SentBytes(len(data), frames.tensor_bytes(payload)))
         self._asked[future] = address
 
         def ask() -> None:
@@ -186,7 +186,7 @@ class VirtualMesh(Communicator):
         def reply() -> None:
             head, payload = self._reply_to(header, None if header.kind == FrameKind.STATE else _memory(data))
             came = b"".join(payload)
-            self.sent = self.sent.and_then(Sent(len(came), frames.tensor_bytes(payload)))
+            self.sent = self.sent.and_then(SentBytes(len(came), frames.tensor_bytes(payload)))
             self._wires.carry(self.address, asker.address, len(came), lambda: asker.answered(future, (head, came)))
 
         self._wires.engine.spawn(self._machine, reply)
