@@ -59,8 +59,8 @@ def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
         for flag in flags:
             if flag.is_of(task):
                 names = _names(flag, task, data_sets)
-                spelt = [option(name) for name in (flag.field, flag.also) if name]
-                group.add_argument(*spelt, **_argument(flag, names, getattr(defaults, flag.field)))
+                canonical_sync_name = [option(name) for name in (flag.field, flag.also) if name]
+                group.add_argument(*canonical_sync_name, **_argument(flag, names, getattr(defaults, flag.field)))
     return parser
 
 

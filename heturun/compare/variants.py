@@ -17,7 +17,7 @@ from pipeline.core.options.flags import option
 from pipeline.core.options.hetero_presets import NEEDS, PROFILES
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
-from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, SYNCHRONISERS, spelt, sync_option
+from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, SYNCHRONISERS, canonical_sync_name, sync_option
 
 EVEN = "0"  # the --hetero that slows nobody
 ALL = "all"
@@ -86,10 +86,10 @@ def read_contender(text: str) -> Contender:
     if colon:
         return Contender(label.strip(), _words(text, flags))
     name, _, rest = text.partition(":")
-    if spelt(name) not in SYNCHRONISERS:
+    if canonical_sync_name(name) not in SYNCHRONISERS:
         raise UserError(
             f"--run {text}: choose from {', '.join(SYNCHRONISERS)}, or write 'LABEL: --any --flags'"
-            f"{did_you_mean(spelt(name), SYNCHRONISERS)}"
+            f"{did_you_mean(canonical_sync_name(name), SYNCHRONISERS)}"
         )
     words = ["--sync", sync_option(name)]
     for part in re.split(r",(?=[a-z])", rest) if rest else ():  # a comma inside a value stands before a number

@@ -20,9 +20,9 @@ from pipeline.sync.registry import (
     STORES,
     SWITCHES,
     SYNCHRONISERS,
+    canonical_sync_name,
     chosen,
     resolve_local_steps,
-    spelt,
 )
 
 
@@ -94,7 +94,7 @@ def _check_one_way(settings: Any) -> None:
         raise UserError(f"--local-sgd and {option(other)} were both given; give one")
     ways: dict[str, str] = {}  # how it was chosen -> what
     if settings.sync is not None:
-        ways[f"--sync {settings.sync}"] = spelt(settings.sync)
+        ways[f"--sync {settings.sync}"] = canonical_sync_name(settings.sync)
     if switches:
         switched = "adpsgd" if "adpsgd" in switches else switches[0]
         ways[option(switched)] = switched

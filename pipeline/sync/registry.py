@@ -306,7 +306,7 @@ STORE_OPTIONS = ("--kvstore", "--kv-store")
 STORES = ("local", "device", "nccl", "dist")  # MXNet's, by what is in their names
 
 
-def spelt(given: str) -> str:
+def canonical_sync_name(given: str) -> str:
     """A name as the table has it: `local-sgd` is `local_sgd`; FILE.py:NAME stays.
 
     >>> spelt("local-sgd"), spelt("ef_sign_sgd")
@@ -319,12 +319,12 @@ def spelt(given: str) -> str:
 
 
 def sync_option(given: str) -> str:
-    """The value of `--sync` for a name: like `spelt`, but `ef_sign_sgd` stays, since it also sets the momentum order.
+    """The value of `--sync` for a name: like `canonical_sync_name`, but `ef_sign_sgd` stays, since it also sets the momentum order.
 
     >>> sync_option("local-sgd"), sync_option("ef-sign-sgd")
     ('local_sgd', 'ef_sign_sgd')
     """
-    return EF_SIGN_SGD if given.replace("-", "_") == EF_SIGN_SGD else spelt(given)
+    return EF_SIGN_SGD if given.replace("-", "_") == EF_SIGN_SGD else canonical_sync_name(given)
 
 
 def sync_choices(task: str) -> tuple[str, ...]:
@@ -362,7 +362,7 @@ def chosen(given: Given) -> str:
     """What all options that have a say come to; of two switches the reference's `--preduce --adpsgd` is AD-PSGD."""
     sync, kvstore, schedule = given("sync"), given("kvstore"), given("pipeline")
     if sync:
-        return spelt(str(sync))
+        return canonical_sync_name(str(sync))
     switches = [name for name in SWITCHES if given(name)]
     if switches:
         return "adpsgd" if "adpsgd" in switches else switches[0]

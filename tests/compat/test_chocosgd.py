@@ -175,9 +175,9 @@ def test_no_flag_is_silently_ignored(flag: str) -> None:
     """It makes another job, or something is said of it, or it is refused by its name."""
     value, rest = EXAMPLES[flag]
     before = job(rest)
-    for spelt in (flag, flag.replace("_", "-")):
+    for canonical_sync_name in (flag, flag.replace("_", "-")):
         try:
-            assert job(f"{rest} --{spelt} {value}") != before
+            assert job(f"{rest} --{canonical_sync_name} {value}") != before
         except UserError as error:
             assert str(error).startswith(f"--{flag} {parse([f'--{flag}', value])[flag]}: "), error
             assert ";" in str(error), "it tells what to do"

@@ -17,7 +17,7 @@ from pipeline.core.registry import did_you_mean
 from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS as OURS
-from pipeline.sync.registry import ALLREDUCE, ALSO, EF_SIGN_SGD, LOCAL, SYNCHRONISERS, spelt, sync_option
+from pipeline.sync.registry import ALLREDUCE, ALSO, EF_SIGN_SGD, LOCAL, SYNCHRONISERS, canonical_sync_name, sync_option
 
 COMPRESSORS: Mapping[str, str] = {
     "sign": "sign",
@@ -52,7 +52,7 @@ def synchroniser_of(asked: Asked) -> str:
         raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
     if optimizer in ("sgd", ADAM):
         return "d_psgd" if not complete else ALLREDUCE if steps == 1 else "local_sgd"
-    name = "signum" if optimizer == "sign_sgd" and asked["majority_vote"] else spelt(optimizer)
+    name = "signum" if optimizer == "sign_sgd" and asked["majority_vote"] else canonical_sync_name(optimizer)
     known = (*ALSO, *(each for each, sync in SYNCHRONISERS.items() if not sync.servers and each not in ALSO.values()))
     known = (*known, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
