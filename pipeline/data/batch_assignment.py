@@ -36,7 +36,7 @@ class StaticBatchIndices:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Work:
+class BatchAssignment:
     """The batches from `first` on, until there are no more tickets; iterating gives their micro-batches, ever again.
 
     Args:

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.retry import Patience
-from pipeline.data.batch_assignment import Work
+from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.batch_dispatch import BatchDispatcher, DispatchedSampler
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
@@ -205,12 +205,12 @@ class ElasticReplicas:
 
     # --- a segment
 
-    def work(self) -> Work:
+    def work(self) -> BatchAssignment:
         segment, book, plan = self.segment, self._book, self._plan
         self._assembly.begin_segment(segment)
         self._assembly.client.begin(segment, *self._segments.batch_indices(segment))
         book.begin(segment, self.k)
-        return Work(
+        return BatchAssignment(
             segments=self._segments,
             plan=plan,
             batch_indices=book,
@@ -220,7 +220,7 @@ class ElasticReplicas:
             end=None,
         )
 
-    def updated(self, work: Work, microbatch: int) -> None:
+    def updated(self, work: BatchAssignment, microbatch: int) -> None:
         k = microbatch // self._plan.microbatches
         batch_index = self._ticket = work.batch_index(k)
         if self._assembly.stage == 0:

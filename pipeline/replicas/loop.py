@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from pipeline.data.batch_assignment import Work
+from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.stage.executor import Reducer, WeightMixer
 
 
@@ -74,10 +74,10 @@ class Replicas(Protocol):
     def coming_back(self) -> AbstractContextManager[None]:
         """What is done inside ends early when this pipeline is declared lost; then it has joined again."""
 
-    def work(self) -> Work:
+    def work(self) -> BatchAssignment:
         """What this pipeline does in the segment."""
 
-    def updated(self, work: Work, microbatch: int) -> None:
+    def updated(self, work: BatchAssignment, microbatch: int) -> None:
         """An update was made, which ends with this micro-batch."""
 
     def agree(self) -> None:
@@ -122,7 +122,7 @@ class Replicas(Protocol):
 class Trainee(Protocol):
     """Who does the work."""
 
-    def execute(self, work: Work) -> None:
+    def execute(self, work: BatchAssignment) -> None:
         """Carries it out; returns when the pipe is empty."""
 
     def stop(self, segment: int) -> None:

@@ -12,7 +12,7 @@ from dataclasses import replace
 import torch
 import torch.distributed as dist
 
-from pipeline.data.batch_assignment import StaticBatchIndices, Work
+from pipeline.data.batch_assignment import BatchAssignment, StaticBatchIndices
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
 from pipeline.replicas.collectives import FixedCollectives
@@ -44,7 +44,7 @@ class FixedReplicas:
         self._collectives, self._stage = collectives, stage
         self._pipelines = collectives.world.num_pipelines
         start, end = segments.calendar.start, segments.calendar.total_batches
-        self._work = Work(
+        self._work = BatchAssignment(
             segments=segments,
             plan=plan,
             batch_indices=StaticBatchIndices(start),
@@ -75,11 +75,11 @@ class FixedReplicas:
     def coming_back(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def work(self) -> Work:
+    def work(self) -> BatchAssignment:
         first, stop = self._work.segments.batch_indices(self.segment)
         return replace(self._work, first=first, batch_indices=StaticBatchIndices(stop))
 
-    def updated(self, work: Work, microbatch: int) -> None:
+    def updated(self, work: BatchAssignment, microbatch: int) -> None:
         return None
 
     @torch.no_grad()

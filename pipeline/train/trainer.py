@@ -22,7 +22,7 @@ import torch
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.actions import Handlers
 from pipeline.core.trace import Recorder, shift
-from pipeline.data.batch_assignment import Work
+from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.epochs import DataPosition
 from pipeline.data.loader import InputSupply, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
 from pipeline.data.sampler import ValidationSampler
@@ -128,7 +128,7 @@ class Trainer:
         self.states = States([*self._stateful(), *self.rate.stateful, *companions.stateful])
         self.progress = LiveProgress(self.world.control)
         self.log = self._make_log() if self.is_last else None
-        self.work: Work  # of the segment under way
+        self.work: BatchAssignment  # of the segment under way
         self.stage.name_of = lambda microbatch: self.work.name(microbatch)
         self._read: MicrobatchSampler | None = None  # what the supplies read
         self._counted = 0  # batches whose samples are counted
@@ -263,7 +263,7 @@ class Trainer:
             raise
         self.replicas.end()
 
-    def execute(self, work: Work) -> None:
+    def execute(self, work: BatchAssignment) -> None:
         """Trains on these micro-batches; returns when the pipe is empty and everything has left."""
         started = self._began = perf_counter()
         self.work, self._counted = work, work.first
@@ -290,7 +290,7 @@ class Trainer:
             batch_index = work.batch_index(k)
             self.log.updated(self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums())
 
-    def _supply_data(self, work: Work) -> None:
+    def _supply_data(self, work: BatchAssignment) -> None:
         self._read = work.samples
         if self.position == 0:
             feed = self._feed(self.task.train.inputs, work.samples, work.begin, work.end, self._workers())

@@ -14,7 +14,7 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.messages import Hello
 from pipeline.core.actions import Handlers, Op
 from pipeline.core.peers import server
-from pipeline.data.batch_assignment import Work
+from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.batch_dispatch import BatchDispatcher
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
@@ -306,7 +306,7 @@ class VirtualWorker:
 
     # --- its work
 
-    def execute(self, work: Work) -> None:
+    def execute(self, work: BatchAssignment) -> None:
         self.position = f"in segment {self.replicas.segment}"
         self.work, self.counted = work, work.first
         self.executor.run(self._program(self.shape.for_segment(work.first, mixed=self.mixer.step), work))

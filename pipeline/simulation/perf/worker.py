@@ -23,7 +23,7 @@ from torch import Tensor
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.peers import Peer
 from pipeline.core.stateless_rng import shuffled
-from pipeline.data.batch_assignment import Work
+from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.hetero.slowdowns import SLOWED
 from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.placement import Place
@@ -270,7 +270,7 @@ class TimedWorker(VirtualWorker):
             programs[key] = SharedProgram(partial(super()._program, shape), first)
         return programs[key].play(feed, ahead=look_ahead_for(self.job.stages))
 
-    def execute(self, work: Work) -> None:
+    def execute(self, work: BatchAssignment) -> None:
         self.began = self.began or self._engine.now
         self.run.begin()
         super().execute(work)
