@@ -14,7 +14,7 @@ from pipeline.cluster.world import World
 from pipeline.core.peers import server
 from pipeline.placement import cpu, grid
 from pipeline.replicas.p2p.tcp import TcpCommunicator
-from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
 from pipeline.report import summary
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
@@ -51,7 +51,7 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
     layout = grid(stages, pipelines, cpu)
     size = stages * pipelines
     keeper = TcpCommunicator(server(0), KEY, timeout_s=WAIT_S)
-    serve(keeper, Store())
+    serve(keeper, ShardStore())
     me = Identity(
         launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",
         placement=layout, threads=True, servers=((SERVER, "localhost"),),

@@ -22,7 +22,7 @@ from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.core.peers import server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
-from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
 from pipeline.report.event_log import Diary
 
 TIMEOUT_S = 300.0
@@ -46,7 +46,7 @@ def main() -> None:
         address=options.address,
         timeout_s=timeout_s,
     )
-    store, diary = Store(), Diary.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
+    store, diary = ShardStore(), Diary.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
     serve(mesh, store)
     ended = threading.Event()
     _end_on_signals(mesh, ended)

@@ -35,7 +35,7 @@ from pipeline.sync.parameter_server.client import SliceHeading
 MEANS = 2  # that are remembered: who is slow may ask for the one before the newest
 
 
-class Made(NamedTuple):
+class LedgerEntry(NamedTuple):
     """The changes that a pipeline has made in one of its lives: the number of the last, and how many there were."""
 
     last: int = 0
@@ -59,7 +59,7 @@ class Shard:
         given = rules.get("compressor")
         self._coder = None if given is None else make_compressor(given, SimpleNamespace())
         self._rule = ShardOptimizer(rules, self.x, state, start=start) if "optimizer" in rules else None
-        self.made: dict[tuple[Peer, int], Made] = {}
+        self.made: dict[tuple[Peer, int], LedgerEntry] = {}
         self._slows = rules.get("async") == "staleness-lr"  # updates that come with their rates in them
         self._added, self._seen = 0, dict[Peer, int]()  # in all, and when each pipeline was last given w
         self._lives: dict[Peer, int] = {}
@@ -75,10 +75,10 @@ class Shard:
 
     def is_new(self, peer: Peer, heading: SliceHeading) -> bool:
         """Whether this change was not made yet; notes it."""
-        made = self.made.get((peer, heading.life), Made())
+        made = self.made.get((peer, heading.life), LedgerEntry())
         if heading.number <= made.last:
             return False
-        self.made[peer, heading.life] = Made(heading.number, made.changes + 1)
+        self.made[peer, heading.life] = LedgerEntry(heading.number, made.changes + 1)
         return True
 
     def hear(self, lives: Tensor) -> None:
@@ -109,7 +109,7 @@ class Shard:
 
     def become(self, ledger: Tensor, lives: Tensor) -> None:
         """Takes over what pipelines have done and had, which all have these weights."""
-        self.made = {(pipeline, life): Made(last, changes) for pipeline, life, last, changes in ledger.tolist()}
+        self.made = {(pipeline, life): LedgerEntry(last, changes) for pipeline, life, last, changes in ledger.tolist()}
         self.hear(lives)
         for pipeline in self._lives:
             self.give(pipeline)
@@ -162,7 +162,7 @@ class Shard:
 
     def note(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
         """How far this pipeline is, for those who check it."""
-        if heading.number >= self.made.get((peer, heading.life), Made()).last:  # else it was long on its way
+        if heading.number >= self.made.get((peer, heading.life), LedgerEntry()).last:  # else it was long on its way
             segment, wave = numbers.tolist()
             self._waves[peer] = (heading.life, segment, wave)
         return ()
@@ -195,17 +195,17 @@ STREAMS: Mapping[str, Callable[..., Payload]] = {
 }
 
 
-class Store:
+class ShardStore:
     """All shelves of a server; called by many threads.
 
     Attributes:
-        shelves: (stage, first number of the slice) -> shelf.
+        shards: (stage, first number of the slice) -> shelf.
     """
 
     streams = (*STREAMS, "fill")
 
     def __init__(self) -> None:
-        self.shelves: dict[tuple[int, int], Shard] = {}
+        self.shards: dict[tuple[int, int], Shard] = {}
         self._lock = threading.Lock()
 
     def answer(self, stream: str, peer: Peer, payload: Payload) -> Payload | None:
@@ -221,9 +221,9 @@ class Store:
             return self._fill(place, peer, heading, *payload[1:])
         if stream == "start":
             with self._lock:
-                if place not in self.shelves:
-                    self.shelves[place] = Shard(*payload[1:], start=heading.start)
-        shelf = self.shelves.get(place)
+                if place not in self.shards:
+                    self.shards[place] = Shard(*payload[1:], start=heading.start)
+        shelf = self.shards.get(place)
         if shelf is None:
             raise LookupError(f"the weights of stage {heading.stage} are not here (any more)")
         with shelf.lock:
@@ -236,7 +236,7 @@ class Store:
         """Who has made how many changes where: (stage, first number of the slice, pipeline, life, changes)."""
         return [
             (*place, *whose, made.changes)
-            for place, shelf in sorted(self.shelves.items())
+            for place, shelf in sorted(self.shards.items())
             for whose, made in sorted(shelf.made.items())
         ]
 
@@ -247,16 +247,16 @@ class Store:
         filled = Shard(*told, start=heading.start)
         filled.become(ledger, lives)
         with self._lock:
-            before = self.shelves.get(place)
+            before = self.shards.get(place)
             if before is not None:
                 with before.lock:
                     if before.is_outdated(peer, heading.life):
                         return None
-            self.shelves[place] = filled
+            self.shards[place] = filled
         return ()
 
 
-def serve(mesh: Communicator, store: Store) -> None:
+def serve(mesh: Communicator, store: ShardStore) -> None:
     """Lets the store answer whoever asks over the mesh."""
     for stream in store.streams:
         mesh.serve(stream, partial(store.answer, stream))

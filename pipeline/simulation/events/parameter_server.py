@@ -7,7 +7,7 @@ from math import inf
 from typing import Literal
 
 from pipeline.core.peers import Peer, server
-from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
 from pipeline.simulation.events.engine import Machine
 from pipeline.simulation.events.p2p import VirtualMesh, Wires
 
@@ -26,15 +26,15 @@ class VirtualServers:
 
     def __init__(self, wires: Wires, count: int, *, timeout_s: float) -> None:
         self._wires, self._timeout_s = wires, timeout_s
-        self.alive: dict[str, Store] = {}  # by address
-        self.stores = [Store() for _ in range(count)]
+        self.alive: dict[str, ShardStore] = {}  # by address
+        self.stores = [ShardStore() for _ in range(count)]
         self._machines = [Machine("") for _ in range(count)]
         self.addresses: dict[Peer, str] = {}
         for number in range(count):
             self._start(number, 0)
 
     def _start(self, number: int, incarnation: int) -> None:
-        store, machine = Store(), Machine(machine_of(number, incarnation))
+        store, machine = ShardStore(), Machine(machine_of(number, incarnation))
         mesh = VirtualMesh(self._wires, machine, server(number), machine.name, timeout_s=self._timeout_s)
         serve(mesh, store)
         self.stores[number], self._machines[number], self.addresses[server(number)] = store, machine, mesh.address

@@ -28,7 +28,7 @@ from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.topology import read_topology
 from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.elastic import ElasticReplicas
-from pipeline.replicas.parameter_server.shard_store import Made
+from pipeline.replicas.parameter_server.shard_store import LedgerEntry
 from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
 from pipeline.simulation.events.tracing import record_job
 from pipeline.simulation.events.worker import VirtualWorker
@@ -278,10 +278,10 @@ def _unlike_its_servers(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
         for number in ring.keepers(each.server):
             store = run.servers.alive.get(worker.assembly.keepers[server(number)])
             if store is not None:  # else it was killed when nobody asked any more
-                ledger, life = store.shelves[worker.place.stage, each.start].made, worker.client.generation
-                made = {ledger.get((whose, life), Made()).changes}
+                ledger, life = store.shards[worker.place.stage, each.start].made, worker.client.generation
+                made = {ledger.get((whose, life), LedgerEntry()).changes}
                 if (whose, life) not in ledger:  # it may have been lost when it had done everything
-                    made.add(ledger.get((whose, life - 1), Made()).changes)
+                    made.add(ledger.get((whose, life - 1), LedgerEntry()).changes)
                 if changes not in made:
                     yield f"server {number} made {max(made)} changes for {worker.machine.name}, not {changes}"
 

@@ -22,7 +22,7 @@ from pipeline.replicas.comm_overlap import Arriving, EarlyGradients
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer, ReceivingMixer
 from pipeline.replicas.p2p.tcp import TcpCommunicator
-from pipeline.replicas.parameter_server.shard_store import Store, serve
+from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
 from pipeline.replicas.reducer import DialogueReducer
 from pipeline.replicas.sync_driver import Contacts, MixStats
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -198,7 +198,7 @@ class Alone:
     clock = pushed = nobody
 
 
-class Reluctant(Store):
+class Reluctant(ShardStore):
     """A server that gives two slices of what it is asked for, and the rest when a model's first block has been run."""
 
     def __init__(self, stage: Stage, stream: str) -> None:
@@ -219,7 +219,7 @@ class Reluctant(Store):
 
 
 @contextmanager
-def contacts_to(store: Store) -> Iterator[tuple[Contacts, OwnThread]]:
+def contacts_to(store: ShardStore) -> Iterator[tuple[Contacts, OwnThread]]:
     """Those of a replica without others, and a thread beside it."""
     with meshes(1) as (mesh,):
         there, beside = (
@@ -266,7 +266,7 @@ def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> N
     states = []
     for kind in (ReceivingMixer, Mixer):
         stage = stage_of(GradientStash)
-        store = Reluctant(stage, "step") if kind is ReceivingMixer else Store()
+        store = Reluctant(stage, "step") if kind is ReceivingMixer else ShardStore()
         with contacts_to(store) as (contacts, beside):
             vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
             background = beside if kind is ReceivingMixer else AtOnce()
@@ -285,7 +285,7 @@ def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> N
     assert all(not torch.equal(states[0][name], begun) for name, begun in stage_of().model_state().items())
 
 
-class Counting(Store):
+class Counting(ShardStore):
     """A server that counts the slices with which it has made updates."""
 
     steps = 0

@@ -14,7 +14,7 @@ from pipeline.cli import parse_resnet
 from pipeline.core.peers import SERVERS, Group
 from pipeline.core.server_ring import ServerRing
 from pipeline.replicas.parameter_server import sharding
-from pipeline.replicas.parameter_server.shard_store import Store
+from pipeline.replicas.parameter_server.shard_store import ShardStore
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.state import state_keys
@@ -48,7 +48,7 @@ class Kept:
     """
 
     def __init__(self, servers: int = 1, *, pipelines: int = 1, again: bool = False, copies: int = 1) -> None:
-        self.stores = [Store() for _ in range(servers)]
+        self.stores = [ShardStore() for _ in range(servers)]
         self.ring = ServerRing(servers, copies)
         self.live, self.again = tuple(range(pipelines)), again
         self.lives = dict.fromkeys(self.live, 0)
@@ -333,7 +333,7 @@ def test_what_comes_twice_counts_once_and_a_lost_pipeline_does_not_count() -> No
     other = ParameterServerClient()
     kept.talk(other.read(x), 1)  # which tells the servers of the loss
     kept.lives[0] = 0
-    made = dict(kept.stores[0].shelves[0, 0].made)
+    made = dict(kept.stores[0].shards[0, 0].made)
     questions: list[Any] = []
 
     def late() -> CommGenerator[None]:
@@ -343,7 +343,7 @@ def test_what_comes_twice_counts_once_and_a_lost_pipeline_does_not_count() -> No
     while not isinstance(request := talk.send(answer), AskServers):
         answer = ReplicaContext(0, 0, (0, 1), shares=(0.5, 0.5), generations={0: 0})
     questions = [kept.stores[p - SERVERS].answer(request.stream, 0, q) for p, q in request.questions]
-    assert set(map(type, questions)) == {type(None)} and kept.stores[0].shelves[0, 0].made == made
+    assert set(map(type, questions)) == {type(None)} and kept.stores[0].shards[0, 0].made == made
 
 
 def test_a_server_that_was_started_again_says_that_it_has_nothing() -> None:

@@ -15,7 +15,7 @@ from pipeline.core.server_ring import ServerRing, check_server_replicas
 from pipeline.errors import UserError
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.recovery import fill
-from pipeline.replicas.parameter_server.shard_store import Store
+from pipeline.replicas.parameter_server.shard_store import ShardStore
 from pipeline.sync.comm_ops import AskServers, Payload, ReplicaContext
 from pipeline.sync.parameter_server.client import ParameterServerClient, Slice, fan_out
 from tests.unit.replicas.test_parameter_server import COUNT, RULES, Kept, Paused, sync_of, trained, weights
@@ -67,7 +67,7 @@ def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
         (peer, question), *_ = questions
         return [kept.stores[peer - (RETURNING if peer >= RETURNING else SERVERS)].answer(stream, 0, question)]
 
-    kept.stores[number] = Store()
+    kept.stores[number] = ShardStore()
     standing = ReplicaContext(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
     contacts: Any = SimpleNamespace(wires=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
     assert fill(number, slices, contacts)
