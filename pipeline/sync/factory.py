@@ -12,7 +12,7 @@ from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.gradient.ef_sgd import EfSgd
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
-from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer, OuterRule, SlowMo
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser, OuterRule, SlowMo
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_async import SQUARES, DistAsync
@@ -151,7 +151,7 @@ def local_sgd(settings: SyncSettings) -> Synchroniser:
         host_steps=settings.host_steps,
     )
     rule = OUTER_RULES[settings.outer](settings.outer_momentum, settings.outer_learning_rate)
-    return LocalSgd(plan, None if rule is None else Outer(rule))
+    return LocalSgd(plan, None if rule is None else OuterOptimiser(rule))
 
 
 def ef_sgd(settings: SyncSettings) -> Synchroniser:

@@ -50,7 +50,7 @@ from pipeline.sync.gradient.signum import Signum
 from pipeline.sync.hierarchical import make_hierarchical
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
-from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_sync import DistSync
@@ -67,7 +67,7 @@ SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
     "adpsgd, matched": MatchedAdPsgd,
     "local-sgd": lambda: LocalSgd(LocalSteps(local_steps=3)),
     "local-sgd by hosts": lambda: LocalSgd(LocalSteps(local_steps=4, host_steps=2, initial_steps=3)),
-    "diloco": lambda: LocalSgd(LocalSteps(local_steps=2), Outer(DiLoCo())),
+    "diloco": lambda: LocalSgd(LocalSteps(local_steps=2), OuterOptimiser(DiLoCo())),
     "hetpipe": lambda: HetPipe(ParameterServerClient(), checks=True),
     "hetpipe, D = 0": lambda: HetPipe(ParameterServerClient(), staleness=0),
     "hetpipe, D = 4, overlapped": lambda: HetPipe(ParameterServerClient(), staleness=4, length=3, timing="background"),

@@ -22,7 +22,7 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, broadcast, unless_broken
-from pipeline.sync.model_averaging.outer_optimizers import Outer
+from pipeline.sync.model_averaging.outer_optimizers import OuterOptimiser
 from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 from pipeline.sync.registry import resolve_local_steps
 
@@ -69,7 +69,7 @@ class LocalSgd(BaseSynchroniser):
     partners: Partners = "all"
     even: bool = True
 
-    def __init__(self, plan: LocalSteps, outer: Outer | None = None) -> None:
+    def __init__(self, plan: LocalSteps, outer: OuterOptimiser | None = None) -> None:
         self._plan, self._outer = plan, outer
         self.every = plan.every
 

@@ -68,7 +68,7 @@ class DiLoCo:
         return anchor - self.outer_learning_rate * (delta + self.momentum * b), b
 
 
-class Outer:
+class OuterOptimiser:
     """Anchor and momentum of one stage, moved by `rule` at every mean; the first mean without an anchor becomes it."""
 
     def __init__(self, rule: OuterRule) -> None:

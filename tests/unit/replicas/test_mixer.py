@@ -31,7 +31,7 @@ from pipeline.sync import Synchroniser
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
-from pipeline.sync.model_averaging.outer_optimizers import Outer, SlowMo
+from pipeline.sync.model_averaging.outer_optimizers import OuterOptimiser, SlowMo
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.timing import Timing
 from pipeline.train.lr.schedules import cosine, warm_up
@@ -329,7 +329,7 @@ def test_slowmo_after_every_step_equals_its_recurrence() -> None:
     mixers = []
     for number, stage in enumerate(stages):
         vector = StageVector(stage)
-        sync = LocalSgd(LocalSteps(local_steps=1), Outer(SlowMo(alpha=alpha, beta=beta)))
+        sync = LocalSgd(LocalSteps(local_steps=1), OuterOptimiser(SlowMo(alpha=alpha, beta=beta)))
         sync.begin(vector.read())
         mixers.append(mixer_of(vector, sync, contacts(room, number)))
     together(*(lambda n=n: train(job, stages[n], mixers[n], lambda m: 2 * m + n) for n in range(2)))  # type: ignore[misc]

@@ -18,7 +18,7 @@ from pipeline.sync.comm_ops import Average, average, broadcast, unless_broken
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd, passive_neighbours
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
-from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer, OuterRule, SlowMo
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser, OuterRule, SlowMo
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from tests.helpers.sync_harness import Grouping, Replicas, everyone, pairs, ragged
 
@@ -63,7 +63,7 @@ def go_on(replicas: Replicas, syncs: Sequence[Synchroniser], step: int, rate: fl
 
 
 def local_sgd(count: int, rule: OuterRule | None = None, **calendar: int | bool | None) -> list[LocalSgd]:
-    return [LocalSgd(LocalSteps(**calendar), Outer(rule) if rule else None) for _ in range(count)]  # type: ignore[arg-type]
+    return [LocalSgd(LocalSteps(**calendar), OuterOptimiser(rule) if rule else None) for _ in range(count)]  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("groups", [everyone, pairs, ragged])
@@ -173,7 +173,7 @@ def test_an_outer_optimiser_without_momentum_and_with_rate_one_is_local_sgd(rule
 def test_diloco_is_torch_sgd_with_nesterov_on_the_averaged_step() -> None:
     x = torch.nn.Parameter(models(1)[0])
     sgd = torch.optim.SGD([x], lr=0.7, momentum=0.9, nesterov=True)
-    outer = Outer(DiLoCo(momentum=0.9, outer_learning_rate=0.7))
+    outer = OuterOptimiser(DiLoCo(momentum=0.9, outer_learning_rate=0.7))
     outer.begin(x.detach())
     for mean in models(5, seed=1):
         x.grad = x.detach() - mean
@@ -182,14 +182,14 @@ def test_diloco_is_torch_sgd_with_nesterov_on_the_averaged_step() -> None:
 
 
 def test_slow_momentum_follows_the_learning_rate_of_the_local_steps() -> None:
-    outer = Outer(SlowMo(beta=0.5, alpha=2.0))
+    outer = OuterOptimiser(SlowMo(beta=0.5, alpha=2.0))
     outer.begin(torch.tensor([8.0]))
     assert outer.step(torch.tensor([7.0]), 0.5) == 8 - 2 * 0.5 * (u := (8 - 7) / 0.5)
     assert outer.step(torch.tensor([5.0]), 0.25) == 6 - 2 * 0.25 * (0.5 * u + (6 - 5) / 0.25)
 
 
 def test_a_learning_rate_of_zero_moves_nothing() -> None:
-    outer = Outer(SlowMo())
+    outer = OuterOptimiser(SlowMo())
     outer.begin(torch.ones(2))
     assert torch.equal(outer.step(torch.ones(2), 0.0), torch.ones(2))
 
@@ -209,7 +209,7 @@ def test_replicas_with_an_outer_optimiser_agree_and_learn(rule: OuterRule) -> No
 def test_a_joiner_with_the_state_of_another_replica_goes_on_as_that_one(rule: OuterRule) -> None:
     syncs = local_sgd(3, rule, local_steps=2)
     replicas = train(syncs, 6, begin=True)
-    joiner = LocalSgd(LocalSteps(local_steps=2), Outer(rule))
+    joiner = LocalSgd(LocalSteps(local_steps=2), OuterOptimiser(rule))
     joiner.load_state({name: tensor.clone() for name, tensor in syncs[0].state().items()})
     syncs[2] = joiner
     replicas.models[2] = replicas.models[0]
@@ -219,7 +219,7 @@ def test_a_joiner_with_the_state_of_another_replica_goes_on_as_that_one(rule: Ou
 
 
 def test_an_outer_optimiser_leaves_statistics_alone() -> None:
-    outer = Outer(DiLoCo(momentum=0.9, outer_learning_rate=0.5))
+    outer = OuterOptimiser(DiLoCo(momentum=0.9, outer_learning_rate=0.5))
     outer.begin(torch.tensor([4.0, 9.0]), weights=1)
     x = outer.step(torch.tensor([2.0, 7.0]), LEARNING_RATE)
     assert x[1] == 7 and x[0] != 2
@@ -227,7 +227,7 @@ def test_an_outer_optimiser_leaves_statistics_alone() -> None:
 
 
 def test_an_outer_optimiser_that_has_not_begun_has_nothing_to_give() -> None:
-    ours, theirs = Outer(SlowMo()), Outer(SlowMo())
+    ours, theirs = OuterOptimiser(SlowMo()), OuterOptimiser(SlowMo())
     theirs.begin(torch.ones(2))
     theirs.load_state(ours.state())
     assert not theirs.state()

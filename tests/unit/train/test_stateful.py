@@ -17,7 +17,7 @@ from pipeline.stage.optim.state import allocate_state, reset
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync import Synchroniser
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
-from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, Outer, OuterRule, SlowMo
+from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser, OuterRule, SlowMo
 from pipeline.train.stateful import (
     LossScaleState,
     OptimizerState,
@@ -132,7 +132,7 @@ def test_a_parameter_of_shape_nothing_has_a_momentum_and_a_step_count() -> None:
 
 def mixing(stage: Stage, rule: OuterRule) -> tuple[Synchroniser, list[Stateful]]:
     vector = StageVector(stage)
-    sync = LocalSgd(LocalSteps(local_steps=2), Outer(rule))
+    sync = LocalSgd(LocalSteps(local_steps=2), OuterOptimiser(rule))
     return sync, [SynchroniserState(sync, vector)]
 
 
