@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from bench.simulate import HETURUN, carry_out, training  # noqa: E402
-from heturun.compare.metrics import Curve, figures_of  # noqa: E402
+from heturun.compare.metrics import Curve, extract_metrics  # noqa: E402
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts, why_not  # noqa: E402
 
 CLUSTER = "nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]"
@@ -80,7 +80,7 @@ def run(way: str, net: TwoHosts, steps: int) -> Found:
         words = [*TRAINING.split(), "--placement", f"{folder / 'layout.py'}:one_each", "--max-steps", str(steps)]
         carry_out(net.command(NAMES[0], [*heturun, *training([*words, *way.split()])]), folder, limit_s=LIMIT_S)
         events = [json.loads(line) for line in (folder / "metrics.jsonl").read_text(encoding="utf-8").splitlines()]
-    figures = figures_of(events=events, warmup=2)
+    figures = extract_metrics(events=events, warmup=2)
     return Found(way or "all-reduce", smoothed(figures.curve), figures.step_s or 0.0)
 
 

@@ -24,7 +24,7 @@ from torchvision import transforms
 from torchvision.datasets import CIFAR10, ImageFolder, VisionDataset
 
 from pipeline import get_distributed_optimizer
-from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.cpu_limits import threads_per_worker
 
 NORMALISE = transforms.Normalize((0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
 BATCHES = "cifar-10-batches-py"  # torchvision's folder
@@ -102,7 +102,7 @@ def work(rank: int, args: argparse.Namespace) -> None:
     if on_gpu:
         torch.cuda.set_device(device)
     else:
-        torch.set_num_threads(own_share(args.nprocs))
+        torch.set_num_threads(threads_per_worker(args.nprocs))
     dist.init_process_group(args.dist_backend, init_method=args.dist_url, rank=rank, world_size=args.nprocs)
     torch.manual_seed(args.seed)
 

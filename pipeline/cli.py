@@ -15,7 +15,7 @@ from itertools import groupby
 from types import MappingProxyType
 from typing import Any, NoReturn
 
-from pipeline.cluster.exit_handler import USER_STATUS, tell_mistake
+from pipeline.cluster.exit_handler import USER_STATUS, report_user_error
 from pipeline.core.log import set_log_level
 from pipeline.core.options.argparser import Parser
 from pipeline.core.options.flags import NAMES, Convert, Flag, option
@@ -111,7 +111,7 @@ class OneLineParser(Parser):
 
     def error(self, message: str) -> NoReturn:
         line = self.complaint(message)
-        self.exit(USER_STATUS, "" if tell_mistake(line) else f"{line}\n")
+        self.exit(USER_STATUS, "" if report_user_error(line) else f"{line}\n")
 
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
         if gc.get_threshold() == _STARTING:

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from heturun.launch.hosts import LOCAL, is_here, num_gpus
-from pipeline.cluster.cpu_limits import own_cores
+from pipeline.cluster.cpu_limits import available_cores
 from pipeline.compat.chocosgd import hostfile, log_format
 from pipeline.compat.chocosgd.architectures import dataset_of, is_text
 from pipeline.compat.chocosgd.flags import parse
@@ -56,7 +56,9 @@ def main(argv: Sequence[str]) -> int:
         far = any(host != LOCAL for host in hosts)
         started = str(int(datetime.now().timestamp()))
         splits = load(asked, data)
-        job = translate(asked, samples=splits.train.size, started=started, cores=len(own_cores()), gpus=gpus, far=far)
+        job = translate(
+            asked, samples=splits.train.size, started=started, cores=len(available_cores()), gpus=gpus, far=far
+        )
         command = command_of(asked, job, hosts, gpus=gpus, data=data)
     except (UserError, OSError) as error:
         print(f"run.py: error: {error}", file=sys.stderr)
@@ -102,7 +104,7 @@ def hosts_of(asked: Asked) -> list[str]:
         return [LOCAL] * processes(asked)
     text = read_text(asked["hostfile"], option="--hostfile")
     found = hostfile.hosts_of(
-        hostfile.read_hostfile(text, cores=len(own_cores())), workers
+        hostfile.read_hostfile(text, cores=len(available_cores())), workers
     )  # hosts are taken to be alike
     here = {host: is_here(host) for host in set(found)}
     return [LOCAL if all(here.values()) else host for host in found for _ in range(asked["n_sub_process"])]

@@ -20,7 +20,7 @@ from time import perf_counter
 
 import torch
 
-from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.cifar_zoo import log_format
@@ -51,7 +51,7 @@ def main(argv: Sequence[str], *, script: str) -> None:
     asked = parse(argv, script=script)
     with report_failures(), complaining_as_the_zoo():
         me = identify(os.environ, hostname=socket.gethostname())
-        job = translate(asked, cores=own_share(me.local_size), data=os.environ.get("DATASET_DIR"))
+        job = translate(asked, cores=threads_per_worker(me.local_size), data=os.environ.get("DATASET_DIR"))
         layout = replicas(me, gpus=torch.cuda.device_count())
         world = World(me, layout, timeout_s=deadline(job.settings), control=control_channel())
         use_threads(world)

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import multiprocessing
 
-from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, report_failures
 from pipeline.compat.cifar_zoo.checkpoint_dir import ZooFolder, put_aside
@@ -72,7 +72,7 @@ def free_port() -> int:
 
 
 def job_of(asked: Mapping[str, Any], start: Start, script: str) -> ZooJob:
-    data, cores = "cifar10" if script == CIFAR else "imagenet", own_share(start.here)
+    data, cores = "cifar10" if script == CIFAR else "imagenet", threads_per_worker(start.here)
     return translate(asked, processes=start.size, cores=cores, networks=str(NETWORKS), dataset=data)
 
 

@@ -20,7 +20,7 @@ from time import perf_counter
 import torch
 from torch import Tensor
 
-from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import Identity, identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.dp_layout import replicas
@@ -63,7 +63,7 @@ def main(argv: Sequence[str], *, script: str = "train_imagenet.py") -> None:
         gpus = gpus_of(asked, gpus=torch.cuda.device_count())
         if me.launcher == "nobody" and (gpus > 1 or needs_servers(asked)):
             start_for_each(max(1, gpus), argv)
-        job = translate(asked, cores=own_share(me.local_size), gpus=gpus, processes=me.local_size)
+        job = translate(asked, cores=threads_per_worker(me.local_size), gpus=gpus, processes=me.local_size)
         world = join(me, job, gpus=gpus)
         say = teller(asked["log_file"])
         say(f"start with arguments {asked.arguments()}")

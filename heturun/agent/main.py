@@ -27,7 +27,7 @@ from queue import Empty, SimpleQueue
 from typing import IO, Any, NamedTuple
 
 from heturun.agent import mpi_cleanup
-from heturun.agent.send_queue import Outbox
+from heturun.agent.send_queue import SendQueue
 from heturun.launch import hosts
 from pipeline.cluster import channel as wire
 from pipeline.cluster import cpu_limits
@@ -51,7 +51,7 @@ class Ended(NamedTuple):
     status: int | None
 
 
-class EndOrder(NamedTuple):
+class StopRequest(NamedTuple):
     """End the processes: "stop" or "kill" from the launcher, "lost" launcher, "signal" from whoever started us."""
 
     what: str
@@ -78,8 +78,8 @@ class Agent:
 
     def __init__(self, channel: wire.Channel, address: str, key: str, *, lost_s: int) -> None:
         self.channel, self.address, self.key, self.lost_s = channel, address, key, lost_s
-        self.outbox = Outbox(channel.send)
-        self.events: SimpleQueue[Ended | EndOrder] = SimpleQueue()
+        self.outbox = SendQueue(channel.send)
+        self.events: SimpleQueue[Ended | StopRequest] = SimpleQueue()
         self.children: dict[int, Child] = {}
         self.open: set[int] = set()  # ranks whose last word is not yet sent
         self.gone = threading.Event()  # the launcher
@@ -108,17 +108,17 @@ class Agent:
         self.channel.finish()
         listener.join(FAREWELL_S)  # leaving with something unread would cut off what was just sent
 
-    def _next_event(self) -> Ended | EndOrder:
+    def _next_event(self) -> Ended | StopRequest:
         """What happened, or that the time of some processes is up."""
         ends = {rank: child.kill_at for rank, child in self._living().items() if child.kill_at is not None}
         first = min(ends.values(), default=None)
         try:
             return self.events.get(timeout=None if first is None else max(0.0, first - time.monotonic()))
         except Empty:
-            return EndOrder("kill", frozenset(rank for rank, end in ends.items() if end == first))
+            return StopRequest("kill", frozenset(rank for rank, end in ends.items() if end == first))
 
-    def _handle(self, event: Ended | EndOrder) -> None:
-        if isinstance(event, EndOrder):
+    def _handle(self, event: Ended | StopRequest) -> None:
+        if isinstance(event, StopRequest):
             self._end(event)
         elif event.status is None:
             self.open.discard(event.rank)
@@ -132,7 +132,7 @@ class Agent:
         """The processes that were started and are not through."""
         return {rank: child for rank, child in self.children.items() if rank in self.open}
 
-    def _end(self, order: EndOrder) -> None:
+    def _end(self, order: StopRequest) -> None:
         """SIGTERM first, SIGKILL for whoever is still there later."""
         if order.what == "signal":
             self._wait_for_last_words()
@@ -165,7 +165,7 @@ class Agent:
                 preexec_fn=begin,
             )
         except OSError as error:
-            self._refuse(rank, f"heturun: {why_not_started(error, spec['command'], directory)}")
+            self._refuse(rank, f"heturun: {explain_spawn_error(error, spec['command'], directory)}")
             return
         self.children[rank] = Child(rank, process)
         self.outbox.put({"type": "started", "rank": rank, "pid": process.pid})
@@ -203,9 +203,9 @@ class Agent:
                 self.outbox.took()
                 continue
             ranks = message.get("ranks")
-            self.events.put(EndOrder(str(message["type"]), None if ranks is None else frozenset(ranks)))
+            self.events.put(StopRequest(str(message["type"]), None if ranks is None else frozenset(ranks)))
         self.gone.set()
-        self.events.put(EndOrder("lost"))
+        self.events.put(StopRequest("lost"))
 
 
 def _merged(changes: dict[str, str | None]) -> dict[str, str]:
@@ -219,7 +219,7 @@ def with_threads(env: dict[str, str]) -> dict[str, str]:
     Only the host itself knows its cores. The coordinator, which is none of the host's workers, gets one thread.
     """
     workers = env.get("LOCAL_WORLD_SIZE")
-    threads = 1 if workers is None else cpu_limits.own_share(int(workers))
+    threads = 1 if workers is None else cpu_limits.threads_per_worker(int(workers))
     return {"OMP_NUM_THREADS": str(threads), **env}
 
 
@@ -271,7 +271,7 @@ def interface_address(interface: str) -> str:
     )
 
 
-def why_not_started(error: OSError, command: Sequence[str], directory: str) -> str:
+def explain_spawn_error(error: OSError, command: Sequence[str], directory: str) -> str:
     """Why this host cannot run the command, and what to do."""
     host = socket.gethostname()
     if not os.path.isdir(directory):
@@ -337,7 +337,7 @@ def main(argv: list[str] | None = None) -> int:
     agent = Agent(channel, options.connect, key, lost_s=options.lost_after)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN:  # SIGTERM is ours: PDEATHSIG
-            signal.signal(number, lambda *_: agent.events.put(EndOrder("signal")))
+            signal.signal(number, lambda *_: agent.events.put(StopRequest("signal")))
     _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # mpirun or the ssh session may end without a word
     ranks = [int(rank) for rank in options.ranks.split(",")]
     channel.send({"type": "agent", "ranks": ranks, "incarnation": options.incarnation, **introduction()})
@@ -374,8 +374,8 @@ def _run(agent: Agent, start: wire.ControlMessage, options: argparse.Namespace, 
     if not mpi_cleanup.is_needed():
         _run_swept(agent, start)
         return
-    estate = mpi_cleanup.make_estate(starter, options.folder, far=options.key_file is not None)
-    heir = mpi_cleanup.Heir(estate.settle)  # also if this agent is killed, or raises
+    estate = mpi_cleanup.track_leftovers(starter, options.folder, far=options.key_file is not None)
+    heir = mpi_cleanup.CleanupProcess(estate.settle)  # also if this agent is killed, or raises
     _run_swept(agent, {**start, "env": {**estate.variables, **start["env"]}})
     if not agent.abandoned:
         estate.remove_segments()

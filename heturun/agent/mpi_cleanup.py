@@ -34,7 +34,7 @@ REMOVE_S = 2.0
 GO = b"."
 
 
-class Estate(NamedTuple):
+class Leftovers(NamedTuple):
     """What has to go when an agent that mpirun started ends.
 
     segments: None where there is no /dev/shm. starter: mpirun, or its daemon. folder: the job's on this host.
@@ -69,11 +69,11 @@ def is_needed() -> bool:
     return sys.platform == "linux" and ("PMIX_NAMESPACE" in os.environ or "OMPI_COMM_WORLD_SIZE" in os.environ)
 
 
-def make_estate(starter: int, folder: str | None, *, far: bool, parent: Path = SHARED_MEMORY) -> Estate:
+def track_leftovers(starter: int, folder: str | None, *, far: bool, parent: Path = SHARED_MEMORY) -> Leftovers:
     """With a directory for segments in `parent`; `far`: the launcher is on another host."""
     there = os.access(parent, os.W_OK)
     segments = Path(tempfile.mkdtemp(prefix="heturun-", dir=parent)) if there else None
-    return Estate(segments, starter, folder, None if far else _parent(starter))
+    return Leftovers(segments, starter, folder, None if far else _parent(starter))
 
 
 def _parent(process: int) -> int:
@@ -91,7 +91,7 @@ def _status(process: int) -> list[str]:
     return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
 
 
-class Heir:
+class CleanupProcess:
     """A process that calls `settle` when this one ends without having dismissed it.
 
     Made before any thread, and before this process becomes the parent of all orphans below it.

@@ -25,7 +25,7 @@ class _Queued(NamedTuple):
     output_bytes: int  # 0 of what is no output: that is never held back, nor dropped
 
 
-class Outbox:
+class SendQueue:
     """Sends messages on a thread of its own.
 
     Args:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands import run
-from heturun.commands.parser import parser_of
+from heturun.commands.parser import subcommand_parser
 from pipeline.core.limits import MAX_ROUNDS, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
@@ -18,7 +18,7 @@ from pipeline.errors import UserError
 
 if TYPE_CHECKING:
     from heturun.compare.results import Comparison, Trial
-    from heturun.compare.variants import Contender
+    from heturun.compare.variants import Variant
 
 USAGE = "heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND..."
 EPILOG = """All other options of heturun run may stand before --, too.
@@ -39,7 +39,7 @@ interrupted, tries again what failed, and takes runs and rounds that are new. he
 
 def parser() -> Parser:
     """The options that are compare's own."""
-    made = parser_of("compare", usage=USAGE, about=__doc__, epilog=EPILOG)
+    made = subcommand_parser("compare", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = made.add_argument
     add(
         "--run", action="append", default=[], metavar="RUN", help="a synchroniser, with its options, or all; repeatable"
@@ -57,17 +57,17 @@ def main(words: Sequence[str]) -> int:
     """Runs what has no figures yet, and writes the page; exit status 0, 1 if a run failed, or 128 + signal."""
     options, launcher, command = _read(words)
 
-    from heturun.compare.results import Comparison, go_on, trials_of
-    from heturun.compare.storage import alone_in, read_comparison, show
-    from heturun.compare.table import markdown, scores_of
-    from heturun.compare.variants import check_contenders, read_contenders, read_heteros
+    from heturun.compare.results import Comparison, go_on, plan_trials
+    from heturun.compare.storage import lock_directory, read_comparison, show
+    from heturun.compare.table import aggregate_results, markdown
+    from heturun.compare.variants import check_variants, expand_heteros, parse_variants
 
-    contenders = read_contenders(options.run, command)
-    check_contenders(contenders, options.hetero, command)
+    contenders = parse_variants(options.run, command)
+    check_variants(contenders, options.hetero, command)
     asked = Comparison(command=command, launcher=launcher, warmup=options.warmup, steps=options.steps)
-    heteros = read_heteros(options.hetero, lacking=_lacking(asked, contenders[0]))
-    trials, out = trials_of(contenders, heteros, options.rounds), options.out
-    with nullcontext() if options.dry_run else alone_in(out):
+    heteros = expand_heteros(options.hetero, lacking=_lacking(asked, contenders[0]))
+    trials, out = plan_trials(contenders, heteros, options.rounds), options.out
+    with nullcontext() if options.dry_run else lock_directory(out):
         begun = read_comparison(out)
         comparison = asked if begun is None else go_on(begun, asked, contenders, where=str(out))
         if options.dry_run:
@@ -75,7 +75,7 @@ def main(words: Sequence[str]) -> int:
                 print("heturun", shlex.join(comparison.words(trial, f"{out}/trials/N")))
             return 0
         comparison = _carry_out_all(comparison, trials, out)
-    print(markdown(scores_of(comparison.results), for_terminal=True))
+    print(markdown(aggregate_results(comparison.results), for_terminal=True))
     print(show(out, {"": comparison}))
     return 1 if any(result.why for result in comparison.results) else 0
 
@@ -106,7 +106,7 @@ def _read(words: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     return options, tuple(launcher), command
 
 
-def _lacking(comparison: Comparison, contender: Contender) -> list[str]:
+def _lacking(comparison: Comparison, contender: Variant) -> list[str]:
     """What profiles of --hetero may need, and this job has not.
 
     Raises:
@@ -129,17 +129,17 @@ def _carry_out_all(comparison: Comparison, trials: Sequence[Trial], out: Path) -
     """Trial after trial, each kept at once; whoever is interrupted goes on from there another time."""
     from heturun.compare.progress import Screen
     from heturun.compare.results import next_trial
-    from heturun.compare.runner import one_signal_ends_all, result_of
+    from heturun.compare.runner import exit_on_signal, run_trial
     from heturun.compare.storage import keep, show
 
     failed: list[Trial] = []
-    with Screen(len(trials)) as screen, one_signal_ends_all():
+    with Screen(len(trials)) as screen, exit_on_signal():
         try:
             if next_trial(trials, comparison, failed) is None:
                 screen.say(f"{out} has figures of all of it; more --rounds measure again, as does another --out")
             while (trial := next_trial(trials, comparison, failed)) is not None:
                 screen.begin(trials.index(trial), str(trial))
-                result = result_of(trial, comparison, out, printed=screen.printed)
+                result = run_trial(trial, comparison, out, printed=screen.printed)
                 comparison = comparison.having(result)
                 keep(out, comparison)
                 failed += [trial] if result.why else []

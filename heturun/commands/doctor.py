@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.commands.parser import parser_of
+from heturun.commands.parser import subcommand_parser
 from heturun.commands.run import working_directory
 from pipeline.core.limits import MAX_TIMEOUT_S, check_limit
 from pipeline.errors import UserError
@@ -15,7 +15,9 @@ EPILOG = "It looks at every host of the cluster file, at this machine, and at ev
 
 def main(words: Sequence[str]) -> int:
     """Prints the findings; exit status 1 if one of them has a remedy, else 0."""
-    parser = parser_of("doctor", usage="heturun doctor [-c FILE.yml] [-i KEYFILE]", about=__doc__, epilog=EPILOG)
+    parser = subcommand_parser(
+        "doctor", usage="heturun doctor [-c FILE.yml] [-i KEYFILE]", about=__doc__, epilog=EPILOG
+    )
     add = parser.add_argument
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file (default: this machine alone)")
     add("-i", "--identity", type=Path, metavar="KEYFILE", help="ssh key for the other hosts")

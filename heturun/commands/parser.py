@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from heturun.launch.cluster_config import Cluster
 
 
-def parser_of(name: str, *, usage: str, about: str | None, epilog: str) -> Parser:
+def subcommand_parser(name: str, *, usage: str, about: str | None, epilog: str) -> Parser:
     """Of `heturun NAME`; a mistake ends it with one line and status 2, and no option may be cut short."""
     return Parser(
         prog=f"heturun {name}", usage=usage, description=about, epilog=epilog, allow_abbrev=False,
@@ -27,7 +27,7 @@ def without_dashes(command: Sequence[str]) -> Sequence[str]:
     return command[1:] if command[:1] == ["--"] else command
 
 
-def at_script(command: Sequence[str], *, to: str) -> int:
+def script_index(command: Sequence[str], *, to: str) -> int:
     """Where the training script stands in a command.
 
     Args:
@@ -42,7 +42,7 @@ def at_script(command: Sequence[str], *, to: str) -> int:
     return at
 
 
-def machines_of(options: Namespace, *, most_workers: int = MAX_PROCESSES_PER_HOST) -> Cluster | None:
+def cluster_from_options(options: Namespace, *, most_workers: int = MAX_PROCESSES_PER_HOST) -> Cluster | None:
     """What -c or -w stands for; None where neither is given. `most_workers` is the limit of -w.
 
     Raises:

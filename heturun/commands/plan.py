@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from heturun.commands.parser import at_script, machines_of, parser_of, without_dashes
+from heturun.commands.parser import cluster_from_options, script_index, subcommand_parser, without_dashes
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
 
@@ -29,7 +29,7 @@ OUT = Path("out/plan.py")
 
 def main(words: Sequence[str]) -> int:
     """Prints the best plans, and the command that runs the first."""
-    parser = parser_of("plan", usage=USAGE, about=__doc__, epilog=EPILOG)
+    parser = subcommand_parser("plan", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file: the devices that may be used")
     add("-w", "--workers", type=int, metavar="N", help="without -c: N workers on this machine")
@@ -37,7 +37,7 @@ def main(words: Sequence[str]) -> int:
     add("--out", type=Path, default=OUT, metavar="FILE.py", help=f"where the layouts go (default: {OUT})")
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what would be run, with its own options")
     options = parser.parse_args(words)
-    cluster = machines_of(options)
+    cluster = cluster_from_options(options)
     if cluster is None:
         raise UserError("on which machines? give either -c FILE.yml, or -w N for N workers on this one")
     command = without_dashes(options.command)
@@ -51,12 +51,12 @@ def planned_command(
     cluster: Cluster, command: Sequence[str], *, profiles: Sequence[Path] = (), out: Path = OUT
 ) -> tuple[str, list[str]]:
     """What is to be said of the best plans for this training, and the command that does as the first one says."""
-    at = at_script(command, to="plan")
-    said, words = load(PLANNER)(command[at], command[at + 1 :], offers_of(cluster), profiles=profiles, out=out)
+    at = script_index(command, to="plan")
+    said, words = load(PLANNER)(command[at], command[at + 1 :], available_devices(cluster), profiles=profiles, out=out)
     return said, [*command[: at + 1], *words]
 
 
-def offers_of(cluster: Cluster) -> list[AvailableDevice]:
+def available_devices(cluster: Cluster) -> list[AvailableDevice]:
     """The GPUs of every host, as many as it may have workers; the CPU of one that has none, once for every worker."""
     from pipeline.placement import AvailableDevice, rcpu, rgpu
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from heturun.commands import run
-from heturun.commands.parser import parser_of
+from heturun.commands.parser import subcommand_parser
 from pipeline.errors import UserError
 
 USAGE = "heturun profile [-c FILE.yml | -w N] [--out FILE] [options] -- COMMAND..."
@@ -25,7 +25,7 @@ outputs and activations, on every kind of device of every host; per pair of host
 
 def main(words: Sequence[str]) -> int:
     """Starts the command with --measure; its exit status."""
-    parser = parser_of("profile", usage=USAGE, about=__doc__, epilog=EPILOG)
+    parser = subcommand_parser("profile", usage=USAGE, about=__doc__, epilog=EPILOG)
     out = Path("out/profile.json")
     parser.add_argument("--out", type=Path, default=out, metavar="FILE", help=f"where it goes (default: {out})")
     end = words.index("--") if "--" in words else len(words)

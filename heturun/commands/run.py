@@ -136,8 +136,8 @@ def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
     from heturun.launch import process_plan as plan
 
     cluster, directory = _cluster(options), working_directory()
-    here = hosts_here(cluster)
-    layout, notes = layout_in(cluster, command, here=here, directory=Path(directory))
+    here = local_hosts(cluster)
+    layout, notes = resolve_layout(cluster, command, here=here, directory=Path(directory))
     env = plan.common_environment(
         os.environ,
         cluster=cluster,
@@ -158,12 +158,12 @@ def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
     return _as_threads(made) if options.launcher == "threads" else made
 
 
-def layout_in(
+def resolve_layout(
     cluster: Cluster, command: Sequence[str], *, here: Sequence[str], directory: Path
 ) -> tuple[Placement | None, list[str]]:
     """The layout of a command with its hosts named as in the cluster, and what the user should know of it.
 
-    here: as `hosts_here` says.
+    here: as `local_hosts` says.
     """
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
@@ -171,17 +171,17 @@ def layout_in(
     layout = plan.layout_of(command, directory=directory)
     if layout is None:
         return None, []
-    names = partial(plan.on_cluster, own_names=hosts.own_names(), here=here)
+    names = partial(plan.on_cluster, local_names=hosts.local_names(), here=here)
     layout = names(layout, cluster)
-    instead = plan.layout_here(command, layout, cluster, gpus=hosts.num_gpus(os.environ))
-    return (layout, []) if instead is None else (names(instead, cluster), [plan.here_note(instead, layout)])
+    instead = plan.fallback_layout(command, layout, cluster, gpus=hosts.num_gpus(os.environ))
+    return (layout, []) if instead is None else (names(instead, cluster), [plan.fallback_note(instead, layout)])
 
 
-def hosts_here(cluster: Cluster) -> list[str]:
+def local_hosts(cluster: Cluster) -> list[str]:
     """The hosts of the cluster that are this machine."""
-    from heturun.launch.hosts import is_meant
+    from heturun.launch.hosts import is_local_without_dns
 
-    return [node.host for node in cluster.nodes if is_meant(node.host, node.address)]
+    return [node.host for node in cluster.nodes if is_local_without_dns(node.host, node.address)]
 
 
 def _as_threads(made: ProcessPlan) -> ProcessPlan:

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.commands.parser import at_script, machines_of, parser_of, without_dashes
-from heturun.commands.run import hosts_here, layout_in
+from heturun.commands.parser import cluster_from_options, script_index, subcommand_parser, without_dashes
+from heturun.commands.run import local_hosts, resolve_layout
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
@@ -23,7 +23,7 @@ SIMULATOR = RegistryEntry(home="pipeline.analysis.simulate:simulate", help="need
 
 def main(words: Sequence[str]) -> int:
     """Prints what is predicted."""
-    parser = parser_of("simulate", usage=USAGE, about=__doc__, epilog=EPILOG)
+    parser = subcommand_parser("simulate", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file: checks the layout, and names the servers")
     add("-w", "--workers", type=int, metavar="N", help="without -c: N workers on this machine")
@@ -42,14 +42,14 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from pipeline.placement import check
 
     at, cluster, servers = (
-        at_script(command, to="simulate"),
-        machines_of(options, most_workers=MAX_WORKERS),
+        script_index(command, to="simulate"),
+        cluster_from_options(options, most_workers=MAX_WORKERS),
         list[str](),
     )
     if cluster is None:
         placement = layout_of(command, directory=Path())
     else:
-        placement, notes = layout_in(cluster, command, here=hosts_here(cluster), directory=Path())
+        placement, notes = resolve_layout(cluster, command, here=local_hosts(cluster), directory=Path())
         for note in notes:
             print(f"heturun: {note}", file=sys.stderr)
     if placement is None:

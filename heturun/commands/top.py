@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from heturun.commands.parser import parser_of
+from heturun.commands.parser import subcommand_parser
 
 USAGE = "heturun top [PID] [--once | --serve [ADDRESS:]PORT]"
 EPILOG = """It finds the jobs that you have started on this machine; PID, of a job's launcher, chooses one of several.
@@ -14,7 +14,7 @@ Ctrl-C ends the view, not the job.
 
 def main(words: Sequence[str]) -> int:
     """Shows it until the job has ended; a `UserError` where there is none."""
-    parser = parser_of("top", usage=USAGE, about=__doc__, epilog=EPILOG)
+    parser = subcommand_parser("top", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
     add("pid", nargs="?", type=int, metavar="PID", help="of the launcher (default: the only job)")
     only = parser.add_mutually_exclusive_group()
@@ -22,11 +22,11 @@ def main(words: Sequence[str]) -> int:
     only.add_argument("--serve", metavar="[ADDRESS:]PORT", help="as a page for browsers, on this machine's loopback")
     options = parser.parse_args(words)
 
-    from heturun.top.discovery import attach, found_jobs
+    from heturun.top.discovery import attach, find_jobs
     from heturun.top.terminal import follow, show_once
 
     try:
-        viewer = attach(options.pid, found_jobs())
+        viewer = attach(options.pid, find_jobs())
         if options.serve is not None:
             from heturun.top.server import serve
 

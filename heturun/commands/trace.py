@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.commands.parser import parser_of
+from heturun.commands.parser import subcommand_parser
 from pipeline.core.registry import RegistryEntry, load
 
 USAGE = "heturun trace DIR [OTHER ...]"
@@ -17,7 +17,7 @@ TELLER = RegistryEntry(home="pipeline.analysis.trace_replay:tell", help="draws, 
 
 def main(words: Sequence[str]) -> int:
     """Prints what was found; a `UserError` where there is no trace."""
-    parser = parser_of("trace", usage=USAGE, about=__doc__, epilog=EPILOG)
+    parser = subcommand_parser("trace", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument("folders", nargs="+", type=Path, metavar="DIR")
     print(load(TELLER)(parser.parse_args(words).folders))
     return 0

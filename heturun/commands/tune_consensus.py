@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.commands.parser import parser_of
+from heturun.commands.parser import subcommand_parser
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_ROUNDS, check_limit
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
@@ -21,7 +21,7 @@ TUNER = RegistryEntry(
 
 def main(words: Sequence[str]) -> int:
     """Prints the best step size and a table, and draws a picture."""
-    parser = parser_of("tune-consensus", usage=USAGE, about=__doc__, epilog=EPILOG)
+    parser = subcommand_parser("tune-consensus", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
     add("--topology", default="ring", metavar="NAME", help="as the trainer's (default: ring)")
     add("-n", "--replicas", type=int, default=8, metavar="N", help="pipelines that gossip (default: 8)")

@@ -9,7 +9,7 @@ from html import escape
 from typing import NamedTuple
 
 from heturun.compare.results import Comparison
-from heturun.compare.table import Score, cells_of, conclusions
+from heturun.compare.table import Score, conclusions, table_cells
 
 STYLE = """
 :root { color-scheme: light dark; --ground: #ffffff; --ink: #24292f; --faint: #66707a; --line: #d9dee3; }
@@ -66,7 +66,7 @@ def page(sections: Sequence[Section]) -> str:
 
 
 def _section(section: Section) -> str:
-    columns, _ = cells_of(section.scores)
+    columns, _ = table_cells(section.scores)
     meanings = [f"<dt>{escape(each.title)}</dt><dd>{escape(each.meaning)}</dd>" for each in columns if each.meaning]
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
@@ -83,7 +83,7 @@ def _section(section: Section) -> str:
 
 
 def _table(scores: Sequence[Score]) -> str:
-    columns, rows = cells_of(scores)
+    columns, rows = table_cells(scores)
     kinds = [' class="number"' if column.numbers else "" for column in columns]
     head = "".join(f"<th{kind}>{escape(each.title)}</th>" for kind, each in zip(kinds, columns, strict=True))
     body = "\n".join(

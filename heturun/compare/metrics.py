@@ -27,7 +27,7 @@ RECENT = 0.1  # the share of the time whose losses count as the loss at its end
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Figures:
+class RunMetrics:
     """What a run has come to; None for what its logs do not tell.
 
     Attributes:
@@ -49,19 +49,19 @@ class Figures:
     curve: Curve = ()
 
     @classmethod
-    def from_values(cls, values: Mapping[str, Any]) -> Figures:
+    def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
         """From what JSON has made of `dataclasses.asdict`."""
         return cls(**{**values, "curve": tuple((at, _number(loss)) for at, loss in values["curve"])})
 
 
-def figures_of(
+def extract_metrics(
     *,
     events: Iterable[Mapping[str, Any]] = (),
     summary: Mapping[str, Any] | None = None,
     log: str = "",
     warmup: int,
     peaks: Callable[[Iterable[float]], float] = sum,
-) -> Figures:
+) -> RunMetrics:
     """The figures of a run.
 
     Args:
@@ -76,7 +76,7 @@ def figures_of(
         _of_events(list(events), warmup),
     ):  # the best comes last
         found |= {name: value for name, value in told.items() if value is not None}
-    return Figures(**found)
+    return RunMetrics(**found)
 
 
 def loss_at(curve: Curve, seconds: float) -> float | None:

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from heturun.compare.metrics import Figures
-from heturun.compare.variants import Contender, hetero_options, name_of
+from heturun.compare.metrics import RunMetrics
+from heturun.compare.variants import Variant, hetero_options, name_of
 from heturun.launch.process_plan import value_of
 from pipeline.errors import UserError
 
@@ -29,7 +29,7 @@ WINDOWS = 25  # speed lines of a run: so fine are the warm-up's end, and the los
 class Trial(NamedTuple):
     """One contender under one --hetero, in one round (from 1)."""
 
-    contender: Contender
+    contender: Variant
     hetero: str
     round: int
 
@@ -46,7 +46,7 @@ class Result:
     """
 
     trial: Trial
-    figures: Figures = field(default_factory=Figures)
+    figures: RunMetrics = field(default_factory=RunMetrics)
     why: str = ""
     folder: str = ""
     idle: str = ""
@@ -102,8 +102,8 @@ class Comparison:
         """
         results = tuple(
             Result(
-                trial=Trial(Contender(each["label"], tuple(each["options"])), each["hetero"], each["round"]),
-                figures=Figures.from_values(each["figures"]),
+                trial=Trial(Variant(each["label"], tuple(each["options"])), each["hetero"], each["round"]),
+                figures=RunMetrics.from_values(each["figures"]),
                 why=each["why"],
                 folder=each["folder"],
                 idle=each.get("idle", ""),
@@ -114,7 +114,7 @@ class Comparison:
         return cls(warmup=values["warmup"], steps=values["steps"], results=results, **words)
 
 
-def trials_of(contenders: Sequence[Contender], heteros: Sequence[str], rounds: int) -> list[Trial]:
+def plan_trials(contenders: Sequence[Variant], heteros: Sequence[str], rounds: int) -> list[Trial]:
     """All trials in their order."""
     return [
         Trial(contender, hetero, number)
@@ -131,7 +131,7 @@ def next_trial(trials: Sequence[Trial], comparison: Comparison, failed: Sequence
     return next((trial for trial in trials if trial not in done and trial[:2] not in hopeless), None)
 
 
-def go_on(begun: Comparison, asked: Comparison, contenders: Sequence[Contender], *, where: str) -> Comparison:
+def go_on(begun: Comparison, asked: Comparison, contenders: Sequence[Variant], *, where: str) -> Comparison:
     """The comparison that was begun, if this is the same one; runs, conditions and rounds may have been added.
 
     Raises:

@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 
 from heturun.agent.main import die_with_parent
-from heturun.compare.metrics import IDLE, Figures
+from heturun.compare.metrics import IDLE, RunMetrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
 from pipeline.errors import UserError
@@ -55,7 +55,7 @@ def _wait(process: subprocess.Popen[bytes], seconds: float) -> int | None:
 
 
 @contextmanager
-def one_signal_ends_all() -> Iterator[None]:
+def exit_on_signal() -> Iterator[None]:
     """The first signal becomes a `SystemExit` here, with its status; while that tidies up, others change nothing."""
     heard = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
 
@@ -72,7 +72,7 @@ def one_signal_ends_all() -> Iterator[None]:
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
 
-def result_of(trial: Trial, comparison: Comparison, out: Path, *, printed: Callable[[str], object]) -> Result:
+def run_trial(trial: Trial, comparison: Comparison, out: Path, *, printed: Callable[[str], object]) -> Result:
     """Carries a trial out in a folder of its own, and reads what it has left there."""
     number = next(number for number in count(1) if not (out / "trials" / f"{number:03}").exists())
     folder = out / "trials" / f"{number:03}"
@@ -82,14 +82,14 @@ def result_of(trial: Trial, comparison: Comparison, out: Path, *, printed: Calla
         status = carry_out(comparison.words(trial, str(folder)), log, printed=printed)
     except OSError as error:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
-    why, figures, printed_all = "", Figures(), log.read_text(encoding="utf-8", errors="replace")
+    why, figures, printed_all = "", RunMetrics(), log.read_text(encoding="utf-8", errors="replace")
     if status:
         why = f"status {status}: {last_words(printed_all)}"
     else:
         figures = read_run(folder, warmup=comparison.warmup, threads=comparison.as_threads)
         why = "" if figures.samples_per_s else f"it ended well, but said no speed; {log} has what it printed"
     idle = next(iter(IDLE.findall(printed_all)), "")
-    return Result(trial=trial, figures=Figures() if why else figures, why=why, folder=str(folder), idle=idle)
+    return Result(trial=trial, figures=RunMetrics() if why else figures, why=why, folder=str(folder), idle=idle)
 
 
 def last_words(log: str) -> str:

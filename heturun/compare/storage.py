@@ -16,10 +16,10 @@ from typing import Any
 
 from heturun.compare.charts import DARK, LIGHT, pictures_of
 from heturun.compare.html_report import Picture, Section, page
-from heturun.compare.metrics import Figures, figures_of
+from heturun.compare.metrics import RunMetrics, extract_metrics
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
-from heturun.compare.table import markdown, scores_of
-from heturun.compare.variants import Contender
+from heturun.compare.table import aggregate_results, markdown
+from heturun.compare.variants import Variant
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.encoding import fault, to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, FormatError, check_format
@@ -32,7 +32,7 @@ LOGS = (".log", ".txt", ".out")
 
 
 @contextmanager
-def alone_in(out: Path) -> Iterator[None]:
+def lock_directory(out: Path) -> Iterator[None]:
     """One comparison at a time: each keeps all results in mind, and would write over those of another.
 
     Raises:
@@ -53,7 +53,7 @@ def alone_in(out: Path) -> Iterator[None]:
         yield
 
 
-def read_run(place: Path, *, warmup: int, threads: bool = False) -> Figures:
+def read_run(place: Path, *, warmup: int, threads: bool = False) -> RunMetrics:
     """The figures of a run that left its logs in this folder, or in this one file; `threads`: its workers were some.
 
     Raises:
@@ -66,7 +66,7 @@ def read_run(place: Path, *, warmup: int, threads: bool = False) -> Figures:
     try:
         told = None if summary is None else parse_json(_text(summary))
         check_format(told, newest=SUMMARY_FORMAT, file=summary)
-        return figures_of(events=events, summary=told, log=log, warmup=warmup, peaks=max if threads else sum)
+        return extract_metrics(events=events, summary=told, log=log, warmup=warmup, peaks=max if threads else sum)
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:
@@ -112,12 +112,12 @@ def read_comparison(folder: Path) -> Comparison | None:
         ) from None
 
 
-def comparisons_in(folder: Path) -> list[Path]:
+def find_comparisons(folder: Path) -> list[Path]:
     """The folders in this one that hold a comparison each, as `make compare` leaves them; none if it is one itself."""
     return [] if (folder / RESULTS).is_file() else sorted(file.parent for file in folder.glob(f"*/{RESULTS}"))
 
 
-def plain_runs(places: Sequence[Path]) -> Comparison:
+def load_standalone_runs(places: Sequence[Path]) -> Comparison:
     """Runs of their own, each under the name of its folder or file, as one comparison.
 
     Raises:
@@ -126,11 +126,11 @@ def plain_runs(places: Sequence[Path]) -> Comparison:
     results = []
     for place in places:
         figures = read_run(place, warmup=1)
-        if figures == Figures():
+        if figures == RunMetrics():
             raise UserError(
                 f"{place}: no training run; expected {RESULTS}, {SUMMARY}, the file of --metrics (*.jsonl), or a *.log"
             )
-        results.append(Result(trial=Trial(Contender(str(place), ()), "", 1), figures=figures, folder=str(place)))
+        results.append(Result(trial=Trial(Variant(str(place), ()), "", 1), figures=figures, folder=str(place)))
     return Comparison(results=tuple(results))
 
 
@@ -148,7 +148,7 @@ def show(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
     """
     sections, tables = [], []
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
-        scores = scores_of(comparison.results)
+        scores = aggregate_results(comparison.results)
         light, dark = pictures_of(scores, LIGHT), pictures_of(scores, DARK)
         pictures = {name: Picture(light[name], dark[name]) for name in light}
         sections.append(Section(heading, comparison, scores, pictures))

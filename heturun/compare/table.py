@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
-from heturun.compare.metrics import Curve, Figures, loss_at
+from heturun.compare.metrics import Curve, RunMetrics, loss_at
 from heturun.compare.results import Result
 from heturun.compare.variants import name_of
 from pipeline.core.io.markdown import escape_markdown
@@ -30,7 +30,7 @@ class Score:
 
     label: str
     hetero: str
-    figures: Figures
+    figures: RunMetrics
     speeds: tuple[float, ...] = ()
     speed_up: float | None = None
     loss: float | None = None
@@ -41,7 +41,7 @@ class Score:
     idle: str = ""
 
 
-def scores_of(results: Sequence[Result]) -> list[Score]:
+def aggregate_results(results: Sequence[Result]) -> list[Score]:
     """The rows: by --hetero, then by contender, each in the order of their first results."""
     found = []
     for hetero in dict.fromkeys(result.trial.hetero for result in results):
@@ -87,7 +87,7 @@ def _first_end(here: Iterable[Result], number: int) -> float:
     return min((curve[-1][0] for curve in curves if curve), default=math.inf)
 
 
-def _ratio(figures: Figures, base: Figures) -> float | None:
+def _ratio(figures: RunMetrics, base: RunMetrics) -> float | None:
     return figures.samples_per_s / base.samples_per_s if figures.samples_per_s and base.samples_per_s else None
 
 
@@ -96,10 +96,10 @@ def _median(values: Iterable[float | None]) -> float | None:
     return median(known) if known else None
 
 
-def _medians(each: Sequence[Figures]) -> Figures:
-    names = [field.name for field in dataclasses.fields(Figures) if field.name != "curve"]
+def _medians(each: Sequence[RunMetrics]) -> RunMetrics:
+    names = [field.name for field in dataclasses.fields(RunMetrics) if field.name != "curve"]
     found: dict[str, Any] = {name: _median(getattr(figures, name) for figures in each) for name in names}
-    return Figures(**found)
+    return RunMetrics(**found)
 
 
 class Column(NamedTuple):
@@ -147,7 +147,7 @@ COLUMNS = (
 )
 
 
-def cells_of(scores: Sequence[Score]) -> tuple[list[Column], list[list[str]]]:
+def table_cells(scores: Sequence[Score]) -> tuple[list[Column], list[list[str]]]:
     """Those columns in which any row has something, and the rows."""
     named = [
         Column("run", "", lambda s: s.label, numbers=False),
@@ -160,7 +160,7 @@ def cells_of(scores: Sequence[Score]) -> tuple[list[Column], list[list[str]]]:
 
 def markdown(scores: Sequence[Score], *, for_terminal: bool = False) -> str:
     """The table in Markdown; for a terminal, where people read it as it is, only | is escaped."""
-    columns, rows = cells_of(scores)
+    columns, rows = table_cells(scores)
     rules = ["---:" if column.numbers else "---" for column in columns]
     lines = [[column.title for column in columns], rules, *rows]
     escaped = _escape_pipes if for_terminal else escape_markdown

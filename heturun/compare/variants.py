@@ -29,40 +29,40 @@ SET_HERE = {
 }
 
 
-class Contender(NamedTuple):
+class Variant(NamedTuple):
     """A way to train: what it is called, and the options that make it."""
 
     label: str
     options: tuple[str, ...]
 
 
-def read_contenders(texts: Sequence[str], command: Sequence[str] = ()) -> list[Contender]:
+def parse_variants(texts: Sequence[str], command: Sequence[str] = ()) -> list[Variant]:
     """What all --run stand for; `all` is every synchroniser, with what it needs beside it and `command` does not say.
 
     Raises:
-        UserError: as `read_contender`.
+        UserError: as `parse_variant`.
     """
-    found: list[Contender] = []
+    found: list[Variant] = []
     for text in texts:
-        found += _everybody(command) if text == ALL else [read_contender(text)]
+        found += _everybody(command) if text == ALL else [parse_variant(text)]
     return found
 
 
-def _everybody(command: Sequence[str]) -> list[Contender]:
+def _everybody(command: Sequence[str]) -> list[Variant]:
     given = _names(command)
     everybody = [(name, sync.beside) for name, sync in SYNCHRONISERS.items()]
     return [
-        Contender(name, ("--sync", name, *(() if beside[:1] and beside[0] in given else beside)))
+        Variant(name, ("--sync", name, *(() if beside[:1] and beside[0] in given else beside)))
         for name, beside in everybody
     ]
 
 
-def read_heteros(texts: Sequence[str], *, lacking: Collection[str] = ()) -> list[str]:
+def expand_heteros(texts: Sequence[str], *, lacking: Collection[str] = ()) -> list[str]:
     """All --hetero; `all` is even machines and every profile that comes with heturun, `all:scale=60` at that pace.
 
     lacking: what the job has not, of `NEEDS`; `all` leaves out what would need it.
 
-    >>> read_heteros(["all:scale=60"])[:2]
+    >>> expand_heteros(["all:scale=60"])[:2]
     ['0', 'last_stage:scale=60']
     """
     found: list[str] = []
@@ -73,10 +73,10 @@ def read_heteros(texts: Sequence[str], *, lacking: Collection[str] = ()) -> list
     return list(dict.fromkeys(found))
 
 
-def read_contender(text: str) -> Contender:
+def parse_variant(text: str) -> Variant:
     """What a --run stands for.
 
-    >>> read_contender("local-sgd:local-steps=8,partition=4,4").options
+    >>> parse_variant("local-sgd:local-steps=8,partition=4,4").options
     ('--sync', 'local_sgd', '--local-steps', '8', '--partition', '4,4')
 
     Raises:
@@ -84,7 +84,7 @@ def read_contender(text: str) -> Contender:
     """
     label, colon, flags = text.partition(": ")
     if colon:
-        return Contender(label.strip(), _words(text, flags))
+        return Variant(label.strip(), _words(text, flags))
     name, _, rest = text.partition(":")
     if canonical_sync_name(name) not in SYNCHRONISERS:
         raise UserError(
@@ -95,7 +95,7 @@ def read_contender(text: str) -> Contender:
     for part in re.split(r",(?=[a-z])", rest) if rest else ():  # a comma inside a value stands before a number
         field, equals, value = part.partition("=")
         words += [option(field), value] if equals else [option(field)]
-    return Contender(text, tuple(words))
+    return Variant(text, tuple(words))
 
 
 def _words(text: str, flags: str) -> tuple[str, ...]:
@@ -115,7 +115,7 @@ def name_of(hetero: str) -> str:
     return "even machines" if hetero == EVEN else hetero
 
 
-def check_contenders(contenders: Sequence[Contender], heteros: Sequence[str], command: Sequence[str]) -> None:
+def check_variants(contenders: Sequence[Variant], heteros: Sequence[str], command: Sequence[str]) -> None:
     """Every option has one who gives it: compare itself, --run, --hetero, or the command behind `--`.
 
     Raises:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.runner import HostReport, LinkResult
-from heturun.launch.error_hints import login, remedy_for
+from heturun.launch.error_hints import hint_for, login
 
 SKEW_S = 0.1  # timelines of several hosts are laid over each other by their clocks
 PORTS_PER_WORKER = 64  # connections to the launcher, the coordinator, its neighbours and replicas, and MPI's own
@@ -62,7 +62,7 @@ def findings(seen: Sequence[HostReport], roads: Sequence[LinkResult], *, directo
 
 def _not_reached(visit: HostReport) -> Finding:
     node, said = visit.node, visit.trouble.strip().splitlines() or ["no word"]
-    remedy = remedy_for(visit.trouble, node) or f"try ssh {login(node)}"
+    remedy = hint_for(visit.trouble, node) or f"try ssh {login(node)}"
     return Finding("hosts", f"{node.host} was not reached: {said[-1]}", remedy)
 
 

@@ -20,7 +20,7 @@ from typing import IO, TYPE_CHECKING, NamedTuple, TextIO
 from heturun.launch.nonblocking_writer import Printer, write_to
 from heturun.launch.process_plan import Process
 from heturun.launch.roles import Helper
-from heturun.launch.supervisor.root_cause import BarMoved, RankOutput
+from heturun.launch.supervisor.root_cause import ProgressUpdate, RankOutput
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class PlainLines(NamedTuple):
     due: float
     said: str = ""
 
-    def after(self, progress: BarMoved, now: float) -> tuple[PlainLines, str | None]:
+    def after(self, progress: ProgressUpdate, now: float) -> tuple[PlainLines, str | None]:
         """The line to say now, if any: never one twice, and the later the rarer."""
         line = f"{progress.text} {progress.done}/{progress.total}"
         if now < self.due or line == self.said:
@@ -64,7 +64,7 @@ class Console:
         now = time.monotonic()
         self._plain = PlainLines(now, now + PLAIN_EVERY_S)
         self.notes: deque[tuple[float, str]] = deque(maxlen=KEPT_NOTES)  # (time, line)
-        self.bar: BarMoved | None = None  # where it stands
+        self.bar: ProgressUpdate | None = None  # where it stands
         self.broken = False
         self.on_broken: Callable[[], None] = lambda: None
         self._bars = _Terminal(sys.stderr) if _is_terminal(sys.stderr) else None
@@ -138,7 +138,7 @@ class Console:
         with self._lock:
             return list(self._tails[rank])
 
-    def progress(self, event: BarMoved) -> None:
+    def progress(self, event: ProgressUpdate) -> None:
         """Moves a rank's bar; where there is no terminal to draw it on, says a line now and then."""
         self.bar = event
         if self._bars is not None and self._err is not None:
@@ -180,7 +180,7 @@ class _Terminal:
         for line in lines:
             self._bars.console.print(line.decode(errors="replace"), markup=False, highlight=False, soft_wrap=True)
 
-    def draw(self, newest: Sequence[BarMoved]) -> None:
+    def draw(self, newest: Sequence[ProgressUpdate]) -> None:
         bars = self._bars or self._start()
         for event in newest:
             if event.rank not in self._tasks:

@@ -10,8 +10,8 @@ import os
 import subprocess
 from collections.abc import Sequence
 
-from heturun.agent.main import why_not_started
-from heturun.launch.hosts import is_meant
+from heturun.agent.main import explain_spawn_error
+from heturun.launch.hosts import is_local_without_dns
 from heturun.launch.process_plan import ProcessPlan, shown
 from pipeline.errors import UserError
 
@@ -37,13 +37,13 @@ def memory(plan: ProcessPlan) -> int:
         return 0
     first = plan.processes[0]
     changes = {**plan.env, **first.env, "MASTER_ADDR": "127.0.0.1", "HETURUN_CONTROL": None}
-    if not any(is_meant(node.host, node.address) for node in plan.nodes if node.host == first.host):
+    if not any(is_local_without_dns(node.host, node.address) for node in plan.nodes if node.host == first.host):
         changes["HETURUN_ELSEWHERE"] = "1"  # whose memory is not this machine's
     env = {name: value for name, value in {**os.environ, **changes}.items() if value is not None}
     try:
         return subprocess.run([*plan.complete_command, "--dry-run"], cwd=plan.directory, env=env).returncode
     except OSError as error:
-        raise UserError(why_not_started(error, plan.command, plan.directory)) from None
+        raise UserError(explain_spawn_error(error, plan.command, plan.directory)) from None
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:

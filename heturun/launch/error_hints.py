@@ -17,10 +17,10 @@ REMEDIES = (  # what ssh or Python says, and what helps
 )
 
 
-def remedy_for(said: str, node: Node) -> str | None:
+def hint_for(said: str, node: Node) -> str | None:
     """What helps against these words about a host, if anybody knows.
 
-    >>> remedy_for("ssh: connect to host w1 port 22: Connection refused", Node(host="w1"))
+    >>> hint_for("ssh: connect to host w1 port 22: Connection refused", Node(host="w1"))
     'start its ssh server, or give its `port:` in the cluster file'
     """
     remedy = next((remedy for words, remedy in REMEDIES if re.search(words, said, re.IGNORECASE)), None)

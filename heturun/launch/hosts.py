@@ -13,7 +13,7 @@ LOCAL = "localhost"
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
-def own_names() -> frozenset[str]:
+def local_names() -> frozenset[str]:
     """The names that mean this machine without asking the network: localhost, the hostname and its first part."""
     name = socket.gethostname()
     return frozenset({LOCAL, name, name.partition(".")[0]})
@@ -21,15 +21,15 @@ def own_names() -> frozenset[str]:
 
 def is_here(host: str, address: str | None = None) -> bool:
     """Whether a host of the cluster file is this machine: by its address or, without one, by its name."""
-    if address is None and host in own_names():
+    if address is None and host in local_names():
         return True
     found = resolve(address or host)
     return found is not None and (found.is_loopback or can_bind(found))
 
 
-def is_meant(host: str, address: str | None = None) -> bool:
+def is_local_without_dns(host: str, address: str | None = None) -> bool:
     """As `is_here`, but the network is asked only about hosts with an address: for looking without touching."""
-    return is_here(host, address) if address is not None else host in own_names()
+    return is_here(host, address) if address is not None else host in local_names()
 
 
 def resolve(host: str) -> Address | None:
@@ -78,7 +78,7 @@ def num_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
     return here if visible is None else min(here, len([name for name in visible.split(",") if name.strip()]))
 
 
-def subnet_holding(own: str, others: Iterable[str]) -> str | None:
+def common_subnet(own: str, others: Iterable[str]) -> str | None:
     """The subnet of this machine's address `own`, e.g. "10.0.0.0/24", if it holds all the others too."""
     import psutil
 

@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from heturun.launch.supervisor.root_cause import BarMoved
+from heturun.launch.supervisor.root_cause import ProgressUpdate
 
 MOST_BYTES = 4 << 20  # that wait
 BATCH_LINES = 64
@@ -70,13 +70,13 @@ class Printer:
         write: Callable[[Sequence[bytes]], None],
         *,
         failed: Callable[[OSError], None],
-        draw: Callable[[Sequence[BarMoved]], None] | None = None,
+        draw: Callable[[Sequence[ProgressUpdate]], None] | None = None,
         close: Callable[[], None] | None = None,
     ) -> None:
         self._write, self._draw, self._close, self._failed = write, draw, close, failed
         self._changed = threading.Condition()
         self._backlog = Backlog()
-        self._newest: dict[int, BarMoved] = {}
+        self._newest: dict[int, ProgressUpdate] = {}
         self._written = 0  # grows while somebody reads
         self._wrote_at = time.monotonic()
         self._over = self._done = False
@@ -93,7 +93,7 @@ class Printer:
             while self._backlog.full and not self.ended and time.monotonic() < self._wrote_at + READS_S:
                 self._changed.wait(READS_S)
 
-    def show(self, progress: BarMoved) -> None:
+    def show(self, progress: ProgressUpdate) -> None:
         """A rank's newest progress; what is not drawn yet is replaced."""
         with self._changed:
             self._newest[progress.rank] = progress

@@ -86,7 +86,9 @@ class ProcessPlan:
     directory: str
     env: Mapping[str, str | None]  # for every process; None takes the variable away
     notes: tuple[str, ...]
-    least_replicas: int | None  # with how few pipelines an elastic job goes on if the user does not say; else None
+    default_min_replicas: (
+        int | None
+    )  # with how few pipelines an elastic job goes on if the user does not say; else None
     server_copies: int  # of all that servers keep
 
     @property
@@ -119,7 +121,7 @@ class ProcessPlan:
     @property
     def lost_s(self) -> int:
         """After how much silence a host counts as gone: an elastic job waits longer, for the cable may come back."""
-        return OUTAGE_S if self.least_replicas is not None else LOST_S
+        return OUTAGE_S if self.default_min_replicas is not None else LOST_S
 
     @property
     def is_training(self) -> bool:
@@ -182,7 +184,7 @@ def plan_job(
         directory=directory,
         env={**env, "HETURUN_SERVERS": json.dumps(servers)} if servers else env,
         notes=tuple(notes),
-        least_replicas=_number(command, "--min-replicas") if elastic else None,
+        default_min_replicas=_number(command, "--min-replicas") if elastic else None,
         server_copies=copies,
     )
 
@@ -192,7 +194,7 @@ def as_threads(plan: ProcessPlan) -> ProcessPlan:
     first = plan.processes[0]
     env = {**first.env, "HETURUN_THREADS": "1"}
     note = f"--launcher threads: one process runs all {len(plan.processes)} workers, as threads"
-    return replace(plan, processes=(replace(first, env=env),), notes=(*plan.notes, note), least_replicas=None)
+    return replace(plan, processes=(replace(first, env=env),), notes=(*plan.notes, note), default_min_replicas=None)
 
 
 def layout_of(command: Sequence[str], *, directory: Path) -> Placement | None:
@@ -211,7 +213,7 @@ def layout_of(command: Sequence[str], *, directory: Path) -> Placement | None:
     return load_placement(spec, directory=beside)
 
 
-def layout_here(command: Sequence[str], layout: Placement, cluster: Cluster, *, gpus: int) -> Placement | None:
+def fallback_layout(command: Sequence[str], layout: Placement, cluster: Cluster, *, gpus: int) -> Placement | None:
     """What to take instead of `my_device` as it comes with heturun, on one machine that is none of its hosts.
 
     None: the layout was chosen, by the user's own device_list.py or --placement, or it may fit.
@@ -230,7 +232,7 @@ def _as_it_comes() -> tuple[tuple[Device, ...], ...]:
     return tuple(tuple(rgpu(host, first + stage) for host in ("w0", "w1") for first in (0, 4)) for stage in range(4))
 
 
-def here_note(instead: Placement, layout: Placement) -> str:
+def fallback_note(instead: Placement, layout: Placement) -> str:
     """Says which layout was taken, and why."""
     kind = {"cpu": "CPUs", "gpu": "GPUs"}[instead.rows[0][0].kind]
     return (
@@ -264,7 +266,7 @@ def _number(command: Sequence[str], name: str) -> int:
 
 
 def on_cluster(
-    placement: Placement, cluster: Cluster, *, own_names: Collection[str], here: Collection[str]
+    placement: Placement, cluster: Cluster, *, local_names: Collection[str], here: Collection[str]
 ) -> Placement:
     """The layout with its hosts named as in the cluster: another name of this machine, or w0 for w0.example.org.
 
@@ -275,7 +277,7 @@ def on_cluster(
     def name(host: str) -> str:
         if host in hosts:
             return host
-        alike = (list(here) if host in own_names else []) or [
+        alike = (list(here) if host in local_names else []) or [
             other for other in hosts if other.partition(".")[0] == host.partition(".")[0]
         ]
         return alike[0] if len(alike) == 1 else host
@@ -298,7 +300,9 @@ def common_environment(
 
     `own_bin`, where heturun's Python lies, comes first on the PATH if it was not on it at all.
     """
-    here = {name: value for name, value in environ.items() if FORWARDED.fullmatch(name) and not is_of_another_job(name)}
+    here = {
+        name: value for name, value in environ.items() if FORWARDED.fullmatch(name) and not is_outer_job_variable(name)
+    }
     mirrored = {name: environ.get(name) for name in MIRRORED}
     path = mirrored["PATH"] or "/usr/local/bin:/usr/bin:/bin"
     mirrored["PATH"] = path if own_bin in path.split(":") else f"{own_bin}:{path}"
@@ -308,7 +312,7 @@ def common_environment(
     return {**defaults, **here, **mirrored, **cluster.env, **given, **timeout}
 
 
-def is_of_another_job(name: str) -> bool:
+def is_outer_job_variable(name: str) -> bool:
     """Whether a variable belongs to a job that heturun itself is part of, and must not reach this one's processes."""
     return OF_ANOTHER_JOB.fullmatch(name) is not None
 

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from heturun.launch.supervisor.status_server import FILE
-from heturun.top.snapshot import JobSight
+from heturun.top.snapshot import JobSnapshot
 from pipeline.cluster import channel
 from pipeline.errors import UserError
 
 CONNECT_S = 5.0
 
 
-class FoundJob(NamedTuple):
+class JobEndpoint(NamedTuple):
     """A job's window: `pid` is its launcher's, `key` opens the window alone."""
 
     pid: int
@@ -26,7 +26,7 @@ class FoundJob(NamedTuple):
     key: bytes
 
 
-def found_jobs(places: Iterable[str] | None = None) -> list[FoundJob]:
+def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
     """The windows that stand in private folders of this user, also of jobs that were killed; by pid."""
     found = {}
     for place in dict.fromkeys((tempfile.gettempdir(), "/tmp") if places is None else places):
@@ -37,13 +37,13 @@ def found_jobs(places: Iterable[str] | None = None) -> list[FoundJob]:
     return [found[pid] for pid in sorted(found)]
 
 
-def _read(folder: Path) -> FoundJob | None:
+def _read(folder: Path) -> JobEndpoint | None:
     """None for a folder of somebody else, or of anything else."""
     try:
         if folder.lstat().st_uid != os.geteuid():
             return None
         values = json.loads((folder / FILE).read_text(encoding="utf-8"))
-        return FoundJob(int(values["pid"]), values["command"], values["address"], bytes.fromhex(values["key"]))
+        return JobEndpoint(int(values["pid"]), values["command"], values["address"], bytes.fromhex(values["key"]))
     except (OSError, ValueError, KeyError, TypeError):  # it has just ended, or is a folder of another kind
         return None
 
@@ -51,11 +51,11 @@ def _read(folder: Path) -> FoundJob | None:
 class Viewer:
     """Looks at one job through its window."""
 
-    def __init__(self, job: FoundJob) -> None:
+    def __init__(self, job: JobEndpoint) -> None:
         self.job = job
         self._channel = channel.connect(job.address, job.key, timeout_s=CONNECT_S)
 
-    def look(self) -> JobSight | None:
+    def look(self) -> JobSnapshot | None:
         """The job as it is now; None when it has ended."""
         try:
             self._channel.send({"type": "look"})
@@ -65,7 +65,7 @@ class Viewer:
         if answer is None:
             return None
         try:
-            return JobSight.from_values(answer)
+            return JobSnapshot.from_values(answer)
         except (KeyError, TypeError, ValueError):
             raise UserError("that job was started with another version of heturun; use that one's top") from None
 
@@ -73,7 +73,7 @@ class Viewer:
         self._channel.close()
 
 
-def attach(pid: int | None, jobs: Sequence[FoundJob]) -> Viewer:
+def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> Viewer:
     """To the job whose launcher has this pid, or to the only one.
 
     Raises:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from html import escape
 
-from heturun.top.snapshot import JobSight, WorkerSight
+from heturun.top.snapshot import JobSnapshot, WorkerSnapshot
 from heturun.top.table import COLUMNS, TableRow, head, losses, notes, rows_of
 
 MOST_ROWS = 200
@@ -53,7 +53,7 @@ setTimeout(look, 1000);
 """
 
 
-def page(sight: JobSight) -> str:
+def page(sight: JobSnapshot) -> str:
     """The whole file; it needs no other."""
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
@@ -63,7 +63,7 @@ def page(sight: JobSight) -> str:
     )
 
 
-def middle(sight: JobSight) -> str:
+def middle(sight: JobSnapshot) -> str:
     """What changes."""
     rows, more = rows_of(sight, MOST_ROWS)
     titles = "".join(
@@ -95,7 +95,7 @@ def _row(row: TableRow) -> str:
     return f'<tr class="{classes}">{cells}<td>{_bar(row.worker)}</td></tr>'
 
 
-def _bar(worker: WorkerSight) -> str:
+def _bar(worker: WorkerSnapshot) -> str:
     """Where a worker's time goes."""
     if worker.busy is None or worker.waits is None:
         return ""

@@ -13,7 +13,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from heturun.top.discovery import Viewer
 from heturun.top.html_view import middle, page
-from heturun.top.snapshot import JobSight
+from heturun.top.snapshot import JobSnapshot
 from pipeline.cluster.channel import join_address, split_address
 from pipeline.errors import UserError
 
@@ -30,14 +30,14 @@ HEADERS = {
 }
 
 
-def token_of(key: bytes) -> str:
+def page_token(key: bytes) -> str:
     """What opens the page of a job: the same as long as the job runs, and no way back to the key."""
     return hmac.digest(key, b"page", "sha256").hex()[:32]
 
 
-def where_to(text: str) -> tuple[str, int]:
+def parse_listen_address(text: str) -> tuple[str, int]:
     """
-    >>> where_to("8080"), where_to("0.0.0.0:8080")
+    >>> parse_listen_address("8080"), parse_listen_address("0.0.0.0:8080")
     (('127.0.0.1', 8080), ('0.0.0.0', 8080))
     """
     try:
@@ -49,16 +49,16 @@ def where_to(text: str) -> tuple[str, int]:
     return host, port
 
 
-class SharedViewer:
+class CachedStatusClient:
     """One look for all who ask at about the same time; `over` is set when the job has ended."""
 
     def __init__(self, viewer: Viewer) -> None:
         self._viewer, self._lock = viewer, threading.Lock()
-        self._seen: JobSight | None = None
+        self._seen: JobSnapshot | None = None
         self._time = 0.0
         self.over = threading.Event()
 
-    def look(self) -> JobSight | None:
+    def look(self) -> JobSnapshot | None:
         with self._lock:
             if not self.over.is_set() and (self._seen is None or time.monotonic() >= self._time + FRESH_S):
                 self._seen, self._time = self._viewer.look(), time.monotonic()
@@ -74,7 +74,7 @@ class PageServer(ThreadingHTTPServer):
 
     def __init__(self, viewer: Viewer, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.shared, self.token = SharedViewer(viewer), token_of(viewer.job.key)
+        self.shared, self.token = CachedStatusClient(viewer), page_token(viewer.job.key)
         super().__init__((host, port), PageRequest)
 
     @property
@@ -121,7 +121,7 @@ def serve(viewer: Viewer, where: str) -> None:
     Raises:
         UserError: nobody can listen there.
     """
-    host, port = where_to(where)
+    host, port = parse_listen_address(where)
     try:
         server = PageServer(viewer, host, port)
     except OSError as error:

@@ -7,16 +7,16 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from heturun.launch.process_plan import Process
-from heturun.launch.supervisor.elastic_policy import Fleet, PipelineRanks
+from heturun.launch.supervisor.elastic_policy import PipelineState, SupervisorState
 from heturun.launch.supervisor.status_poll import Account
 
 SILENT_S = 3.0  # a worker that says nothing for longer, though it was asked, is frozen or cut off
 
-WorkerWords = Mapping[str, Any]  # what a worker says of itself: `pipeline.train.trainer.Trainer.seen`
+WorkerReport = Mapping[str, Any]  # what a worker says of itself: `pipeline.train.trainer.Trainer.seen`
 
 
 @dataclass(frozen=True, kw_only=True)
-class WorkerSight:
+class WorkerSnapshot:
     """A worker; None is what it has not said (yet).
 
     own_s: seconds of its own computing for an update. busy, waits: the shares of time in which it computes, in which
@@ -36,7 +36,7 @@ class WorkerSight:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PipelineSight:
+class PipelineSnapshot:
     """A pipeline: what it does, in a word, and how often it was lost, came back, and was started again."""
 
     number: int
@@ -47,7 +47,7 @@ class PipelineSight:
 
 
 @dataclass(frozen=True, kw_only=True)
-class JobSight:
+class JobSnapshot:
     """A job that has run for `seconds`.
 
     progress: how far it is, in words. notes: what the launcher said last, each with its age in seconds.
@@ -55,8 +55,8 @@ class JobSight:
 
     command: str
     seconds: float
-    pipelines: tuple[PipelineSight, ...]
-    workers: tuple[WorkerSight, ...]
+    pipelines: tuple[PipelineSnapshot, ...]
+    workers: tuple[WorkerSnapshot, ...]
     progress: str = ""
     notes: tuple[tuple[float, str], ...] = ()
 
@@ -73,13 +73,13 @@ class JobSight:
         return asdict(self)
 
     @classmethod
-    def from_values(cls, values: Mapping[str, Any]) -> JobSight:
+    def from_values(cls, values: Mapping[str, Any]) -> JobSnapshot:
         """The inverse of `to_values`, also when they have been JSON."""
-        workers = (WorkerSight(**{**each, "together": tuple(each["together"])}) for each in values["workers"])
+        workers = (WorkerSnapshot(**{**each, "together": tuple(each["together"])}) for each in values["workers"])
         return cls(
             **{
                 **values,
-                "pipelines": tuple(PipelineSight(**each) for each in values["pipelines"]),
+                "pipelines": tuple(PipelineSnapshot(**each) for each in values["pipelines"]),
                 "workers": tuple(workers),
                 "notes": tuple((float(age_s), str(line)) for age_s, line in values["notes"]),
             }
@@ -88,7 +88,7 @@ class JobSight:
 
 def seen(
     processes: Sequence[Process],
-    fleet: Fleet,
+    fleet: SupervisorState,
     told: Mapping[int, Account],
     *,
     now: float,
@@ -96,7 +96,7 @@ def seen(
     seconds: float,
     progress: str = "",
     notes: Sequence[tuple[float, str]] = (),
-) -> JobSight:
+) -> JobSnapshot:
     """The job at time `now`; `notes` are (time, line), and `told` is by rank."""
     rows = {rank: [row for row in said.rows if now - said.time < SILENT_S] for rank, said in told.items()}
     workers = [worker for process in processes for worker in _workers(process, rows.get(process.rank, []))]
@@ -105,7 +105,7 @@ def seen(
     by_rank = {rank: part for part in fleet.pipelines for rank in part.outcome.ranks}
     states = {process.pipeline: by_rank[process.rank] for process in processes}
     several = {worker.pipeline: fleet.pipelines[0] for worker in workers}  # of one process, where they are threads
-    return JobSight(
+    return JobSnapshot(
         command=command,
         seconds=seconds,
         pipelines=tuple(_pipeline(*item, everything, silent) for item in sorted({**several, **states}.items())),
@@ -115,12 +115,12 @@ def seen(
     )
 
 
-def _workers(process: Process, rows: Sequence[WorkerWords]) -> list[WorkerSight]:
+def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerSnapshot]:
     """Those of a process, as they say, or as it was planned."""
     if not rows:
-        return [WorkerSight(pipeline=process.pipeline, stage=process.stage, device=process.device)]
+        return [WorkerSnapshot(pipeline=process.pipeline, stage=process.stage, device=process.device)]
     return [
-        WorkerSight(
+        WorkerSnapshot(
             pipeline=row["pipeline"],
             stage=row["stage"],
             device=f"{process.host}:{row['device']}",
@@ -133,13 +133,13 @@ def _workers(process: Process, rows: Sequence[WorkerWords]) -> list[WorkerSight]
     ]
 
 
-def _pipeline(number: int, ranks: PipelineRanks, rows: Sequence[WorkerWords], silent: set[int]) -> PipelineSight:
+def _pipeline(number: int, ranks: PipelineState, rows: Sequence[WorkerReport], silent: set[int]) -> PipelineSnapshot:
     """Who was lost and is back knows best who has seen the most losses."""
     own = [row for row in rows if row["pipeline"] == number]
     witness = max(rows, key=lambda row: len(row["lost"]), default=None)
     away = witness is None or number not in witness["live"]
     lost = max(0 if witness is None else list(witness["lost"]).count(number), ranks.incarnation + ranks.lost)
-    return PipelineSight(
+    return PipelineSnapshot(
         number=number,
         state=_state(ranks, own, away=away, silent=bool(silent & set(ranks.outcome.ranks))),
         lost=lost,
@@ -148,13 +148,13 @@ def _pipeline(number: int, ranks: PipelineRanks, rows: Sequence[WorkerWords], si
     )
 
 
-def _state(ranks: PipelineRanks, rows: Sequence[WorkerWords], *, away: bool, silent: bool) -> str:
+def _state(ranks: PipelineState, rows: Sequence[WorkerReport], *, away: bool, silent: bool) -> str:
     """What a pipeline does, in a word."""
     if ranks.lost:
         return "lost"
     if ranks.outcome.over:
         return "ended"
-    if silent or ranks.out_of_reach:
+    if silent or ranks.unreachable:
         return "silent"
     if ranks.outcome.missing:
         return "starts"

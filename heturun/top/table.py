@@ -1,4 +1,4 @@
-"""What a running job looks like as lines of text: pure, from a `JobSight` and the room that there is.
+"""What a running job looks like as lines of text: pure, from a `JobSnapshot` and the room that there is.
 
 heturun top  python3 train_resnet.py --preduce                       a row per worker, where all fit;
 0:12:31  92.4 samples/s  2 of 2 pipelines train                      else one per pipeline, which is as slow as
@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import NamedTuple
 
-from heturun.top.snapshot import JobSight, PipelineSight, WorkerSight
+from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot
 
 NARROW = 80
 
@@ -22,13 +22,13 @@ NARROW = 80
 class TableRow(NamedTuple):
     """A worker, or a whole pipeline. `stages`: which, in words."""
 
-    pipeline: PipelineSight
+    pipeline: PipelineSnapshot
     stages: str
-    worker: WorkerSight
+    worker: WorkerSnapshot
     first: bool  # of its pipeline
 
 
-class SightColumn(NamedTuple):
+class TableColumn(NamedTuple):
     """A column: its title, what it means, the text of a cell, and whether that is a number."""
 
     title: str
@@ -66,29 +66,29 @@ def _partners(row: TableRow) -> str:
 
 
 COLUMNS = (
-    SightColumn(
+    TableColumn(
         "pipeline",
         "its number, and what it does",
         lambda row: f"{row.pipeline.number} {row.pipeline.state}" if row.first else "",
         numbers=False,
     ),
-    SightColumn("stage", "part of the model", lambda row: row.stages),
-    SightColumn("device", "host and device", lambda row: row.worker.device, numbers=False),
-    SightColumn("samples/s", "of late", lambda row: _maybe(row.worker.samples_per_s, "{:.1f}".format)),
-    SightColumn("own", "time that it computes for an update", lambda row: _maybe(row.worker.own_s, short_time)),
-    SightColumn(
+    TableColumn("stage", "part of the model", lambda row: row.stages),
+    TableColumn("device", "host and device", lambda row: row.worker.device, numbers=False),
+    TableColumn("samples/s", "of late", lambda row: _maybe(row.worker.samples_per_s, "{:.1f}".format)),
+    TableColumn("own", "time that it computes for an update", lambda row: _maybe(row.worker.own_s, short_time)),
+    TableColumn(
         "idle",
         "share of time in which it does not compute: it waits for other stages, data or replicas",
         lambda row: _maybe(row.worker.busy, lambda busy: f"{1 - busy:.0%}"),
     ),
-    SightColumn(
+    TableColumn(
         "waits",
         "share of time in which it waits for replicas",
         lambda row: _maybe(row.worker.waits, "{:.0%}".format),
     ),
-    SightColumn("with", "pipelines with which it averaged last", _partners, numbers=False),
-    SightColumn("loss", "of the pipeline alone, when it was last read", lambda row: _maybe(row.worker.loss, _loss)),
-    SightColumn("memory", "the most that it has used", lambda row: _maybe(row.worker.memory_bytes, short_bytes)),
+    TableColumn("with", "pipelines with which it averaged last", _partners, numbers=False),
+    TableColumn("loss", "of the pipeline alone, when it was last read", lambda row: _maybe(row.worker.loss, _loss)),
+    TableColumn("memory", "the most that it has used", lambda row: _maybe(row.worker.memory_bytes, short_bytes)),
 )
 
 
@@ -99,7 +99,7 @@ def _loss(loss: float) -> str:
 # --- rows
 
 
-def rows_of(sight: JobSight, room: int | None = None) -> tuple[list[TableRow], str]:
+def rows_of(sight: JobSnapshot, room: int | None = None) -> tuple[list[TableRow], str]:
     """At most `room` rows (None: any number), and a line about pipelines that have none."""
     workers = [row for pipeline in sight.pipelines for row in _stages(pipeline, sight.workers)]
     if room is None or len(workers) <= room:
@@ -115,7 +115,7 @@ def rows_of(sight: JobSight, room: int | None = None) -> tuple[list[TableRow], s
     )
 
 
-def _stages(pipeline: PipelineSight, workers: Iterable[WorkerSight]) -> list[TableRow]:
+def _stages(pipeline: PipelineSnapshot, workers: Iterable[WorkerSnapshot]) -> list[TableRow]:
     own = [worker for worker in workers if worker.pipeline == pipeline.number]
     return [TableRow(pipeline, str(worker.stage), worker, first=not place) for place, worker in enumerate(own)]
 
@@ -131,7 +131,7 @@ def _as_one(rows: Sequence[TableRow]) -> TableRow:
 # --- lines
 
 
-def head(sight: JobSight) -> str:
+def head(sight: JobSnapshot) -> str:
     """How the whole job does, in a line."""
     trains = sum(pipeline.state == "trains" for pipeline in sight.pipelines)
     parts = [
@@ -143,7 +143,7 @@ def head(sight: JobSight) -> str:
     return "  ".join(part for part in parts if part)
 
 
-def losses(sight: JobSight) -> list[str]:
+def losses(sight: JobSnapshot) -> list[str]:
     """What became of pipelines that were lost, a line each."""
     return [
         f"pipeline {one.number}: lost {_times(one.lost)}, joined again {_times(one.joined)}, {_restarts(one.restarts)}"
@@ -160,12 +160,12 @@ def _restarts(count: int) -> str:
     return f"{count or 'no'} restart{'' if count == 1 else 's'}"
 
 
-def notes(sight: JobSight) -> list[str]:
+def notes(sight: JobSnapshot) -> list[str]:
     """What the launcher said, the last at the end."""
     return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in sight.notes]
 
 
-def as_lines(sight: JobSight, *, width: int | None = None, height: int | None = None) -> list[str]:
+def as_lines(sight: JobSnapshot, *, width: int | None = None, height: int | None = None) -> list[str]:
     """The whole picture; None: as wide, or as high, as it needs to be."""
     top = [f"heturun top  {sight.command}", head(sight), ""]
     below = losses(sight)

@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING
 
 from heturun.top.discovery import Viewer
-from heturun.top.snapshot import JobSight
+from heturun.top.snapshot import JobSnapshot
 from heturun.top.table import as_lines
 from pipeline.core.io.encoding import write_line
 
@@ -54,7 +54,7 @@ def _follow_in_place(viewer: Viewer) -> None:
         console.print(coloured(last, width=console.width, height=None))
 
 
-def coloured(sight: JobSight, *, width: int, height: int | None) -> Text:
+def coloured(sight: JobSnapshot, *, width: int, height: int | None) -> Text:
     """The lines of the picture with the states in colours."""
     from rich.text import Text
 

@@ -50,7 +50,9 @@ def sealed(store: Store, key: bytes | None) -> Store:
     """The store for those who hold the job's key; the open one where there is none."""
     if key is None:
         return store
-    return SealedStore(store, hmac.digest(key, b"store", "sha256"))  # who may speak to a replica may not write here
+    return AuthenticatedStore(
+        store, hmac.digest(key, b"store", "sha256")
+    )  # who may speak to a replica may not write here
 
 
 def seal(key: bytes, name: str, value: bytes) -> bytes:
@@ -77,7 +79,7 @@ def _digest(key: bytes, name: str, value: bytes) -> bytes:
     return hmac.digest(key, len(written).to_bytes(8, "big") + written + value, "sha256")
 
 
-class SealedStore(Store):
+class AuthenticatedStore(Store):
     """A store whose values are sealed, around one that anybody can write into; to be kept while anything uses it."""
 
     timeout: timedelta  # of `get`, and of `wait` where none is given
@@ -85,7 +87,7 @@ class SealedStore(Store):
     def __init__(self, inner: Any, key: bytes) -> None:  # Any: torch's declarations know neither bytes nor timeouts
         super().__init__()
         self._inner, self._key = inner, key
-        self._clones: list[SealedStore] = []  # C++ holds no Python object
+        self._clones: list[AuthenticatedStore] = []  # C++ holds no Python object
         self.set_timeout(inner.timeout)
 
     def set(self, name: str, value: str | bytes) -> None:
@@ -127,8 +129,8 @@ class SealedStore(Store):
         """No: what others append to cannot be sealed."""
         return False
 
-    def clone(self) -> SealedStore:
-        again = SealedStore(self._timed().clone(), self._key)
+    def clone(self) -> AuthenticatedStore:
+        again = AuthenticatedStore(self._timed().clone(), self._key)
         self._clones.append(again)
         return again
 

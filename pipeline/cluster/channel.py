@@ -20,7 +20,7 @@ import threading
 import time
 from typing import Any
 
-from pipeline.cluster.cipher import Sealer
+from pipeline.cluster.cipher import Cipher
 
 ControlMessage = dict[str, Any]
 
@@ -41,7 +41,7 @@ class Channel:
     `sends`, `receives`: seal what goes either way. `lost_s`: an other end that is silent for so long counts as gone.
     """
 
-    def __init__(self, sock: socket.socket, *, sends: Sealer, receives: Sealer, lost_s: int = LOST_S) -> None:
+    def __init__(self, sock: socket.socket, *, sends: Cipher, receives: Cipher, lost_s: int = LOST_S) -> None:
         self._sock, self._sends, self._receives = sock, sends, receives
         self._sending = threading.Lock()
         sock.settimeout(None)
@@ -122,7 +122,7 @@ def _connect(address: str, key: bytes, *, timeout_s: float, lost_s: int) -> Chan
     except OSError:
         sock.close()
         raise
-    return Channel(sock, sends=Sealer(key, b"c", nonces), receives=Sealer(key, b"s", nonces), lost_s=lost_s)
+    return Channel(sock, sends=Cipher(key, b"c", nonces), receives=Cipher(key, b"s", nonces), lost_s=lost_s)
 
 
 def prove(sock: socket.socket, key: bytes, address: str) -> bytes:
@@ -145,7 +145,7 @@ def prove(sock: socket.socket, key: bytes, address: str) -> bytes:
 
 def accepted(sock: socket.socket, key: bytes, nonces: bytes, *, lost_s: int = LOST_S) -> Channel:
     """The server's end of a connection that `admit` has let in, with these nonces."""
-    return Channel(sock, sends=Sealer(key, b"s", nonces), receives=Sealer(key, b"c", nonces), lost_s=lost_s)
+    return Channel(sock, sends=Cipher(key, b"s", nonces), receives=Cipher(key, b"c", nonces), lost_s=lost_s)
 
 
 def admit(sock: socket.socket, key: bytes) -> bytes | None:
@@ -166,9 +166,9 @@ def admit(sock: socket.socket, key: bytes) -> bytes | None:
     return None
 
 
-def listen(*, only_here: bool) -> socket.socket:
+def listen(*, local_only: bool) -> socket.socket:
     """A listening socket on a free port: on the loopback, or on every address of this host (with IPv6 if it is on)."""
-    if only_here:
+    if local_only:
         return socket.create_server(("127.0.0.1", 0), backlog=1024)
     if socket.has_dualstack_ipv6():
         try:

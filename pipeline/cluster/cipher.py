@@ -13,10 +13,10 @@ from __future__ import annotations
 import hashlib
 import hmac
 
-SEAL_BYTES = 32
+TAG_BYTES = 32
 
 
-class Sealer:
+class Cipher:
     """One direction of one connection; both ends have one like it and count the same messages.
 
     Args:
@@ -31,7 +31,7 @@ class Sealer:
         self._count = 0
 
     def close(self, text: bytes) -> bytes:
-        """The next message, sealed: SEAL_BYTES longer."""
+        """The next message, sealed: TAG_BYTES longer."""
         number = self._next()
         hidden = self._cipher(number, text)
         return self._seal(number, hidden) + hidden
@@ -42,7 +42,7 @@ class Sealer:
         Raises:
             ValueError: it is not the next message of the other end.
         """
-        number, seal, hidden = self._next(), message[:SEAL_BYTES], message[SEAL_BYTES:]
+        number, seal, hidden = self._next(), message[:TAG_BYTES], message[TAG_BYTES:]
         if not hmac.compare_digest(seal, self._seal(number, hidden)):
             raise ValueError("a message was changed on its way")
         return self._cipher(number, hidden)

@@ -17,12 +17,12 @@ def share(cores: int, quota: float, workers: int) -> int:
     return max(1, int(min(cores, quota) / max(1, workers)))
 
 
-def own_share(workers: int) -> int:
+def threads_per_worker(workers: int) -> int:
     """The same on this host, for this process's part of it."""
-    return share(len(own_cores()), granted(), workers)
+    return share(len(available_cores()), granted(), workers)
 
 
-def own_cores() -> tuple[int, ...]:
+def available_cores() -> tuple[int, ...]:
     """The cores that this process may run on; where the system does not tell, all."""
     if hasattr(os, "sched_getaffinity"):
         return tuple(sorted(os.sched_getaffinity(0)))

@@ -18,33 +18,33 @@ from typing import TYPE_CHECKING
 from pipeline.errors import PeerLost, PeerOverdue, UntrustedMessage, UserError
 
 if TYPE_CHECKING:
-    from pipeline.cluster.launcher_client import Control
-    from pipeline.cluster.rendezvous import ControlLine
+    from pipeline.cluster.launcher_client import LauncherClient
+    from pipeline.cluster.rendezvous import LauncherConnection
 
 USER_STATUS, ERROR_STATUS = 2, 1
 
 
-def control_channel() -> ControlLine | None:
+def control_channel() -> LauncherConnection | None:
     """The launcher's control channel, or None in a process that heturun did not start.
 
     One for all of a process, as long as it lives: the launcher asks who came last how the worker does.
     """
     if "HETURUN_CONTROL" not in os.environ:
         return None
-    from pipeline.cluster.launcher_client import Control
+    from pipeline.cluster.launcher_client import LauncherClient
 
     whose = os.getpid(), os.environ["HETURUN_CONTROL"]
     known = _channels.get(whose)
     if known is None or not known.open:
-        known = _channels[whose] = Control.from_environment()
+        known = _channels[whose] = LauncherClient.from_environment()
     return known
 
 
-_channels: dict[tuple[int, str], Control | None] = {}
+_channels: dict[tuple[int, str], LauncherClient | None] = {}
 
 
 @contextmanager
-def report_failures(control: ControlLine | None = None) -> Iterator[None]:
+def report_failures(control: LauncherConnection | None = None) -> Iterator[None]:
     """Turns whatever a training script raises into a report, a message on stderr and an exit status.
 
     Args:
@@ -57,7 +57,7 @@ def report_failures(control: ControlLine | None = None) -> Iterator[None]:
         yield
     except UserError as error:
         line = " ".join(str(error).split())
-        _end("" if tell_mistake(line, control) else f"error: {line}\n", status=USER_STATUS)
+        _end("" if report_user_error(line, control) else f"error: {line}\n", status=USER_STATUS)
     except UntrustedMessage as error:
         line = f"error: {' '.join(str(error).split())}"
         _tell(control, lambda channel: channel.failed(line, secondary=False, status=ERROR_STATUS))
@@ -86,7 +86,7 @@ def is_secondary(error: BaseException) -> bool:
     return from_gloo or type(error).__module__.startswith("mpi4py")
 
 
-def tell_mistake(line: str, control: ControlLine | None = None) -> bool:
+def report_user_error(line: str, control: LauncherConnection | None = None) -> bool:
     """Whether a launcher knows of the user's mistake now: it says it once, at the end, for all ranks find the same."""
     return _tell(control, lambda channel: channel.failed(line, secondary=False, status=USER_STATUS))
 
@@ -99,7 +99,7 @@ def _end(printed: str, *, status: int) -> None:
     raise SystemExit(status)
 
 
-def _tell(control: ControlLine | None, say: Callable[[ControlLine], None]) -> bool:
+def _tell(control: LauncherConnection | None, say: Callable[[LauncherConnection], None]) -> bool:
     """Whether the launcher was told; if it cannot be reached, says so, because the error still has to be printed."""
     try:
         channel = control if control is not None else control_channel()

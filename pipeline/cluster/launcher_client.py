@@ -32,7 +32,7 @@ SERVER_LOST = "server lost"  # the name of a server that nobody asks any more, s
 SERVER_RETURNED = "server returned"  # of one that has it again, and counts
 
 
-class Control:
+class LauncherClient:
     """A connection to the launcher; every method may be called by any thread.
 
     Args:
@@ -73,7 +73,9 @@ class Control:
         threading.Thread(target=self._listen, name="control", daemon=True).start()
 
     @classmethod
-    def from_environment(cls, *, on_push: Callable[[channel.ControlMessage], None] | None = None) -> Control | None:
+    def from_environment(
+        cls, *, on_push: Callable[[channel.ControlMessage], None] | None = None
+    ) -> LauncherClient | None:
         """The launcher that HETURUN_CONTROL names; None when heturun did not start this process."""
         address = os.environ.get("HETURUN_CONTROL")
         if not address:
@@ -149,7 +151,7 @@ class Control:
             raise ConnectionError(f"the launcher did not tell the time within {self._lost_s:g} s") from None
         return compared(asked_s, float(told["now_s"]), time.time())
 
-    def when_looked_at(self, tell: Callable[[], dict[str, Any]]) -> None:
+    def add_status_provider(self, tell: Callable[[], dict[str, Any]]) -> None:
         """When somebody looks at the job, or a deadline has passed, the launcher gets what `tell` returns: JSON values.
 
         It is called on this object's own thread; until somebody looks nothing is.

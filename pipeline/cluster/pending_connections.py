@@ -24,7 +24,7 @@ AGAIN_S = 0.05  # before accepting goes on when it failed
 NO_MORE_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
-class Porch:
+class PendingConnections:
     """Around a listening socket; `arrivals` is for one thread, the rest for any.
 
     Args:
@@ -38,7 +38,7 @@ class Porch:
         self._closed = False
 
     def arrivals(self) -> Iterator[socket.socket]:
-        """Connections, each of which has to be given to `admit` or `shut_out`; ends with `close`."""
+        """Connections, each of which has to be given to `admit` or `reject`; ends with `close`."""
         while not self._closed:
             try:
                 sock, _ = self._listener.accept()
@@ -64,7 +64,7 @@ class Porch:
             sock.close()
         return nonces if stayed else None
 
-    def shut_out(self, sock: socket.socket) -> None:
+    def reject(self, sock: socket.socket) -> None:
         """Ends a connection that nobody will serve."""
         with self._lock:
             self._waiting.pop(sock, None)

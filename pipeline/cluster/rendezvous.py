@@ -35,8 +35,8 @@ _LOCAL_ADDRESS = "127.0.0.1"
 _PAUSE_S = 1e-3
 
 
-class ControlLine(Protocol):
-    """What is needed of the launcher's control channel (`pipeline.cluster.launcher_client.Control`)."""
+class LauncherConnection(Protocol):
+    """What is needed of the launcher's control channel (`pipeline.cluster.launcher_client.LauncherClient`)."""
 
     def publish(self, key: str, value: str) -> None: ...
     def lookup(self, key: str, *, timeout_s: float) -> str: ...
@@ -44,7 +44,7 @@ class ControlLine(Protocol):
     def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None: ...
     def elastic(self, min_replicas: int) -> None: ...
     def host_clock(self) -> HostClock: ...
-    def when_looked_at(self, tell: Callable[[], dict[str, Any]]) -> None: ...
+    def add_status_provider(self, tell: Callable[[], dict[str, Any]]) -> None: ...
     def overdue(self) -> None: ...
 
 
@@ -190,7 +190,7 @@ class Meeting(NamedTuple):
     key: bytes | None
 
 
-def open_store(me: Identity, control: ControlLine | None, *, timeout_s: float, rank_zero: str) -> Meeting:
+def open_store(me: Identity, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str) -> Meeting:
     """The store that rank 0 holds, connected; sets the interface variables.
 
     Raises:
@@ -254,7 +254,7 @@ def listening_address(agreed: str, address: str, here: Networks, *, one_host: bo
 
 
 def _published_store(
-    control: ControlLine, name: str, address: str, *, serves: bool, timeout_s: float, who: str
+    control: LauncherConnection, name: str, address: str, *, serves: bool, timeout_s: float, who: str
 ) -> Store:
     """A store of which the one who serves it (`who`, in words) says through the launcher where it is."""
     try:
@@ -271,7 +271,7 @@ def _published_store(
 
 
 def pipeline_store(
-    control: ControlLine, address: str, here: Networks, *, name: str, serves: bool, timeout_s: float
+    control: LauncherConnection, address: str, here: Networks, *, name: str, serves: bool, timeout_s: float
 ) -> Store:
     """A store of one pipeline, held by its first stage; sets the interface variables. Keep it while it is used.
 

@@ -32,7 +32,7 @@ def introduction() -> ControlMessage:
     return {"host": socket.gethostname(), "edition": edition()}
 
 
-class Editions:
+class VersionChecker:
     """The launcher's own, and that of the first process that introduced itself."""
 
     def __init__(self, own: ControlMessage) -> None:

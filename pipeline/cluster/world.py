@@ -26,12 +26,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.cpu_limits import granted, own_cores
+from pipeline.cluster.cpu_limits import available_cores, granted
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.rank_info import Identity, identify, import_mpi
 from pipeline.cluster.rendezvous import (
-    ControlLine,
+    LauncherConnection,
     Meeting,
     choose_address,
     networks,
@@ -48,7 +48,7 @@ _PARTING_S = 10.0  # how long rank 0 keeps the store for the others when the job
 
 
 def join_world(
-    placement_spec: str | None, *, timeout_s: float, directory: Path, control: ControlLine | None = None
+    placement_spec: str | None, *, timeout_s: float, directory: Path, control: LauncherConnection | None = None
 ) -> World:
     """Finds out who this process is; talks to nobody until `World.connect`.
 
@@ -134,7 +134,7 @@ class World:
     """One process among those of its job; built by `join_world`, usable alone, joined to the others by `connect`."""
 
     def __init__(
-        self, me: Identity, placement: Placement, *, timeout_s: float, control: ControlLine | None = None
+        self, me: Identity, placement: Placement, *, timeout_s: float, control: LauncherConnection | None = None
     ) -> None:
         self.identity, self.placement, self.timeout_s = me, placement, timeout_s
         self.rank, self.size = me.rank, me.size
@@ -147,7 +147,7 @@ class World:
         self._workers = placement.workers()
         self.device = _torch_device(self._workers[self.rank].device, warn=me.local_rank == 0)
         self.shares_gpu = self.device.type == "cuda" and _is_shared(placement, self._workers[self.rank].device)
-        self.oversubscribed = me.local_size > len(own_cores())  # more ranks than cores here: nobody may spin
+        self.oversubscribed = me.local_size > len(available_cores())  # more ranks than cores here: nobody may spin
         self.uses_nccl = False  # whether replicas may reduce on GPUs through NCCL; known after connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
         self.control = control
@@ -250,7 +250,7 @@ class World:
         timeout = timedelta(seconds=self.timeout_s)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=timeout)
 
-    def _meet_everybody(self, control: ControlLine | None) -> list[Introduction]:
+    def _meet_everybody(self, control: LauncherConnection | None) -> list[Introduction]:
         """All ranks of the job come to one store, and are where the layout has them."""
         peers = self._wait_for_all(self._meet(control), range(self.size))
         self._hosts = tuple(peer.host for peer in peers)
@@ -275,7 +275,7 @@ class World:
         self.shares_gpu, self.oversubscribed = nccl_fails(peers), oversubscribed
         self.uses_nccl = self.device.type == "cuda" and not self.shares_gpu and dist.is_nccl_available()
 
-    def _meet(self, control: ControlLine | None) -> Any:
+    def _meet(self, control: LauncherConnection | None) -> Any:
         """Opens the store that all processes of the job share, and returns it."""
         meeting = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]))
         self._meeting = meeting  # kept while its store is used
@@ -285,7 +285,7 @@ class World:
         return self.store
 
     def _peer(self) -> Introduction:
-        return Introduction(self.host, self.device.type == "cuda", self.shares_gpu, own_cores())
+        return Introduction(self.host, self.device.type == "cuda", self.shares_gpu, available_cores())
 
     def _wait_for_all(self, store: Any, ranks: Sequence[int]) -> list[Introduction]:
         """What each of these ranks, this one among them, says of itself in the store."""

@@ -32,7 +32,7 @@ from zmq.utils.monitor import parse_monitor_message
 from zmq.utils.z85 import encode as z85_encode
 
 from pipeline.cluster.channel import join_address, split_address
-from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED, Control
+from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED, LauncherClient
 from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.cluster.spawn import spawn
 from pipeline.coordination.rpc.codec import Malformed
@@ -293,7 +293,7 @@ def main() -> None:
     _end_on_signals(coordinator)
     if options.until_eof:
         coordinator.end_with_stdin()
-    control = Control.from_environment(on_push=lambda message: _watch(coordinator, message))
+    control = LauncherClient.from_environment(on_push=lambda message: _watch(coordinator, message))
     if control is not None:
         control.publish("coordinator", coordinator.address)
         coordinator.on_stopped = partial(control.publish, STOPPED)

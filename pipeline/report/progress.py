@@ -7,7 +7,7 @@ from typing import Any, Protocol, TextIO
 
 
 class DrawsBars(Protocol):
-    """The launcher's end: `pipeline.cluster.launcher_client.Control`."""
+    """The launcher's end: `pipeline.cluster.launcher_client.LauncherClient`."""
 
     def progress(self, done: int, total: int, text: str) -> None: ...
 

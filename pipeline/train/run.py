@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
@@ -438,4 +438,4 @@ def deadline(settings: Settings) -> float:
 def use_threads(world: World) -> None:
     """One thread per rank where ranks share the cores, unless the user has said otherwise (OMP_NUM_THREADS)."""
     if world.device.type == "cpu" and "OMP_NUM_THREADS" not in os.environ:
-        torch.set_num_threads(own_share(world.local_size))
+        torch.set_num_threads(threads_per_worker(world.local_size))

@@ -139,7 +139,7 @@ class Trainer:
         self.samples = 0
         self.pulse = Pulse(self._spent, now=perf_counter)
         if self.world.control is not None:
-            self.world.control.when_looked_at(self.seen)
+            self.world.control.add_status_provider(self.seen)
         self._recall: Callable[[], bool] = lambda: False  # what a checkpoint has of this replica alone
 
     @property

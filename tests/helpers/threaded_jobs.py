@@ -9,7 +9,7 @@ from unittest import mock
 import torch
 
 from pipeline.cluster.rank_info import Identity
-from pipeline.cluster.rendezvous import ControlLine
+from pipeline.cluster.rendezvous import LauncherConnection
 from pipeline.cluster.world import World
 from pipeline.core.peers import server
 from pipeline.placement import cpu, grid
@@ -63,5 +63,5 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
         mock.patch.multiple(summary, **no_picture),
     ):
         line = Launcher({"coordinator": serving.address, SERVER: keeper.address})
-        train(settings, task, World(me, layout, timeout_s=WAIT_S, control=cast(ControlLine, line)))
+        train(settings, task, World(me, layout, timeout_s=WAIT_S, control=cast(LauncherConnection, line)))
     keeper.close()

@@ -15,7 +15,7 @@ import pytest
 
 from heturun.__main__ import main
 from heturun.launch.backends import mpi, ssh
-from heturun.launch.backends.launchers import Routes, Starters, start_message
+from heturun.launch.backends.launchers import LaunchCommands, Routes, start_message
 from heturun.launch.backends.mpi import find_mpirun
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.process_plan import ProcessPlan, plan_job
@@ -23,14 +23,14 @@ from heturun.launch.roles import LAST_CHECKPOINT_S, ROLES, Helper
 from heturun.launch.supervisor.elastic_policy import (
     CUT_OFF,
     END_S,
-    Fleet,
-    FleetOrder,
-    GiveUp,
+    AbandonPipeline,
+    FaultPolicy,
     Gone,
     Restart,
+    SupervisorAction,
+    SupervisorState,
     Tell,
-    Tolerance,
-    TooFew,
+    TooFewPipelines,
 )
 from heturun.launch.supervisor.root_cause import (
     SETTLE_S,
@@ -46,7 +46,7 @@ from heturun.launch.supervisor.root_cause import (
     Verdict,
 )
 from pipeline.cluster.channel import LOST_S, OUTAGE_S, Channel, listen
-from pipeline.cluster.cipher import Sealer
+from pipeline.cluster.cipher import Cipher
 from pipeline.placement import Placement, cpu
 from tests.helpers.heturun_jobs import children_of, clean_environment, heturun, job, program, with_coordinator
 from tests.helpers.netns import TwoHosts, two_hosts
@@ -67,14 +67,16 @@ class Told:
 
     def __init__(self, *, pipelines: int = 2, elastic: int | None = 1, least: int | None = None, **rules: int) -> None:
         ranks = [(2 * i, 2 * i + 1) for i in range(pipelines)]
-        self.fleet = Fleet.of(ranks, helpers=[coordinator(2 * pipelines)], rules=Tolerance(**rules), least=least)
-        self.orders: list[FleetOrder] = []
+        self.fleet = SupervisorState.of(
+            ranks, helpers=[coordinator(2 * pipelines)], rules=FaultPolicy(**rules), least=least
+        )
+        self.orders: list[SupervisorAction] = []
         for rank in range(2 * pipelines):
             self.at(0.0, Started(rank))
         if elastic is not None:
             self.at(0.0, Elastic(0, elastic))
 
-    def at(self, now: float, *events: JobEvent) -> list[FleetOrder]:
+    def at(self, now: float, *events: JobEvent) -> list[SupervisorAction]:
         """The orders that follow from events, or from time alone."""
         for event in events:
             self.fleet = self.fleet.after(event, now)
@@ -82,7 +84,7 @@ class Told:
         self.orders += orders
         return orders
 
-    def verdict(self, now: float) -> Verdict | TooFew | None:
+    def verdict(self, now: float) -> Verdict | TooFewPipelines | None:
         return self.fleet.verdict(now)
 
 
@@ -101,7 +103,7 @@ def test_before_a_job_is_elastic_every_failure_ends_it() -> None:
 def test_a_pipeline_that_is_killed_before_all_have_begun_is_left_out() -> None:
     told = Told(elastic=None, least=1)
     verdict = Verdict(2, 137, None)
-    assert told.at(1.0, *ends(2, 137)) == [Tell(1, 0, "a process ended"), GiveUp(1, 0, verdict, 1)]
+    assert told.at(1.0, *ends(2, 137)) == [Tell(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
     assert told.at(1.1, Failed(3, "rank 2 went away", secondary=True), *ends(3, 1)) == [Gone(1, 0)]
     assert told.verdict(9.0) is None
     told.at(9.0, Elastic(0, 1), *ends(0), *ends(1))
@@ -125,7 +127,7 @@ def test_before_all_have_begun_a_failure_of_a_processs_own_ends_the_job_which_wo
 def test_too_few_pipelines_are_an_error_before_they_have_begun_too() -> None:
     told = Told(elastic=None, least=2)
     told.at(1.0, *ends(2, 137))
-    assert told.verdict(1.0) == TooFew(1, 2, Verdict(2, 137, None))
+    assert told.verdict(1.0) == TooFewPipelines(1, 2, Verdict(2, 137, None))
     allowed = Told(elastic=None, least=2, min_replicas=1, max_restarts=1)
     allowed.at(1.0, *ends(2, 137))
     assert allowed.at(1.1, *ends(3, 143, killed=True)) == [Gone(1, 0), Restart(1, 1)]
@@ -144,7 +146,7 @@ def test_a_job_whose_processes_never_said_that_it_is_elastic_does_not_end_well_a
 def test_a_killed_rank_costs_its_pipeline_and_the_others_end_well() -> None:
     told = Told()
     verdict = Verdict(2, 137, None)
-    assert told.at(1.0, *ends(2, 137)) == [Tell(1, 0, "a process ended"), GiveUp(1, 0, verdict, 1)]
+    assert told.at(1.0, *ends(2, 137)) == [Tell(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
     assert told.at(1.1, *ends(3, 143, killed=True)) == [Gone(1, 0)]
     assert told.verdict(9.0) is None
     assert not told.fleet.over
@@ -156,8 +158,8 @@ def test_a_killed_rank_costs_its_pipeline_and_the_others_end_well() -> None:
 def test_the_coordinator_is_told_at_once_and_the_reason_is_awaited() -> None:
     told = Told()
     assert told.at(1.0, Failed(2, "rank 3 went away", secondary=True)) == [Tell(1, 0, "rank 3 went away")]
-    assert told.fleet.look_again_at(1.0) == 1.0 + SETTLE_S
-    assert told.at(1.2, *ends(3, 139)) == [GiveUp(1, 0, Verdict(3, 139, None), 1)]
+    assert told.fleet.next_deadline(1.0) == 1.0 + SETTLE_S
+    assert told.at(1.2, *ends(3, 139)) == [AbandonPipeline(1, 0, Verdict(3, 139, None), 1)]
 
 
 def test_status_2_is_the_users_mistake_and_ends_the_job() -> None:
@@ -175,14 +177,14 @@ def test_fewer_pipelines_than_the_least_number_are_an_error() -> None:
     assert told.verdict(1.0) is None
     told = Told(pipelines=3, elastic=1, min_replicas=3, max_restarts=5)
     told.at(1.0, *ends(0, 1), *ends(1, 1))
-    assert told.verdict(1.0) == TooFew(2, 3, Verdict(0, 1, None))
+    assert told.verdict(1.0) == TooFewPipelines(2, 3, Verdict(0, 1, None))
     assert not any(isinstance(order, Restart) for order in told.orders)
 
 
 def test_when_all_pipelines_are_lost_the_first_loss_is_remembered() -> None:
     told = Told(max_restarts=1)
     told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True), *ends(0, 9))
-    assert told.verdict(1.0) == TooFew(0, 1, Verdict(0, 9, None))
+    assert told.verdict(1.0) == TooFewPipelines(0, 1, Verdict(0, 9, None))
 
 
 def test_of_all_that_were_lost_the_one_that_had_an_error_of_its_own_is_named() -> None:
@@ -192,7 +194,7 @@ def test_of_all_that_were_lost_the_one_that_had_an_error_of_its_own_is_named() -
     told.at(1.0 + SETTLE_S, *ends(0, 1), *ends(1, 143, killed=True))
     assert told.verdict(3.0) is None
     told.at(4.0, Failed(2, "OSError: the disk is gone", secondary=False, status=1), *ends(2, 1))
-    assert told.verdict(4.0) == TooFew(0, 1, Verdict(2, 1, "OSError: the disk is gone"))
+    assert told.verdict(4.0) == TooFewPipelines(0, 1, Verdict(2, 1, "OSError: the disk is gone"))
 
 
 def test_a_pipeline_starts_again_when_it_is_gone_and_as_often_as_allowed() -> None:
@@ -220,11 +222,11 @@ def test_a_restart_that_takes_too_long_is_given_up() -> None:
     told = Told(max_restarts=1)
     told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True))
     told.at(1.5, Started(2, 1))
-    assert told.fleet.look_again_at(1.5) == 61.0
+    assert told.fleet.next_deadline(1.5) == 61.0
     assert told.at(60.9) == []
     told.at(61.0)
     orders = told.at(61.0 + SETTLE_S)
-    assert orders == [GiveUp(1, 1, Verdict(3, None, "it did not start in time"), 1)]
+    assert orders == [AbandonPipeline(1, 1, Verdict(3, None, "it did not start in time"), 1)]
 
 
 def test_nobody_to_copy_from_is_no_time_to_start_again() -> None:
@@ -248,7 +250,7 @@ def test_a_lost_coordinator_lets_the_workers_write_their_checkpoint() -> None:
     told.at(1.0, Published(4, "coordinator", "x:1"), Started(4), *ends(4, 139))
     assert told.at(2.0, *ends(0, 1)) == []
     assert told.verdict(60.0) is None
-    assert told.fleet.look_again_at(60.0) == 1.0 + LAST_CHECKPOINT_S
+    assert told.fleet.next_deadline(60.0) == 1.0 + LAST_CHECKPOINT_S
     assert told.verdict(61.0) == Verdict(4, 139, None)
     told.at(3.0, *ends(1), *ends(2), *ends(3))
     assert not told.fleet.over
@@ -268,8 +270,8 @@ def test_a_coordinator_that_failed_a_moment_later_is_the_reason_all_the_same() -
         told.at(1.0, Failed(rank, "the coordinator has ended", secondary=True), *ends(rank, 1))
     assert told.verdict(1.0) is None
     assert not told.fleet.over
-    assert told.fleet.look_again_at(1.0) == 1.0 + SETTLE_S
-    assert told.verdict(1.0 + SETTLE_S) == TooFew(0, 1, Verdict(0, 1, "the coordinator has ended"))
+    assert told.fleet.next_deadline(1.0) == 1.0 + SETTLE_S
+    assert told.verdict(1.0 + SETTLE_S) == TooFewPipelines(0, 1, Verdict(0, 1, "the coordinator has ended"))
     told.at(1.1, *ends(4, 143))
     assert told.verdict(1.1) == Verdict(4, 143, None)
 
@@ -286,7 +288,7 @@ def test_a_silent_host_is_waited_for_until_another_pipeline_has_ended_well() -> 
     assert told.at(90.0, Silent((2, 3), False), Silent((3,), True)) == []
     assert told.at(95.0, *ends(0)) == []
     verdict = Verdict(2, None, CUT_OFF)
-    assert told.at(95.1, *ends(1)) == [Tell(1, 0, CUT_OFF), GiveUp(1, 0, verdict, 1), Gone(1, 0)]
+    assert told.at(95.1, *ends(1)) == [Tell(1, 0, CUT_OFF), AbandonPipeline(1, 0, verdict, 1), Gone(1, 0)]
     assert told.fleet.over
     assert told.fleet.has_lost((2,), 0) and not told.fleet.has_lost((0, 1, 4), 0)
 
@@ -295,14 +297,14 @@ def test_a_host_that_falls_silent_when_the_others_have_ended_is_not_waited_for()
     told = Told()
     assert told.at(1.0, *ends(0), *ends(1)) == []
     assert told.at(1.1, Silent((2,), True), *ends(2)) == []  # it was through
-    assert told.at(6.0, Silent((3,), True))[1] == GiveUp(1, 0, Verdict(3, None, CUT_OFF), 1)
+    assert told.at(6.0, Silent((3,), True))[1] == AbandonPipeline(1, 0, Verdict(3, None, CUT_OFF), 1)
     assert told.fleet.over
 
 
 def test_a_host_that_answers_again_has_the_time_of_the_others() -> None:
     told = Told()
     assert told.at(1.0, Silent((2, 3), True), Silent((2, 3), False), *ends(0), *ends(1)) == []
-    assert told.fleet.look_again_at(1.0) == 1.0 + END_S
+    assert told.fleet.next_deadline(1.0) == 1.0 + END_S
     assert told.at(1.0 + END_S)[0] == Tell(1, 0, "it had not ended 20 s after the others")
 
 
@@ -343,7 +345,7 @@ def test_every_connection_outlasts_an_outage(tmp_path: Path) -> None:
         assert argv[argv.index("oob_tcp_keepalive_probes") + 1] == probes
     plan = two_by_two("run", "--adpsgd")
     routes = Routes(frozenset({"localhost"}), {"localhost": "127.0.0.1"}, None, None)
-    (agent,) = Starters(plan, routes, None, 1234, Path("/none")).first()
+    (agent,) = LaunchCommands(plan, routes, None, 1234, Path("/none")).first()
     assert agent.argv[agent.argv.index("--lost-after") + 1] == str(OUTAGE_S)
 
 
@@ -357,11 +359,11 @@ def test_a_connection_knows_for_how_long_the_other_host_has_been_silent() -> Non
 
 
 def connected_pair() -> tuple[Channel, Channel]:
-    listener = listen(only_here=True)
+    listener = listen(local_only=True)
     client = socket.create_connection(listener.getsockname())
     server, _ = listener.accept()
     listener.close()
-    one, other = Sealer(b"k", b"c", b"n"), Sealer(b"k", b"s", b"n")
+    one, other = Cipher(b"k", b"c", b"n"), Cipher(b"k", b"s", b"n")
     return Channel(client, sends=one, receives=other, lost_s=OUTAGE_S), Channel(server, sends=other, receives=one)
 
 
@@ -398,7 +400,7 @@ def test_processes_that_start_again_are_told_how_often() -> None:
     helper = tell([4], 0)
     assert helper["processes"][0]["command"] == ROLES["coordinator"].command
     assert (helper["processes"][0]["env"]["RANK"], helper["address"]) == ("4", "127.0.0.1")
-    starters = Starters(plan, routes, None, 1234, Path("/none"))
+    starters = LaunchCommands(plan, routes, None, 1234, Path("/none"))
     (again,) = starters.again(plan.pipelines()[1], 1)
     assert (again.ranks, again.incarnation) == ((2, 3), 1)
     assert again.argv[-8:-2] == ("--connect", "127.0.0.1:1234", "--ranks", "2,3", "--incarnation", "1")

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from heturun.agent.main import LOOPBACK, interface_address
 from heturun.launch import hosts
 from heturun.launch.backends import key_delivery, mpi, ssh
-from heturun.launch.process_plan import Process, ProcessPlan, is_of_another_job
+from heturun.launch.process_plan import Process, ProcessPlan, is_outer_job_variable
 from heturun.launch.roles import Helper
 from pipeline.cluster import channel
 from pipeline.errors import UserError
@@ -39,7 +39,7 @@ FAR_PARENT = Path("/tmp")  # on other hosts, for what a launcher's TMPDIR has he
 
 
 @dataclass(frozen=True)
-class Starter:
+class LaunchCommand:
     """A program to run here, and the ranks whose agents it brings up. `key_on_stdin`: it must be told the job's key."""
 
     name: str
@@ -59,7 +59,7 @@ class Routes:
     subnet: str | None
 
     @property
-    def only_here(self) -> bool:
+    def local_only(self) -> bool:
         return self.ssh_config is None
 
 
@@ -93,12 +93,12 @@ def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None) -> Ro
     reached = {node.host: node.address or ssh.real_name(config, node) for node in far}
     towards = {host: _own_address(plan, here, name) for host, name in reached.items()}
     own = next(iter(towards.values()))
-    subnet = hosts.subnet_holding(own, reached.values())
+    subnet = hosts.common_subnet(own, reached.values())
     return Routes(here, {**dict.fromkeys(here, own), **towards}, config, subnet)
 
 
 @dataclass(frozen=True)
-class Starters:
+class LaunchCommands:
     """What must be started here for a job: at first, for a helper, and for a pipeline that starts again.
 
     mpirun: None for plain processes. port: where the launcher listens. folder: a private directory.
@@ -110,20 +110,20 @@ class Starters:
     port: int
     folder: Path
 
-    def first(self) -> list[Starter]:
+    def first(self) -> list[LaunchCommand]:
         """For all workers."""
         if self.mpirun is None:
             return [self._plain(node.host, self.plan.on(node.host), 0) for node in self.plan.nodes]
         return [self._mpirun(self.mpirun, world, 0) for world in self.plan.worlds()]
 
-    def again(self, pipeline: Sequence[Process], incarnation: int) -> list[Starter]:
+    def again(self, pipeline: Sequence[Process], incarnation: int) -> list[LaunchCommand]:
         """For the processes of one pipeline."""
         if self.mpirun is not None:
             return [self._mpirun(self.mpirun, pipeline, incarnation)]
         used = dict.fromkeys(process.host for process in pipeline)
         return [self._plain(host, [p for p in pipeline if p.host == host], incarnation) for host in used]
 
-    def helper(self, helper: Helper, incarnation: int) -> Starter:
+    def helper(self, helper: Helper, incarnation: int) -> LaunchCommand:
         return self._plain(helper.host, [helper], incarnation)
 
     def _agent(self, processes: Sequence[Process | Helper], incarnation: int) -> list[str]:
@@ -133,45 +133,45 @@ class Starters:
         command = agent_command(address, ranks, incarnation, lost_s=self.plan.lost_s)
         return [*command, "--folder", str(self.folder)] if processes[0].host in self.routes.here else command
 
-    def _plain(self, host: str, processes: Sequence[Process | Helper], incarnation: int) -> Starter:
+    def _plain(self, host: str, processes: Sequence[Process | Helper], incarnation: int) -> LaunchCommand:
         ranks, agent = tuple(process.rank for process in processes), self._agent(processes, incarnation)
         if host in self.routes.here or self.routes.ssh_config is None:
-            return Starter(f"agent on {host}", tuple(agent), ranks, incarnation=incarnation)
+            return LaunchCommand(f"agent on {host}", tuple(agent), ranks, incarnation=incarnation)
         remote = shlex.join(["exec", *agent, "--key-on-stdin"])
         argv = ssh.command(self.routes.ssh_config, self.plan.node(host), remote)
-        return Starter(f"ssh to {host}", tuple(argv), ranks, key_on_stdin=True, incarnation=incarnation)
+        return LaunchCommand(f"ssh to {host}", tuple(argv), ranks, key_on_stdin=True, incarnation=incarnation)
 
-    def _mpirun(self, mpirun: mpi.Mpirun, world: Sequence[Process], incarnation: int) -> Starter:
-        far_folder = str(FAR_PARENT / f"{self.folder.name}.{world[0].pipeline}.{incarnation}")
+    def _mpirun(self, mpirun: mpi.Mpirun, world: Sequence[Process], incarnation: int) -> LaunchCommand:
+        remote_dir = str(FAR_PARENT / f"{self.folder.name}.{world[0].pipeline}.{incarnation}")
         far = dict.fromkeys(process.host for process in world if process.host not in self.routes.here)
         interfaces = _interfaces(self.plan, self.routes)
         argv = mpi.command(
             mpirun,
             world,
             host_name=self._name_for_mpirun,
-            agent=lambda process: self._agent_of_mpirun(process, far_folder, incarnation),
+            agent=lambda process: self._agent_of_mpirun(process, remote_dir, incarnation),
             network=mpi.Network(
-                self.routes.ssh_config, *interfaces, lost_s=self.plan.lost_s, far_folder=far_folder if far else None
+                self.routes.ssh_config, *interfaces, lost_s=self.plan.lost_s, remote_dir=remote_dir if far else None
             ),
             folder=self.folder,
         )
         if far:
-            argv = self._delivering(world, list(far), far_folder) + argv
+            argv = self._delivering(world, list(far), remote_dir) + argv
         name = "mpirun" if self.plan.placement is None else f"mpirun of pipeline {world[0].pipeline}"
         ranks = tuple(process.rank for process in world)
-        return Starter(name, tuple(argv), ranks, key_on_stdin=bool(far), incarnation=incarnation)
+        return LaunchCommand(name, tuple(argv), ranks, key_on_stdin=bool(far), incarnation=incarnation)
 
-    def _agent_of_mpirun(self, process: Process, far_folder: str, incarnation: int) -> list[str]:
+    def _agent_of_mpirun(self, process: Process, remote_dir: str, incarnation: int) -> list[str]:
         """Here the key is in mpirun's environment; elsewhere it was laid down beforehand."""
         agent = self._agent([process], incarnation)
         if process.host in self.routes.here:
             return agent
-        return [*agent, "--folder", far_folder, "--key-file", key_delivery.key_file(far_folder, process.rank)]
+        return [*agent, "--folder", remote_dir, "--key-file", key_delivery.key_file(remote_dir, process.rank)]
 
-    def _delivering(self, world: Sequence[Process], far: Sequence[str], far_folder: str) -> list[str]:
+    def _delivering(self, world: Sequence[Process], far: Sequence[str], remote_dir: str) -> list[str]:
         """What becomes mpirun once the key is on these hosts."""
         argv = [sys.executable, "-I", "-c", BOOT.format(PACKAGE_PARENT, "launch.backends.key_delivery")]
-        argv += ["--ssh-config", str(self.routes.ssh_config), "--folder", far_folder]
+        argv += ["--ssh-config", str(self.routes.ssh_config), "--folder", remote_dir]
         for host in far:
             ranks = ",".join(str(process.rank) for process in world if process.host == host)
             argv += ["--to", f"{ssh.alias(self.plan.node(host))}={ranks}"]
@@ -197,7 +197,7 @@ def tied(argv: Sequence[str]) -> list[str]:
 
 def environment(environ: Mapping[str, str], key: str) -> dict[str, str]:
     """For starters: ours, without the traces of a job that heturun itself runs in."""
-    clean = {name: value for name, value in environ.items() if not is_of_another_job(name)}
+    clean = {name: value for name, value in environ.items() if not is_outer_job_variable(name)}
     return {**clean, "HETURUN_KEY": key}
 
 
@@ -250,7 +250,7 @@ def start_message(plan: ProcessPlan, routes: Routes, extra: Mapping[str, str]) -
 WORDS = 200  # lines of a starter that are kept
 
 
-class StarterEnded(NamedTuple):
+class LaunchEnded(NamedTuple):
     """mpirun, ssh or a local agent ended; `status` as Popen has it."""
 
     running: Running
@@ -261,7 +261,7 @@ class StarterEnded(NamedTuple):
 class Running:
     """A starter that was started, and its last words. `told`: to end, by us."""
 
-    starter: Starter
+    starter: LaunchCommand
     process: subprocess.Popen[bytes]
     words: deque[str] = field(default_factory=lambda: deque(maxlen=WORDS))
     told: bool = False

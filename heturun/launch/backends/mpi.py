@@ -35,14 +35,14 @@ class Mpirun(NamedTuple):
 class Network(NamedTuple):
     """What mpirun must know of the way to other hosts; None leaves it to mpirun.
 
-    far_folder: a private directory on each of them, for the session files there.
+    remote_dir: a private directory on each of them, for the session files there.
     """
 
     ssh_config: Path | None
     subnet: str | None  # for MPI's messages, e.g. "10.0.0.0/24", or interfaces "eth0,eth1"
     interfaces: str | None  # for mpirun's own
     lost_s: int = LOST_S  # its daemons leave when their host is cut off for so long
-    far_folder: str | None = None
+    remote_dir: str | None = None
 
 
 def find_mpirun() -> Mpirun | None:
@@ -98,8 +98,8 @@ def _options(mpirun: Mpirun, network: Network, folder: Path) -> list[str]:
     options = ["--allow-run-as-root"] if os.geteuid() == 0 else []
     options += ["--oversubscribe", "--bind-to", "none"]
     options += [own, "prte_local_tmpdir_base" if new else "orte_local_tmpdir_base", str(folder)]
-    if network.far_folder is not None:
-        options += [own, "prte_remote_tmpdir_base" if new else "orte_remote_tmpdir_base", network.far_folder]
+    if network.remote_dir is not None:
+        options += [own, "prte_remote_tmpdir_base" if new else "orte_remote_tmpdir_base", network.remote_dir]
     options += [own, "prte_keep_fqdn_hostnames" if new else "orte_keep_fqdn_hostnames", "1"]
     for name, value in (("time", PROBE_AFTER_S), ("intvl", 1), ("probes", network.lost_s - PROBE_AFTER_S)):
         options += [own, f"oob_tcp_keepalive_{name}", str(value)]

@@ -14,17 +14,17 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from heturun.launch.supervisor.hang_report import Inquiry
+from heturun.launch.supervisor.hang_report import HangReporter
 from heturun.launch.supervisor.root_cause import (
-    USERS_MISTAKE,
+    USER_ERROR_STATUS,
     AgentJoined,
-    BarMoved,
     Closed,
     Elastic,
     Exited,
     Failed,
     JobEvent,
     Lost,
+    ProgressUpdate,
     Published,
     RankOutput,
     Silent,
@@ -33,8 +33,8 @@ from heturun.launch.supervisor.root_cause import (
 )
 from heturun.launch.supervisor.status_poll import Looks
 from pipeline.cluster import channel as wire
-from pipeline.cluster.pending_connections import Porch, raise_file_limit
-from pipeline.cluster.version_check import Editions, introduction
+from pipeline.cluster.pending_connections import PendingConnections, raise_file_limit
+from pipeline.cluster.version_check import VersionChecker, introduction
 from pipeline.core.io.encoding import fault
 
 SILENT_S = 5.0  # an agent's host that has not answered for so long is said to be silent
@@ -68,7 +68,7 @@ class Board:
         return True
 
 
-class Deliveries:
+class PushQueues:
     """Messages for processes, by rank; those for one that is not connected wait until it is."""
 
     def __init__(self) -> None:
@@ -98,12 +98,12 @@ class Served(NamedTuple):
     incarnation: int
 
 
-class Hub:
+class ControlServer:
     """Listens for the agents and the processes of one job.
 
     Args:
         key: the job's secret.
-        only_here: listen on the loopback alone.
+        local_only: listen on the loopback alone.
         lost_s: silence of a host that ends its connections; if it is long, silent agents are told of before.
         start: the start message for an agent's ranks in an incarnation.
         deliver: is called with every event, by several threads.
@@ -113,25 +113,25 @@ class Hub:
         self,
         key: bytes,
         *,
-        only_here: bool,
+        local_only: bool,
         lost_s: int = wire.LOST_S,
         start: Callable[[Sequence[int], int], wire.ControlMessage],
         deliver: Callable[[JobEvent], None],
     ) -> None:
         self._key, self._start, self._deliver, self._lost_s = key, start, deliver, lost_s
-        self._board, self._mail = Board(), Deliveries()
+        self._board, self._mail = Board(), PushQueues()
         self.looks = Looks()
-        self._inquiry = Inquiry(self.looks, deliver)
+        self._inquiry = HangReporter(self.looks, deliver)
         self._agents: dict[wire.Channel, Served] = {}
         self._silent: set[wire.Channel] = set()  # agents that were said to be
         self._closed = threading.Event()
         self._order: str | None = None  # what agents that come late are told as well
         self._given_up: set[tuple[int, int]] = set()  # ranks and incarnations that must not start any more
         self._lock = threading.Lock()
-        self._editions = Editions(introduction())
-        listener = wire.listen(only_here=only_here)
+        self._editions = VersionChecker(introduction())
+        listener = wire.listen(local_only=local_only)
         self.port = int(listener.getsockname()[1])
-        self._porch = Porch(listener)
+        self._porch = PendingConnections(listener)
 
     def serve(self) -> None:
         """Begins to accept connections, in threads; two per rank, beside those of strangers."""
@@ -179,7 +179,7 @@ class Hub:
             try:
                 threading.Thread(target=self._greet, args=(sock,), daemon=True).start()
             except RuntimeError:  # no more threads for now
-                self._porch.shut_out(sock)
+                self._porch.reject(sock)
 
     def _watch(self) -> None:
         """Tells of agents whose hosts fall silent, and of those that speak again."""
@@ -215,7 +215,7 @@ class Hub:
         with self._lock:
             complaint = self._editions.complaint(hello)
         if complaint is not None and incarnation == 0:
-            self._deliver(Failed(ranks[0], complaint, secondary=False, status=USERS_MISTAKE))
+            self._deliver(Failed(ranks[0], complaint, secondary=False, status=USER_ERROR_STATUS))
             self._deliver(Lost(ranks, complaint))
             return
         if complaint is not None:
@@ -270,7 +270,7 @@ class Hub:
             self._deliver(Elastic(rank, int(message["min_replicas"])))
             _send(channel, {"type": "noted", "number": message["number"]})
         elif kind == "progress":
-            self._deliver(BarMoved(rank, int(message["done"]), int(message["total"]), str(message["text"])))
+            self._deliver(ProgressUpdate(rank, int(message["done"]), int(message["total"]), str(message["text"])))
             _send(channel, {"type": "noted", "number": message["number"]})
         elif kind == "failed":
             self._deliver(_failed(message, rank, incarnation))

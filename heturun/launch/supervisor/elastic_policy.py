@@ -3,7 +3,7 @@
 a failure before "elastic" was said       the end of the job, as `outcome` has it
       but: killed, or its host gone       of a job that is to be elastic: as below, the others begin without it
 after it: rank 4 of pipeline 2 fails      Tell the helpers, at once
-          why is known                    GiveUp the other ranks; the end of the job if too few pipelines go on
+          why is known                    AbandonPipeline the other ranks; the end of the job if too few pipelines go on
           all its ranks are closed        Gone; Restart, if that is allowed and somebody is left to copy from
 a helper fails that may not start again   the workers get its role's patience to end by themselves
       but: a server of whose weights others   the job goes on Without it; when nobody asks for it any more, it starts
@@ -38,7 +38,7 @@ CUT_OFF = "its host was switched off or cut off"
 END_S = 20.0  # for the other pipelines when one has ended well: they end together, but one may be frozen or starting
 
 
-class Tolerance(NamedTuple):
+class FaultPolicy(NamedTuple):
     """What the user allows.
 
     min_replicas: fewer pipelines are an error (None: as the processes say). max_restarts: of each pipeline.
@@ -58,7 +58,7 @@ class Tell(NamedTuple):
     message: str
 
 
-class GiveUp(NamedTuple):
+class AbandonPipeline(NamedTuple):
     """Say why a pipeline is lost and how many go on, and end those of its ranks that are still there."""
 
     pipeline: int
@@ -81,7 +81,7 @@ class Restart(NamedTuple):
     incarnation: int
 
 
-class HelpAgain(NamedTuple):
+class RestartHelper(NamedTuple):
     """Say why a helper ended, and start it again, in this incarnation."""
 
     rank: int
@@ -96,10 +96,10 @@ class Without(NamedTuple):
     verdict: Verdict
 
 
-FleetOrder = Tell | GiveUp | Gone | Restart | HelpAgain | Without
+SupervisorAction = Tell | AbandonPipeline | Gone | Restart | RestartHelper | Without
 
 
-class TooFew(NamedTuple):
+class TooFewPipelines(NamedTuple):
     """The end of an elastic job: `left` pipelines, though `wanted` are needed; and the loss that led to it."""
 
     left: int
@@ -117,7 +117,7 @@ class Loss(NamedTuple):
 
 
 @dataclass(frozen=True)
-class PipelineRanks:
+class PipelineState:
     """One pipeline: what is known of its ranks in their present incarnation, and how far its loss was dealt with.
 
     `silent`: ranks whose hosts do not answer at present.
@@ -132,7 +132,7 @@ class PipelineRanks:
     gone: bool = False
     silent: frozenset[int] = frozenset()
 
-    def after(self, event: JobEvent, now: float) -> PipelineRanks:
+    def after(self, event: JobEvent, now: float) -> PipelineState:
         """With one more event; those of an earlier incarnation change nothing."""
         if getattr(event, "incarnation", self.incarnation) != self.incarnation:
             return self
@@ -141,18 +141,18 @@ class PipelineRanks:
             return replace(self, silent=self.silent | ranks if event.silent else self.silent - ranks)
         return replace(self, outcome=self.outcome.after(event, now))
 
-    def at(self, now: float) -> PipelineRanks:
+    def at(self, now: float) -> PipelineState:
         """At a time when those who have not started may have to be given up."""
         missing = self.outcome.missing
         if self.lost or now < self.start_by or not missing:
             return self
         return self.after(Lost(missing, "it did not start in time", self.incarnation), now)
 
-    def again(self, start_by: float) -> PipelineRanks:
+    def again(self, start_by: float) -> PipelineState:
         """The next incarnation, of which nothing is known yet."""
-        return PipelineRanks(self.number, Outcome(self.outcome.ranks), self.incarnation + 1, start_by)
+        return PipelineState(self.number, Outcome(self.outcome.ranks), self.incarnation + 1, start_by)
 
-    def given_up(self, text: str, now: float) -> PipelineRanks:
+    def given_up(self, text: str, now: float) -> PipelineState:
         """Nobody waits any longer for those of its ranks that are not through."""
         return self.after(Lost(tuple(self.outcome.ranks), text, self.incarnation), now)
 
@@ -161,14 +161,14 @@ class PipelineRanks:
         return not self.lost and not self.outcome.over
 
     @property
-    def out_of_reach(self) -> bool:
+    def unreachable(self) -> bool:
         return bool(self.silent - self.outcome.closed)
 
-    def look_again_at(self, now: float) -> float | None:
+    def next_deadline(self, now: float) -> float | None:
         if self.lost:
             return None
         start_by = self.start_by if self.outcome.missing else inf
-        return min(start_by, self.outcome.look_again_at(now) or inf)
+        return min(start_by, self.outcome.next_deadline(now) or inf)
 
 
 @dataclass(frozen=True)
@@ -205,7 +205,7 @@ class HelperState:
         final = self.incarnation >= self.helper.role.restarts or self.outcome.mistake is not None
         return self.outcome.complaints[0].time if self.outcome.complaints and final else inf
 
-    def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[HelpAgain]]:
+    def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[RestartHelper]]:
         """It after it was started again, if that is due, and the order to do so; `max_restarts`: of a lost server."""
         may = self.incarnation < max_restarts if self.unasked else not self.spared and self.failed_at == inf
         verdict = self.outcome.verdict(now) if may and self.outcome.over else None
@@ -213,11 +213,11 @@ class HelperState:
             return self, []
         known = {"spared": self.spared, "unasked": self.unasked}
         state = HelperState(self.helper, Outcome(self.outcome.ranks), self.incarnation + 1, **known)
-        return state, [HelpAgain(self.helper.rank, state.incarnation, verdict)]
+        return state, [RestartHelper(self.helper.rank, state.incarnation, verdict)]
 
 
 @dataclass(frozen=True)
-class Fleet:
+class SupervisorState:
     """All pipelines of a job and its helpers.
 
     Attributes:
@@ -231,10 +231,10 @@ class Fleet:
         server_copies: of all that servers keep.
     """
 
-    pipelines: tuple[PipelineRanks, ...]
+    pipelines: tuple[PipelineState, ...]
     whole: Outcome
     helpers: tuple[HelperState, ...]
-    rules: Tolerance
+    rules: FaultPolicy
     least: int | None = None
     elastic: int | None = None
     losses: tuple[Loss, ...] = ()
@@ -248,13 +248,13 @@ class Fleet:
         pipelines: Sequence[Collection[int]],
         *,
         helpers: Sequence[Helper],
-        rules: Tolerance,
+        rules: FaultPolicy,
         least: int | None = None,
         server_copies: int = 1,
-    ) -> Fleet:
+    ) -> SupervisorState:
         """A job of which nothing is known yet, from the ranks of its pipelines."""
         return cls(
-            pipelines=tuple(PipelineRanks(number, Outcome(tuple(ranks))) for number, ranks in enumerate(pipelines)),
+            pipelines=tuple(PipelineState(number, Outcome(tuple(ranks))) for number, ranks in enumerate(pipelines)),
             whole=Outcome(tuple(sorted(rank for ranks in pipelines for rank in ranks))),
             helpers=tuple(HelperState(helper, Outcome((helper.rank,))) for helper in helpers),
             rules=rules,
@@ -262,7 +262,7 @@ class Fleet:
             server_copies=server_copies,
         )
 
-    def after(self, event: JobEvent, now: float) -> Fleet:
+    def after(self, event: JobEvent, now: float) -> SupervisorState:
         """What is known after one more event, which arrived at time `now`."""
         if isinstance(event, Elastic):
             begins = self.elastic is None and not self._at_fault.complaints
@@ -282,7 +282,7 @@ class Fleet:
 
     # --- orders
 
-    def orders(self, now: float) -> tuple[Fleet, list[FleetOrder]]:
+    def orders(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
         """What is to be done now about pipelines and helpers that were lost, and the fleet after it."""
         fleet, orders = self._with_copies(now)
         if any(helper.failed_at < inf for helper in fleet.helpers):
@@ -295,7 +295,7 @@ class Fleet:
                 orders += more
         return fleet, orders
 
-    def _with_copies(self, now: float) -> tuple[Fleet, list[FleetOrder]]:
+    def _with_copies(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
         """The job goes on without a server that was of use and failed, if others have copies of all that it kept."""
         servers = [helper for helper in self.helpers if helper.helper.role.keeps_weights]
         lost = frozenset(number for number, server in enumerate(servers) if server.spared)
@@ -309,7 +309,7 @@ class Fleet:
                 return fleet, [Without(server.helper.rank, verdict), *more]
         return self, []
 
-    def _with_helpers(self, now: float) -> tuple[Fleet, list[FleetOrder]]:
+    def _with_helpers(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
         """Helpers start again as long as there is somebody to help."""
         if self.closed:
             return self, []
@@ -332,19 +332,19 @@ class Fleet:
             return self.whole
         return replace(self.whole, complaints=tuple(c for c in self.whole.complaints if c.rank not in excused))
 
-    def _at(self, now: float) -> Fleet:
+    def _at(self, now: float) -> SupervisorState:
         """Once a pipeline has ended well, nothing is left to do for the others."""
         ended_well = any(pipeline.outcome.over and not pipeline.outcome.complaints for pipeline in self.pipelines)
         if self.elastic is None or not ended_well:
             return self
         end_by = min(self.end_by, now + END_S)
         late = f"it had not ended {END_S:g} s after the others" if now >= end_by else None
-        whys = [CUT_OFF if pipeline.out_of_reach else late for pipeline in self.pipelines]
+        whys = [CUT_OFF if pipeline.unreachable else late for pipeline in self.pipelines]
         pipelines = [p if why is None else p.given_up(why, now) for p, why in zip(self.pipelines, whys, strict=True)]
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 
-    def _orders(self, pipeline: PipelineRanks, now: float) -> tuple[Fleet, list[FleetOrder]]:
-        fleet, orders, known = self, list[FleetOrder](), (pipeline.number, pipeline.incarnation)
+    def _orders(self, pipeline: PipelineState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
+        fleet, orders, known = self, list[SupervisorAction](), (pipeline.number, pipeline.incarnation)
         if pipeline.outcome.complaints and not pipeline.told:
             pipeline = replace(pipeline, told=True)
             orders.append(Tell(*known, _last_line(pipeline.outcome.complaints[0].message) or "a process ended"))
@@ -353,7 +353,7 @@ class Fleet:
             pipeline = replace(pipeline, lost=True)
             loss = Loss(*known, verdict, follows=pipeline.outcome.primary is None)
             fleet = replace(fleet._with(pipeline), losses=(*fleet.losses, loss))
-            orders.append(GiveUp(*known, verdict, fleet.left))
+            orders.append(AbandonPipeline(*known, verdict, fleet.left))
         if pipeline.lost and not pipeline.gone and pipeline.outcome.over:
             pipeline = replace(pipeline, gone=True)
             orders.append(Gone(*known))
@@ -362,10 +362,10 @@ class Fleet:
                 orders.append(Restart(pipeline.number, pipeline.incarnation))
         return fleet._with(pipeline), orders
 
-    def _with(self, changed: PipelineRanks) -> Fleet:
+    def _with(self, changed: PipelineState) -> SupervisorState:
         return replace(self, pipelines=tuple(changed if p.number == changed.number else p for p in self.pipelines))
 
-    def _may_restart(self, pipeline: PipelineRanks) -> bool:
+    def _may_restart(self, pipeline: PipelineState) -> bool:
         allowed = pipeline.incarnation < self.rules.max_restarts and self.left >= self.wanted
         return (
             allowed
@@ -386,7 +386,7 @@ class Fleet:
         asked = self.least if self.elastic is None else self.elastic
         return max(1, asked or 1) if self.rules.min_replicas is None else self.rules.min_replicas
 
-    def verdict(self, now: float) -> Verdict | TooFew | None:
+    def verdict(self, now: float) -> Verdict | TooFewPipelines | None:
         """Why the job must end; None while it may go on."""
         failed = self._failed
         if failed is not None:
@@ -399,14 +399,14 @@ class Fleet:
             return mistake
         if self.left >= self.wanted or now < self._blamed_at:
             return None
-        return TooFew(self.left, self.wanted, self._cause)
+        return TooFewPipelines(self.left, self.wanted, self._cause)
 
-    def _verdict_at_the_beginning(self, now: float) -> Verdict | TooFew | None:
+    def _verdict_at_the_beginning(self, now: float) -> Verdict | TooFewPipelines | None:
         verdict = self._at_fault.verdict(now)
         if verdict is not None or not self.losses:
             return verdict
         if self.left < self.wanted:
-            return TooFew(self.left, self.wanted, self._cause)
+            return TooFewPipelines(self.left, self.wanted, self._cause)
         return self.losses[0].verdict if self.closed else None  # the others have ended: it never was elastic
 
     @property
@@ -438,21 +438,21 @@ class Fleet:
         waits = failed.usable and not self.closed
         return failed.failed_at + (failed.helper.role.patience_s if waits else 0.0)
 
-    def look_again_at(self, now: float) -> float | None:
+    def next_deadline(self, now: float) -> float | None:
         """When time alone may bring orders or a verdict."""
         failed = self._failed
         if failed is not None:
-            return self._judged_at(failed) if now < self._judged_at(failed) else failed.outcome.look_again_at(now)
-        helped = [helper.outcome.look_again_at(now) for helper in self.helpers]
+            return self._judged_at(failed) if now < self._judged_at(failed) else failed.outcome.next_deadline(now)
+        helped = [helper.outcome.next_deadline(now) for helper in self.helpers]
         times = [self._look_at_pipelines_at(now), *[time for time in helped if time is not None and time > now]]
         return min((time for time in times if time is not None), default=None)
 
     def _look_at_pipelines_at(self, now: float) -> float | None:
         if self.elastic is None:
-            times = [self.pipelines[number].look_again_at(now) for number in self._excused]
-            times.append(self._at_fault.look_again_at(now))
+            times = [self.pipelines[number].next_deadline(now) for number in self._excused]
+            times.append(self._at_fault.next_deadline(now))
             return min((time for time in times if time is not None and time < inf), default=None)
-        times = [pipeline.look_again_at(now) for pipeline in self.pipelines]
+        times = [pipeline.next_deadline(now) for pipeline in self.pipelines]
         times.append(self.end_by if now < self.end_by and not self.closed else None)
         times.append(self._blamed_at if self.left < self.wanted else None)
         return min((time for time in times if time is not None and time < inf), default=None)
@@ -496,7 +496,7 @@ class Fleet:
         return any(when == incarnation and set(theirs) & set(ranks) for when, theirs in lost)
 
     def _parts(self, incarnation: int) -> list[Outcome]:
-        all_parts: list[PipelineRanks | HelperState] = [*self.pipelines, *self.helpers]
+        all_parts: list[PipelineState | HelperState] = [*self.pipelines, *self.helpers]
         return [part.outcome for part in all_parts if part.incarnation == incarnation]
 
 

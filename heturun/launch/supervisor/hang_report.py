@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from heturun.launch.dryrun import aligned
 from heturun.launch.process_plan import Process
-from heturun.launch.supervisor.root_cause import Stood
+from heturun.launch.supervisor.root_cause import HangReport
 from heturun.launch.supervisor.status_poll import Looks
 from pipeline.core.worker_status import WorkerStatus
 
@@ -21,14 +21,14 @@ PATIENCE_S = 1.0  # for answers; less than processes wait for their "noted"
 AGAIN_S = 30.0  # deadlines that pass so soon after another tell of the same
 
 
-class Inquiry:
+class HangReporter:
     """Asks the workers once, however many of them complain.
 
     Args:
         looks: the way to them. deliver: is called with what they have said.
     """
 
-    def __init__(self, looks: Looks, deliver: Callable[[Stood], None]) -> None:
+    def __init__(self, looks: Looks, deliver: Callable[[HangReport], None]) -> None:
         self._looks, self._deliver = looks, deliver
         self._one = threading.Lock()  # inquiry at a time
         self._ended = -AGAIN_S
@@ -43,7 +43,7 @@ class Inquiry:
                 if time.monotonic() >= self._ended + AGAIN_S:
                     told = self._ask_all()
                     if told:
-                        self._deliver(Stood(rank, told))
+                        self._deliver(HangReport(rank, told))
                     self._ended = time.monotonic()
         finally:
             then()
@@ -60,7 +60,7 @@ def _whereabouts(doing: str, seconds: float, whom: str, before: Sequence[str]) -
     return WorkerStatus(doing, seconds, whom, tuple(before))
 
 
-def where_all_stood(stood: Stood, processes: Sequence[Process]) -> list[str]:
+def format_hang_report(stood: HangReport, processes: Sequence[Process]) -> list[str]:
     """The table: a line for each worker, in the order of ranks."""
     where = {process.rank: process.where for process in processes}
     rows = [("rank", "where", "does", "for", "waits for", "did before")]

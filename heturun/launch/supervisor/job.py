@@ -24,11 +24,11 @@ from queue import Empty, SimpleQueue
 
 from heturun.agent.main import die_with_parent
 from heturun.launch.backends.launchers import (
+    LaunchCommand,
+    LaunchCommands,
+    LaunchEnded,
     Routes,
     Running,
-    Starter,
-    StarterEnded,
-    Starters,
     choose,
     environment,
     find_routes,
@@ -38,36 +38,36 @@ from heturun.launch.backends.launchers import (
 from heturun.launch.backends.mpi import Mpirun, cause_last
 from heturun.launch.backends.mpi import environment as mpi_environment
 from heturun.launch.console import Console
-from heturun.launch.error_hints import remedy_for
+from heturun.launch.error_hints import hint_for
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
-from heturun.launch.supervisor.control_server import Hub
+from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.elastic_policy import (
-    Fleet,
-    FleetOrder,
-    GiveUp,
+    AbandonPipeline,
+    FaultPolicy,
     Gone,
-    HelpAgain,
     Loss,
+    RestartHelper,
+    SupervisorAction,
+    SupervisorState,
     Tell,
-    Tolerance,
-    TooFew,
+    TooFewPipelines,
     Without,
 )
-from heturun.launch.supervisor.hang_report import where_all_stood
+from heturun.launch.supervisor.hang_report import format_hang_report
 from heturun.launch.supervisor.root_cause import (
     AgentJoined,
-    BarMoved,
+    HangReport,
     JobEvent,
     Lost,
+    ProgressUpdate,
     Published,
     RankOutput,
     Signalled,
-    Stood,
     Verdict,
     Wanted,
 )
-from heturun.launch.supervisor.status_server import open_window
+from heturun.launch.supervisor.status_server import start_status_server
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
 
@@ -95,7 +95,7 @@ class Job:
         *,
         mpirun: Mpirun | None,
         folder: Path,
-        rules: Tolerance,
+        rules: FaultPolicy,
     ) -> None:
         self.plan, self.console, self.rules = plan, console, rules
         self.key = secrets.token_bytes(32)
@@ -105,17 +105,19 @@ class Job:
         def start(ranks: Sequence[int], incarnation: int) -> ControlMessage:
             return {**told(ranks, incarnation), "ignored": ignored}
 
-        self.hub = Hub(self.key, only_here=routes.only_here, lost_s=plan.lost_s, start=start, deliver=self.deliver)
-        self.starters = Starters(plan, routes, mpirun, self.hub.port, folder)
-        self.events: SimpleQueue[JobEvent | StarterEnded] = SimpleQueue()
+        self.hub = ControlServer(
+            self.key, local_only=routes.local_only, lost_s=plan.lost_s, start=start, deliver=self.deliver
+        )
+        self.starters = LaunchCommands(plan, routes, mpirun, self.hub.port, folder)
+        self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
         ranks = [[process.rank for process in pipeline] for pipeline in plan.pipelines()]
-        self.fleet = Fleet.of(
-            ranks, helpers=plan.helpers, rules=rules, least=plan.least_replicas, server_copies=plan.server_copies
+        self.fleet = SupervisorState.of(
+            ranks, helpers=plan.helpers, rules=rules, least=plan.default_min_replicas, server_copies=plan.server_copies
         )
         console.on_broken = self._nobody_reads
         self.running: list[Running] = []
         self.speaking: set[tuple[int, int]] = set()  # ranks and incarnations whose agents may have more to say
-        self.ended: list[StarterEnded] = []  # starters that are believed when these have said it
+        self.ended: list[LaunchEnded] = []  # starters that are believed when these have said it
         self.helping: set[int] = set()  # ranks of helpers that were started
         self.stopping = False
         self.otherwise = 1  # the exit status after a failure that has none
@@ -125,7 +127,7 @@ class Job:
         """Takes an event from the hub, on any thread."""
         if isinstance(event, RankOutput):
             self.console.output(event)
-        elif isinstance(event, BarMoved):
+        elif isinstance(event, ProgressUpdate):
             self.console.progress(event)
         else:
             self.events.put(event)
@@ -143,18 +145,18 @@ class Job:
         for starter in [*self.starters.first(), *map(self._expect, helpers)]:
             self._spawn(starter, starter.argv, die_with_parent)
 
-    def _expect(self, helper: Helper) -> Starter:
+    def _expect(self, helper: Helper) -> LaunchCommand:
         self.helping.add(helper.rank)
         self.console.add(helper)
         return self.starters.helper(helper, 0)
 
-    def _start_more(self, *more: Starter) -> None:
+    def _start_more(self, *more: LaunchCommand) -> None:
         """Starts something when the launcher has threads; on the main thread, whose end the kernel watches."""
         for starter in more:
             running = self._spawn(starter, tied(starter.argv), None)
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
 
-    def _spawn(self, starter: Starter, argv: Sequence[str], preexec: Callable[[], None] | None) -> Running:
+    def _spawn(self, starter: LaunchCommand, argv: Sequence[str], preexec: Callable[[], None] | None) -> Running:
         process = subprocess.Popen(
             argv,
             env=environment(os.environ, self.key.hex()),
@@ -193,9 +195,9 @@ class Job:
         for raw in running.process.stdout:
             line = raw.decode(errors="replace").rstrip().strip("\0")
             running.words.append(line)
-        self.events.put(StarterEnded(running, running.process.wait()))
+        self.events.put(LaunchEnded(running, running.process.wait()))
 
-    def _until_something_ends_it(self) -> Verdict | TooFew | Signalled | None:
+    def _until_something_ends_it(self) -> Verdict | TooFewPipelines | Signalled | None:
         """None when every process ended well."""
         deadline = time.monotonic() + self.rules.start_s
         while True:
@@ -216,7 +218,7 @@ class Job:
 
     def _next_look(self, now: float, deadline: float) -> float | None:
         """When to look again, though nothing may have happened."""
-        times = [self.fleet.look_again_at(now), deadline if self.fleet.missing else None]
+        times = [self.fleet.next_deadline(now), deadline if self.fleet.missing else None]
         known = [when for when in times if when is not None]
         return min(known) if known else None
 
@@ -229,7 +231,7 @@ class Job:
             return None
         if isinstance(event, Signalled):
             return event
-        if isinstance(event, StarterEnded):
+        if isinstance(event, LaunchEnded):
             self.ended.append(event)
         else:
             self._note(event)
@@ -243,8 +245,8 @@ class Job:
             self.speaking.difference_update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Published) and event.key == CHECKPOINT:
             self.checkpoint = event.value
-        elif isinstance(event, Stood) and not self.stopping:
-            self.console.say(*where_all_stood(event, self.plan.processes))
+        elif isinstance(event, HangReport) and not self.stopping:
+            self.console.say(*format_hang_report(event, self.plan.processes))
         elif isinstance(event, Wanted) and not self.stopping:
             roles = [each.role for each in self.plan.helpers if each.name == event.key]
             wanted = [each for each in self.plan.helpers if each.role in roles and each.rank not in self.helping]
@@ -259,9 +261,9 @@ class Job:
                 self.ended.remove(event)
                 self.fleet = self.fleet.after(self._left_alone(event), time.monotonic())
 
-    def _carry_out(self, order: FleetOrder) -> None:
+    def _carry_out(self, order: SupervisorAction) -> None:
         """Does what an elastic job's losses ask for; helpers are told first, for the other pipelines wait."""
-        if isinstance(order, HelpAgain):
+        if isinstance(order, RestartHelper):
             self._help_again(order)
             return
         if isinstance(order, Without):
@@ -273,7 +275,7 @@ class Job:
             told = {"type": "lost", "pipeline": number, "incarnation": order.incarnation, "message": order.message}
             for helper in self.plan.helpers:
                 self.hub.push(helper.rank, told)
-        elif isinstance(order, GiveUp):
+        elif isinstance(order, AbandonPipeline):
             self.console.say(f"pipeline {number} is lost: {self._why(order.verdict)}; {_go_on(order.left)}")
             self.hub.give_up(ranks, order.incarnation)
             self._dismiss(lambda starter: bool(self.fleet.unstarted(starter.ranks, starter.incarnation)), ranks)
@@ -284,13 +286,13 @@ class Job:
             self.console.say(f"pipeline {number} starts again ({order.incarnation} of {allowed} restarts)")
             self._start_more(*self.starters.again(pipeline, order.incarnation))
 
-    def _help_again(self, order: HelpAgain) -> None:
+    def _help_again(self, order: RestartHelper) -> None:
         helper = next(helper for helper in self.plan.helpers if helper.rank == order.rank)
         times = f"{order.incarnation} of {helper.role.restarts or self.rules.max_restarts} restarts"
         self.console.say(f"{self._why(order.verdict)}; it starts again ({times})")
         self._start_more(self.starters.helper(helper, order.incarnation))
 
-    def _dismiss(self, condition: Callable[[Starter], bool], ranks: Sequence[int]) -> None:
+    def _dismiss(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
         """Ends starters of these ranks: they may still be on their way to the host, or not notice that it is gone."""
         for running in self._alive():
             if set(running.starter.ranks) & set(ranks) and condition(running.starter):
@@ -307,7 +309,7 @@ class Job:
     def _words(self, verdict: Verdict) -> list[str]:
         return verdict.message.splitlines() if verdict.message is not None else self.console.tail(verdict.rank)
 
-    def _left_alone(self, ended: StarterEnded) -> JobEvent:
+    def _left_alone(self, ended: LaunchEnded) -> JobEvent:
         """A starter that ended before its processes did: its own words are the error.
 
         One that a signal ended, and not ours, has taken its processes along, even if its agents still ended them.
@@ -330,7 +332,7 @@ class Job:
         """What a starter said of one of these ranks' hosts, and what helps; if that is known, it is the user's turn."""
         hosts = [self.plan.who(rank).host for rank in ranks]
         about = next((host for host in hosts if re.search(rf"\b{re.escape(host)}\b", said)), hosts[0])
-        remedy = remedy_for(said, self.plan.node(about))
+        remedy = hint_for(said, self.plan.node(about))
         if remedy is None:
             return said
         self.otherwise = USER_STATUS
@@ -387,7 +389,7 @@ class Job:
                 break
         return done()
 
-    def _conclude(self, end: Verdict | TooFew | Signalled | None) -> int:
+    def _conclude(self, end: Verdict | TooFewPipelines | Signalled | None) -> int:
         """The last words, and the exit status."""
         if end is None:
             self.console.finish(*self._summary(), give_up=self._interrupted)
@@ -397,12 +399,12 @@ class Job:
                 f"heturun: ended by {signal.Signals(end.number).name}", idle_s=LEAVE_S, give_up=self._interrupted
             )
             return 128 + end.number
-        verdict = end.first if isinstance(end, TooFew) else end
+        verdict = end.first if isinstance(end, TooFewPipelines) else end
         words = self._words(verdict)
         first = f"heturun: {self._who(verdict)} {_how(verdict.exited)}"
         last = [f"{first}:" if words else first, *words, *self._what_remains(end)]
         self.console.finish(*last, give_up=self._interrupted)
-        if isinstance(end, TooFew):
+        if isinstance(end, TooFewPipelines):
             return 1 if end.left else verdict.exited or self.otherwise
         return 1 if isinstance(self.plan.who(end.rank), Helper) else end.exited or self.otherwise
 
@@ -414,7 +416,7 @@ class Job:
                     return True
         return False
 
-    def _what_remains(self, end: Verdict | TooFew) -> list[str]:
+    def _what_remains(self, end: Verdict | TooFewPipelines) -> list[str]:
         """The sentence with which a job ends that has lost too many pipelines, or weights that were on a server."""
         checkpoint = f"last checkpoint: {self.checkpoint or 'none was written'}"
         if isinstance(end, Verdict):
@@ -451,7 +453,7 @@ def run_job(
     max_restarts: int = 0,
 ) -> int:
     """Starts the processes of a plan and returns the exit status: 0, the first failing rank's, or 128 + signal."""
-    rules = Tolerance(min_replicas, max_restarts, START_S if timeout_s is None else timeout_s)
+    rules = FaultPolicy(min_replicas, max_restarts, START_S if timeout_s is None else timeout_s)
     mpirun = choose(launcher, plan)
     with _private_folder() as folder, _signals() as signals:
         routes = find_routes(plan, folder=folder, identity=identity)
@@ -461,7 +463,7 @@ def run_job(
         try:
             signals.forward = job.events
             job.start()
-            open_window(job, folder)
+            start_status_server(job, folder)
             return job.run()
         finally:
             job.leave_nothing()
@@ -487,7 +489,7 @@ def _how(status: int | None) -> str:
 class _Signals:
     """Where signals go: into the queue of the job, once there is one."""
 
-    forward: SimpleQueue[JobEvent | StarterEnded] | None = None
+    forward: SimpleQueue[JobEvent | LaunchEnded] | None = None
 
     def handle(self, number: int, _: object) -> None:
         if self.forward is None:

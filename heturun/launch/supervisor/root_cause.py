@@ -16,7 +16,7 @@ from typing import NamedTuple
 from pipeline.core.worker_status import WorkerStatus
 
 SETTLE_S = 1.5  # how long secondary failures wait for a primary one
-USERS_MISTAKE = 2  # the exit status
+USER_ERROR_STATUS = 2  # the exit status
 SIGNALLED = 128  # a status above it: a signal ended the process
 EXIT_S = 2.0  # how long a rank that said why it fails is given to exit with its own status
 
@@ -36,7 +36,7 @@ class RankOutput(NamedTuple):
     lines: list[str]
 
 
-class BarMoved(NamedTuple):
+class ProgressUpdate(NamedTuple):
     """A rank's bar."""
 
     rank: int
@@ -122,7 +122,7 @@ class Wanted(NamedTuple):
     key: str
 
 
-class Stood(NamedTuple):
+class HangReport(NamedTuple):
     """Where the workers stood when a deadline had passed at this rank.
 
     told: by rank; None for those that have not answered. Who is not in it had not begun to train.
@@ -141,7 +141,7 @@ class Signalled(NamedTuple):
 JobEvent = (
     Started
     | RankOutput
-    | BarMoved
+    | ProgressUpdate
     | Exited
     | Closed
     | Failed
@@ -151,7 +151,7 @@ JobEvent = (
     | Elastic
     | Published
     | Wanted
-    | Stood
+    | HangReport
     | Signalled
 )
 
@@ -246,8 +246,8 @@ class Outcome:
         for complaint in self.complaints:
             rank = complaint.rank
             status = self.exits[rank] if complaint.message is None else complaint.status
-            if not complaint.secondary and status == USERS_MISTAKE:
-                return Verdict(rank, USERS_MISTAKE, self._words(rank, None))
+            if not complaint.secondary and status == USER_ERROR_STATUS:
+                return Verdict(rank, USER_ERROR_STATUS, self._words(rank, None))
         return None
 
     def verdict(self, now: float) -> Verdict | None:
@@ -260,7 +260,7 @@ class Outcome:
             return None
         return Verdict(rank, self._status(rank), self._words(rank, chosen.message))
 
-    def look_again_at(self, now: float) -> float | None:
+    def next_deadline(self, now: float) -> float | None:
         """When time alone turns the complaints into a verdict."""
         if not self.complaints:
             return None

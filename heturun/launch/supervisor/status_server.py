@@ -1,6 +1,6 @@
 """Where others on this machine, of the same user, look at a running job: `heturun top`.
 
-    heturun top ── "look" ──► JobWindow ── "look" ──► every worker        (`heturun.launch.supervisor.status_poll`)
+    heturun top ── "look" ──► StatusServer ── "look" ──► every worker        (`heturun.launch.supervisor.status_poll`)
                 ◄── the job ──          ◄── "seen" ──
 
 The window is a port of the loopback with a key of its own, which opens nothing else. Both stand in a file of the job's
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from heturun.top.snapshot import seen
 from pipeline.cluster import channel as wire
-from pipeline.cluster.pending_connections import Porch
+from pipeline.cluster.pending_connections import PendingConnections
 
 if TYPE_CHECKING:
     from heturun.launch.supervisor.job import Job
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 FILE = "window.json"
 
 
-class JobWindow:
+class StatusServer:
     """Where others on this machine, of the same user, can look at a job.
 
     Args:
@@ -42,9 +42,9 @@ class JobWindow:
 
     def __init__(self, folder: Path, about: Mapping[str, Any], picture: Callable[[], dict[str, Any]]) -> None:
         self._key, self._picture = secrets.token_bytes(32), picture
-        listener = wire.listen(only_here=True)
+        listener = wire.listen(local_only=True)
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
-        self._porch = Porch(listener)
+        self._porch = PendingConnections(listener)
         threading.Thread(target=self._accept, name="window", daemon=True).start()
         text = json.dumps({**about, "address": address, "key": self._key.hex()})
         file = os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -60,7 +60,7 @@ class JobWindow:
             try:
                 threading.Thread(target=self._serve, args=(sock,), daemon=True).start()
             except RuntimeError:  # no more threads for now
-                self._porch.shut_out(sock)
+                self._porch.reject(sock)
 
     def _serve(self, sock: socket.socket) -> None:
         nonces = self._porch.admit(sock, self._key)
@@ -73,7 +73,7 @@ class JobWindow:
         channel.close()
 
 
-def open_window(job: Job, folder: Path) -> None:
+def start_status_server(job: Job, folder: Path) -> None:
     """For as long as this process lives; without a window the job is as good."""
     command, began = shlex.join(job.plan.command), time.monotonic()
 
@@ -92,4 +92,4 @@ def open_window(job: Job, folder: Path) -> None:
         return sight.to_values()
 
     with suppress(OSError):
-        JobWindow(folder, {"pid": os.getpid(), "command": command}, picture)
+        StatusServer(folder, {"pid": os.getpid(), "command": command}, picture)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from pipeline.cluster.channel import join_address
-from pipeline.cluster.pending_connections import Porch
+from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.core.peers import Peer, named
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
@@ -56,7 +56,7 @@ class TcpCommunicator(Communicator):
         self._closed = False
         listener = frames.listen(address)
         self.address = join_address(address, listener.getsockname()[1])
-        self._porch = Porch(listener)
+        self._porch = PendingConnections(listener)
         self._threads = [threading.Thread(target=self._accept, name="mesh", daemon=True)]
         self._threads[0].start()
 
@@ -219,7 +219,7 @@ class TcpCommunicator(Communicator):
         caller = Incoming(sock, own=self._mailbox.generation, count=self._count)
         with self._lock:
             if self._closed:
-                self._porch.shut_out(sock)
+                self._porch.reject(sock)
                 return
             self._callers[sock] = caller
         try:

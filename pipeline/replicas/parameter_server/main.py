@@ -17,7 +17,7 @@ from types import FrameType
 
 import torch
 
-from pipeline.cluster.launcher_client import Control
+from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.core.peers import server
@@ -50,7 +50,7 @@ def main() -> None:
     serve(mesh, store)
     ended = threading.Event()
     _end_on_signals(mesh, ended)
-    control = Control.from_environment()
+    control = LauncherClient.from_environment()
     if control is not None:
         control.publish(name, mesh.address)
     else:

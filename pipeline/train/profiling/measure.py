@@ -20,7 +20,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from pipeline.cluster.cpu_limits import own_share
+from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
@@ -78,7 +78,7 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
     if world.rank == 0:
         try_outputs([Output("measure", path, "whole file")], rank=0, host=world.host)
     others.connect()
-    room = own_share(torch.get_num_threads())  # for workers of so many threads
+    room = threads_per_worker(torch.get_num_threads())  # for workers of so many threads
     told = _known_to_all((world.host, device_name(world.device), room), others)
     places, rooms = [(host, device) for host, device, _ in told], {host: room for host, _, room in told}
     together = [side_by_side(places, [rank], rooms) for ranks in rounds(places) for rank in ranks]

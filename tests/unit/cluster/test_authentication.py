@@ -22,22 +22,22 @@ from heturun.launch.backends import key_delivery as deliver
 from heturun.launch.backends import mpi, ssh
 from heturun.launch.backends.mpi import find_mpirun
 from heturun.launch.cluster_config import Node
-from heturun.launch.supervisor.control_server import Hub
+from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.root_cause import Failed, JobEvent, Lost, RankOutput
 from pipeline.cluster import channel, pending_connections
-from pipeline.cluster.cipher import SEAL_BYTES, Sealer
-from pipeline.cluster.launcher_client import Control
-from pipeline.cluster.pending_connections import Porch
-from pipeline.cluster.version_check import Editions, edition
+from pipeline.cluster.cipher import TAG_BYTES, Cipher
+from pipeline.cluster.launcher_client import LauncherClient
+from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.version_check import VersionChecker, edition
 from tests.helpers.heturun_jobs import clean_environment, heturun, program
 
 KEY = b"k" * 32
 SECRET = "hf_abcdefghijklmnop"
 
 
-def pair(direction: bytes = b"c", nonces: bytes = b"n") -> tuple[Sealer, Sealer]:
+def pair(direction: bytes = b"c", nonces: bytes = b"n") -> tuple[Cipher, Cipher]:
     """Both ends of one direction."""
-    return Sealer(KEY, direction, nonces), Sealer(KEY, direction, nonces)
+    return Cipher(KEY, direction, nonces), Cipher(KEY, direction, nonces)
 
 
 @pytest.mark.parametrize("text", [b"", b"x", b"\0" * 100, os.urandom(100_000)], ids=len)
@@ -45,13 +45,13 @@ def test_what_was_sealed_opens_again(text: bytes) -> None:
     here, there = pair()
     for _ in range(2):
         sealed = here.close(text)
-        assert len(sealed) == len(text) + SEAL_BYTES
+        assert len(sealed) == len(text) + TAG_BYTES
         assert there.open(sealed) == text
 
 
 def test_equal_texts_look_different_every_time_and_on_every_connection_and_way() -> None:
-    ways = [Sealer(KEY, direction, nonces) for direction in (b"c", b"s") for nonces in (b"1", b"2")]
-    sealed = [way.close(b"\0" * 64)[SEAL_BYTES:] for way in ways for _ in range(3)]
+    ways = [Cipher(KEY, direction, nonces) for direction in (b"c", b"s") for nonces in (b"1", b"2")]
+    sealed = [way.close(b"\0" * 64)[TAG_BYTES:] for way in ways for _ in range(3)]
     assert len(set(sealed)) == len(sealed) == 12
     assert b"\0" * 8 not in b"".join(sealed)
 
@@ -65,7 +65,7 @@ def test_a_message_that_was_changed_repeated_left_out_or_sent_back_does_not_open
         with pytest.raises(ValueError, match="changed"):
             pair()[1].open(bad)
     with pytest.raises(ValueError, match="changed"):
-        Sealer(KEY, b"s", b"n").open(first)  # sent back to its sender
+        Cipher(KEY, b"s", b"n").open(first)  # sent back to its sender
     _, there = pair()
     assert there.open(first) == b"first"
     with pytest.raises(ValueError, match="changed"):
@@ -73,10 +73,10 @@ def test_a_message_that_was_changed_repeated_left_out_or_sent_back_does_not_open
 
 
 @contextmanager
-def hub(deliver: list[JobEvent] | None = None) -> Iterator[Hub]:
+def hub(deliver: list[JobEvent] | None = None) -> Iterator[ControlServer]:
     """A launcher's end without agents."""
     events = [] if deliver is None else deliver
-    made = Hub(KEY, only_here=True, start=lambda ranks, incarnation: {}, deliver=events.append)
+    made = ControlServer(KEY, local_only=True, start=lambda ranks, incarnation: {}, deliver=events.append)
     made.serve()
     try:
         yield made
@@ -109,7 +109,7 @@ class Wiretap:
 def test_values_cross_the_control_channel_unread() -> None:
     with hub() as launcher:
         tap = Wiretap(launcher.port)
-        control = Control(f"127.0.0.1:{tap.port}", KEY.hex(), 0)
+        control = LauncherClient(f"127.0.0.1:{tap.port}", KEY.hex(), 0)
         control.publish("the password", SECRET)
         assert control.lookup("the password", timeout_s=20) == SECRET
         control.close()
@@ -121,7 +121,7 @@ def test_values_cross_the_control_channel_unread() -> None:
 def test_a_connection_whose_bytes_are_changed_ends() -> None:
     with hub() as launcher:
         tap = Wiretap(launcher.port)
-        control = Control(f"127.0.0.1:{tap.port}", KEY.hex(), 0)
+        control = LauncherClient(f"127.0.0.1:{tap.port}", KEY.hex(), 0)
         control.publish("a", "b")
         assert control.lookup("a", timeout_s=20) == "b"
         tap.spoils = True
@@ -135,7 +135,7 @@ def test_twelve_hundred_connections_that_say_nothing_hinder_nobody() -> None:
         threads = threading.active_count()
         for _ in range(1200):
             silent.enter_context(socket.create_connection(("127.0.0.1", launcher.port), timeout=20))
-        control = Control(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
+        control = LauncherClient(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
         control.publish("still", "here")
         assert control.lookup("still", timeout_s=20) == "here"
         assert threading.active_count() - threads <= pending_connections.ROOM + 20
@@ -144,7 +144,7 @@ def test_twelve_hundred_connections_that_say_nothing_hinder_nobody() -> None:
 
 def test_the_oldest_has_to_go_when_the_porch_is_full() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as callers:
-        waiting = Porch(listener, room=2)
+        waiting = PendingConnections(listener, room=2)
         arrivals = waiting.arrivals()
         clients, inside = [], []
         for _ in range(3):
@@ -168,7 +168,7 @@ def test_a_holder_of_the_key_that_speaks_another_language_ends_only_its_own_conn
             stranger = channel.connect(f"127.0.0.1:{launcher.port}", KEY, timeout_s=20)
             stranger.send(hello)
             assert stranger.receive() is None
-        control = Control(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
+        control = LauncherClient(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
         control.publish("still", "here")
         assert control.lookup("still", timeout_s=20) == "here"
     said = capsys.readouterr().err
@@ -193,7 +193,7 @@ class OutOfFiles:
 
 def test_accepting_goes_on_when_files_have_run_out_and_the_oldest_makes_room() -> None:
     listener = OutOfFiles(threading.Event())
-    arrivals = Porch(listener).arrivals()  # type: ignore[arg-type]
+    arrivals = PendingConnections(listener).arrivals()  # type: ignore[arg-type]
     with next(arrivals), next(arrivals):
         assert listener.free.is_set()
         assert listener.calls >= 3
@@ -220,7 +220,7 @@ def hello(host: str, edition: str | None, kind: str = "agent") -> channel.Contro
 
 
 def test_agents_have_what_the_launcher_has_and_processes_what_the_first_one_has() -> None:
-    known = Editions(hello("w0", "0.1.0 (sources a)"))
+    known = VersionChecker(hello("w0", "0.1.0 (sources a)"))
     assert known.complaint(hello("w1", "0.1.0 (sources a)")) is None
     other = known.complaint(hello("w1", "0.1.0 (sources b)"))
     assert other == "w1 has heturun 0.1.0 (sources b), w0 has 0.1.0 (sources a); install the same on every host"
@@ -293,8 +293,8 @@ def test_mpirun_is_told_no_secret_and_its_own_pages_come_before_the_cause() -> N
 @pytest.mark.parametrize("dismissed", [True, False])
 def test_an_heir_settles_only_what_was_not_left_in_order(dismissed: bool, tmp_path: Path) -> None:
     code = (
-        "import os, signal, sys; from pathlib import Path; from heturun.agent.mpi_cleanup import Heir, make_estate\n"
-        "estate = make_estate(os.getppid(), sys.argv[1], far=True, parent=Path(sys.argv[1]).parent)\n"
+        "import os, signal, sys; from pathlib import Path; from heturun.agent.mpi_cleanup import Heir, track_leftovers\n"
+        "estate = track_leftovers(os.getppid(), sys.argv[1], far=True, parent=Path(sys.argv[1]).parent)\n"
         "heir = Heir(estate.settle)\n" + ("heir.dismiss()" if dismissed else "os.kill(os.getpid(), signal.SIGKILL)")
     )
     folder = tmp_path / "job"
@@ -337,8 +337,8 @@ def test_ssh_reads_the_names_of_keys_with_signs_of_its_own(tmp_path: Path) -> No
 
 
 def test_an_address_counts_more_than_a_name() -> None:
-    own = next(iter(hosts.own_names() - {hosts.LOCAL}))
-    assert hosts.is_here(own) and hosts.is_meant(own)
-    assert not hosts.is_here(own, "192.0.2.77") and not hosts.is_meant(own, "192.0.2.77")
+    own = next(iter(hosts.local_names() - {hosts.LOCAL}))
+    assert hosts.is_here(own) and hosts.is_local_without_dns(own)
+    assert not hosts.is_here(own, "192.0.2.77") and not hosts.is_local_without_dns(own, "192.0.2.77")
     assert hosts.is_here("surely-elsewhere", "127.0.0.1")
     assert ssh.alias(Node(host=own, address="192.0.2.77")) != own

@@ -10,7 +10,7 @@ from threading import Event
 import pytest
 
 from heturun.commands import compare
-from heturun.compare.variants import read_contenders, read_heteros
+from heturun.compare.variants import expand_heteros, parse_variants
 from pipeline.core.actions import Action, Op
 from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.errors import UserError
@@ -153,11 +153,11 @@ def test_a_lease_ends_the_process_while_it_trains_and_makes_the_next_one_wait() 
 
 
 def test_all_stands_for_every_synchroniser_and_every_profile() -> None:
-    contenders = {each.label: each.options for each in read_contenders(["all"], ["--momentum", "0.5"])}
+    contenders = {each.label: each.options for each in parse_variants(["all"], ["--momentum", "0.5"])}
     assert list(contenders) == list(SYNCHRONISERS)
     assert contenders["relaysum"] == ("--sync", "relaysum", "--topology", "chain")
     assert contenders["signum"] == ("--sync", "signum")  # the command has a momentum
-    assert read_heteros(["slow:factor=2", "all"]) == ["slow:factor=2", "0", *PROFILES]
+    assert expand_heteros(["slow:factor=2", "all"]) == ["slow:factor=2", "0", *PROFILES]
 
 
 def test_all_leaves_out_what_this_job_cannot_have(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
-from heturun.compare.metrics import IDLE, Figures, figures_of, loss_at
-from heturun.compare.results import Comparison, Result, Trial, go_on, next_trial, trials_of
-from heturun.compare.storage import alone_in
-from heturun.compare.table import conclusions, markdown, scores_of
-from heturun.compare.variants import Contender, check_contenders, read_contender
+from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics, loss_at
+from heturun.compare.results import Comparison, Result, Trial, go_on, next_trial, plan_trials
+from heturun.compare.storage import lock_directory
+from heturun.compare.table import aggregate_results, conclusions, markdown
+from heturun.compare.variants import Variant, check_variants, parse_variant
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.placement import Place
 from pipeline.train.run import say_if_idle
 
-A, B = Contender("a", ()), Contender("b", ("--sync", "preduce"))
+A, B = Variant("a", ()), Variant("b", ("--sync", "preduce"))
 SLOW = "slow:pipeline=1,factor=5"
 
 
@@ -40,14 +40,14 @@ SLOW = "slow:pipeline=1,factor=5"
     ],
 )
 def test_a_run_is_a_synchroniser_with_its_options(text: str, options: str) -> None:
-    assert read_contender(text) == Contender(text, tuple(options.split()))
+    assert parse_variant(text) == Variant(text, tuple(options.split()))
 
 
 def test_any_flags_may_have_a_label() -> None:
-    assert read_contender("big steps: --local-sgd --data 'my data'") == Contender(
+    assert parse_variant("big steps: --local-sgd --data 'my data'") == Variant(
         "big steps", ("--local-sgd", "--data", "my data")
     )
-    assert read_contender("as it is: ") == Contender("as it is", ())
+    assert parse_variant("as it is: ") == Variant("as it is", ())
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_any_flags_may_have_a_label() -> None:
 )
 def test_a_run_that_means_nothing_is_refused(text: str, said: str) -> None:
     with pytest.raises(UserError, match=said) as refused:
-        read_contender(text)
+        parse_variant(text)
     assert "\n" not in str(refused.value)
 
 
@@ -79,13 +79,13 @@ def test_a_run_that_means_nothing_is_refused(text: str, said: str) -> None:
 )
 def test_an_option_is_given_by_one_side_only(runs: list[str], heteros: list[str], command: str, said: str) -> None:
     with pytest.raises(UserError) as refused:
-        check_contenders([read_contender(run) for run in runs], heteros, ["train.py", *command.split()])
+        check_variants([parse_variant(run) for run in runs], heteros, ["train.py", *command.split()])
     assert said in str(refused.value) and "\n" not in str(refused.value)
 
 
 def test_options_that_differ_may_stand_on_both_sides() -> None:
-    contenders = [read_contender("hetpipe:staleness=1"), read_contender("plain: --amp bf16")]
-    check_contenders(contenders, [SLOW], ["train.py", "--pipeline", "pipedream", "--batch-size", "8"])
+    contenders = [parse_variant("hetpipe:staleness=1"), parse_variant("plain: --amp bf16")]
+    check_variants(contenders, [SLOW], ["train.py", "--pipeline", "pipedream", "--batch-size", "8"])
 
 
 # --- in which order
@@ -96,12 +96,12 @@ def picture(trials: Sequence[Trial]) -> str:
 
 
 def test_all_take_turns_in_every_round() -> None:
-    assert picture(trials_of([A, B], ["-", "+"], 2)) == "a-1 b-1 a+1 b+1 a-2 b-2 a+2 b+2"
-    assert picture(trials_of([A, B], [], 1)) == "a1 b1"
+    assert picture(plan_trials([A, B], ["-", "+"], 2)) == "a-1 b-1 a+1 b+1 a-2 b-2 a+2 b+2"
+    assert picture(plan_trials([A, B], [], 1)) == "a1 b1"
 
 
 def result(trial: Trial, speed: float = 1.0, *, why: str = "", **figures: Any) -> Result:
-    return Result(trial=trial, figures=Figures() if why else Figures(samples_per_s=speed, **figures), why=why)
+    return Result(trial=trial, figures=RunMetrics() if why else RunMetrics(samples_per_s=speed, **figures), why=why)
 
 
 def carried_out(trials: Sequence[Trial], comparison: Comparison, failing: str = "") -> tuple[str, Comparison]:
@@ -117,16 +117,16 @@ def carried_out(trials: Sequence[Trial], comparison: Comparison, failing: str = 
 
 
 def test_an_interrupted_comparison_goes_on_and_may_grow() -> None:
-    first, done = carried_out(trials_of([A, B], ["-"], 2), Comparison())
+    first, done = carried_out(plan_trials([A, B], ["-"], 2), Comparison())
     assert first == "a-1 b-1 a-2 b-2"
-    assert carried_out(trials_of([A, B], ["-"], 2), done)[0] == ""
-    assert carried_out(trials_of([A, Contender("c", ()), B], ["-"], 3), done)[0] == "c-1 c-2 a-3 c-3 b-3"
+    assert carried_out(plan_trials([A, B], ["-"], 2), done)[0] == ""
+    assert carried_out(plan_trials([A, Variant("c", ()), B], ["-"], 3), done)[0] == "c-1 c-2 a-3 c-3 b-3"
 
 
 def test_two_comparisons_do_not_write_over_each_other(tmp_path: Path) -> None:
-    with alone_in(tmp_path / "out"), pytest.raises(UserError, match="another heturun compare writes there"):
-        alone_in(tmp_path / "out").__enter__()
-    with alone_in(tmp_path / "out"):
+    with lock_directory(tmp_path / "out"), pytest.raises(UserError, match="another heturun compare writes there"):
+        lock_directory(tmp_path / "out").__enter__()
+    with lock_directory(tmp_path / "out"):
         pass
 
 
@@ -137,12 +137,12 @@ def test_threads_share_their_memory_however_they_were_asked_for(words: tuple[str
 
 
 def test_what_fails_is_tried_once_and_again_at_the_next_start() -> None:
-    trials = trials_of([A, B], ["-", "+"], 2)
+    trials = plan_trials([A, B], ["-", "+"], 2)
     tried, done = carried_out(trials, Comparison(), failing="a")
     assert tried == "a-1 b-1 a+1 b+1 b-2 b+2"
     assert [each.why for each in done.results if each.trial.contender == A] == ["no", "no"]
     assert carried_out(trials, done)[0] == "a-1 a+1 a-2 a+2"
-    assert scores_of(carried_out(trials, done)[1].results)[0].label == "a", "it keeps its place"
+    assert aggregate_results(carried_out(trials, done)[1].results)[0].label == "a", "it keeps its place"
 
 
 def test_a_comparison_survives_its_file() -> None:
@@ -158,7 +158,7 @@ def test_another_comparison_does_not_go_on_with_this_one() -> None:
     with pytest.raises(UserError, match="--out d has a comparison with another --steps"):
         go_on(begun, Comparison(command=("x",), warmup=3, steps=10), [A, B], where="d")
     with pytest.raises(UserError, match="--run b: in d it stands for other options"):
-        go_on(begun, Comparison(command=("x",), warmup=3, steps=9), [Contender("b", ())], where="d")
+        go_on(begun, Comparison(command=("x",), warmup=3, steps=9), [Variant("b", ())], where="d")
 
 
 def test_a_trial_is_a_heturun_that_leaves_everything_in_one_folder() -> None:
@@ -182,7 +182,7 @@ def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path:
     assert said == [idle]
     kept = Comparison().having(result(Trial(A, SLOW, 1))).having(replace(result(Trial(B, SLOW, 1)), idle=idle))
     assert Comparison.from_values(json.loads(json.dumps(kept.to_values()))) == kept
-    assert conclusions(scores_of(kept.results))[-1] == f"b: {idle}."
+    assert conclusions(aggregate_results(kept.results))[-1] == f"b: {idle}."
 
 
 # --- what logs tell
@@ -202,27 +202,27 @@ WINDOWS = [
 
 
 def test_the_speed_is_that_of_all_windows_after_the_warm_up() -> None:
-    figures = figures_of(events=WINDOWS, warmup=10)
+    figures = extract_metrics(events=WINDOWS, warmup=10)
     assert figures.samples_per_s == pytest.approx(160 / 8)
     assert figures.step_s == pytest.approx(8 / 20)
-    assert figures_of(events=WINDOWS, warmup=0).samples_per_s == pytest.approx(240 / 58)
-    assert figures_of(events=WINDOWS, warmup=30).samples_per_s is None
+    assert extract_metrics(events=WINDOWS, warmup=0).samples_per_s == pytest.approx(240 / 58)
+    assert extract_metrics(events=WINDOWS, warmup=30).samples_per_s is None
 
 
 def test_what_a_crash_has_undone_counts_once() -> None:
     """A resumed run writes the same updates again, into the same file."""
     again = [window(update, seconds=2.0, steps=20, samples=80) for update in (20, 40, 60, 80, 100, 80, 100, 120)]
-    assert figures_of(events=again, warmup=0).step_s == pytest.approx(0.1)
+    assert extract_metrics(events=again, warmup=0).step_s == pytest.approx(0.1)
 
 
 def test_losses_stand_at_the_time_of_training_that_was_needed() -> None:
-    curve = figures_of(events=WINDOWS, warmup=10).curve
+    curve = extract_metrics(events=WINDOWS, warmup=10).curve
     assert [at for at, _ in curve] == pytest.approx([50, 52, 58]) and [loss for _, loss in curve][:2] == [3.0, 2.0]
     assert math.isnan(curve[-1][1])
 
 
 def test_emulated_computing_has_no_loss() -> None:
-    assert figures_of(events=[{"event": "settings", "emulate": "2,3"}, *WINDOWS], warmup=10).curve == ()
+    assert extract_metrics(events=[{"event": "settings", "emulate": "2,3"}, *WINDOWS], warmup=10).curve == ()
 
 
 SUMMARY = {
@@ -237,15 +237,15 @@ SUMMARY = {
 
 
 def test_the_summary_tells_what_all_ranks_did() -> None:
-    figures = figures_of(summary=SUMMARY, warmup=1)
+    figures = extract_metrics(summary=SUMMARY, warmup=1)
     assert (figures.bubble, figures.sent_bytes, figures.peak_bytes) == (0.25, 4e6, 2e9)
-    assert figures_of(summary=SUMMARY, warmup=1, peaks=max).peak_bytes == 1.5e9, "threads share one memory"
+    assert extract_metrics(summary=SUMMARY, warmup=1, peaks=max).peak_bytes == 1.5e9, "threads share one memory"
     assert figures.waited == pytest.approx(0.15) and figures.group == pytest.approx(17 / 5)
     assert figures.curve == ((10.0, 4.0), (20.0, 3.0)) and figures.validation == 2.5
 
 
 def test_what_metrics_know_better_than_the_summary_is_theirs() -> None:
-    both = figures_of(summary=SUMMARY, events=WINDOWS, warmup=10)
+    both = extract_metrics(summary=SUMMARY, events=WINDOWS, warmup=10)
     assert both.samples_per_s == pytest.approx(20.0) and both.bubble == 0.25 and len(both.curve) == 3
 
 
@@ -258,10 +258,10 @@ def test_printed_lines_are_enough() -> None:
 [w1/1/0] 0 EVAL  loss 2.0000 acc 0.3000
 [w1/1/0] 1 TRAIN loss 1.5000 acc 0.2000 lr 1.00e-02, time 9.5000
 """
-    figures = figures_of(log=log, warmup=1)
+    figures = extract_metrics(log=log, warmup=1)
     assert figures.samples_per_s == pytest.approx(40.0), "as many samples at 60 as at 30 per second"
     assert figures.curve == ((10.5, 2.5), (20.0, 1.5)) and figures.validation == 2.0
-    assert figures_of(log="nothing of interest", warmup=1) == Figures()
+    assert extract_metrics(log="nothing of interest", warmup=1) == RunMetrics()
 
 
 # --- what the table says
@@ -274,7 +274,7 @@ def test_the_loss_at_a_time_is_the_mean_of_the_last_tenth_until_then() -> None:
     assert loss_at(curve, 15) == 99.0 and loss_at(curve, 5) is None
 
 
-def line(contender: Contender, number: int, speed: float, seconds: float, loss: float) -> Result:
+def line(contender: Variant, number: int, speed: float, seconds: float, loss: float) -> Result:
     """A run whose loss falls from 10 in a straight line."""
     curve = tuple((seconds * step / 100, 10 + (loss - 10) * step / 100) for step in range(1, 101))
     return result(Trial(contender, SLOW, number), speed, curve=curve)
@@ -283,20 +283,22 @@ def line(contender: Contender, number: int, speed: float, seconds: float, loss: 
 def test_a_ratio_is_taken_within_a_round_and_then_the_median() -> None:
     """The machine was ten times slower in the second round, for both."""
     runs = [line(A, 1, 100, 9, 1), line(B, 1, 200, 9, 1), line(A, 2, 10, 9, 1), line(B, 2, 20, 9, 1)]
-    first, second = scores_of(runs)
+    first, second = aggregate_results(runs)
     assert (first.speed_up, second.speed_up) == (1.0, 2.0)
     assert second.figures.samples_per_s == 110 and second.speeds == (200, 20)
 
 
 def test_at_equal_time_a_slow_run_has_not_learnt_all_that_it_will() -> None:
-    slow, quick = scores_of([line(A, 1, 100, 50, 0.0), line(B, 1, 500, 10, 1.0)])
+    slow, quick = aggregate_results([line(A, 1, 100, 50, 0.0), line(B, 1, 500, 10, 1.0)])
     assert slow.loss is not None and slow.loss < 1 and slow.equal_loss == pytest.approx(8.1, abs=0.2)
     assert quick.loss == quick.equal_loss, "it was the first to be through"
     assert conclusions([slow, quick]) == [f"{SLOW}: b trains 5.00x as fast as a; b has the lowest loss at equal time."]
 
 
 def test_a_run_that_failed_is_a_row_that_says_why() -> None:
-    text = markdown(scores_of([result(Trial(A, "0", 1), 12.345), result(Trial(B, "0", 1), why="status 2: a|b")]))
+    text = markdown(
+        aggregate_results([result(Trial(A, "0", 1), 12.345), result(Trial(B, "0", 1), why="status 2: a|b")])
+    )
     assert text == (
         "| run | machines | samples/s | speed-up | failed |\n"
         "| --- | --- | ---: | ---: | --- |\n"
@@ -307,4 +309,4 @@ def test_a_run_that_failed_is_a_row_that_says_why() -> None:
 
 def test_rounds_show_their_range() -> None:
     runs = [result(Trial(A, "", number), speed) for number, speed in enumerate((10, 12, 1234), 1)]
-    assert markdown(scores_of(runs)).splitlines()[-1] == "| a | 12 (10 to 1,234) | 1.00x |"
+    assert markdown(aggregate_results(runs)).splitlines()[-1] == "| a | 12 (10 to 1,234) | 1.00x |"

@@ -13,13 +13,13 @@ import pytest
 from heturun.compare.charts import COLOURS, DARK, LIGHT, pictures_of
 from heturun.compare.results import Comparison, Trial
 from heturun.compare.storage import keep, read_comparison, show
-from heturun.compare.table import scores_of
-from heturun.compare.variants import Contender
+from heturun.compare.table import aggregate_results
+from heturun.compare.variants import Variant
 from tests.unit.heturun.test_compare import SLOW, A, B, line, result
 from tests.unit.report.test_summary import colours
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "chrome"))), None)
-ODD = Contender("<b>odd</b> & $x_1$", ("--a", "b c"))
+ODD = Variant("<b>odd</b> & $x_1$", ("--a", "b c"))
 
 
 def comparison() -> Comparison:
@@ -47,7 +47,7 @@ def test_the_page_says_what_the_table_says_and_needs_nothing_else(tmp_path: Path
 
 
 def test_pictures_have_every_run_in_its_colour_on_both_papers(tmp_path: Path) -> None:
-    scores = scores_of(comparison().results)
+    scores = aggregate_results(comparison().results)
     for paper in (LIGHT, DARK):
         for name, png in pictures_of(scores, paper).items():
             (tmp_path / name).write_bytes(png)
@@ -60,7 +60,7 @@ def test_pictures_have_every_run_in_its_colour_on_both_papers(tmp_path: Path) ->
 def test_losses_are_drawn_against_megabytes_where_those_were_counted() -> None:
     first = comparison().results[0]
     counted = dataclasses.replace(first, figures=dataclasses.replace(first.figures, sent_bytes=4e6))
-    (score,) = scores_of([counted])
+    (score,) = aggregate_results([counted])
     assert score.costs[0][-1][0] == 4.0
     assert pictures_of([score], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
 

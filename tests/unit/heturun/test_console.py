@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from heturun.agent.send_queue import MOST_BYTES, UNDER_WAY_BYTES, Outbox
+from heturun.agent.send_queue import MOST_BYTES, UNDER_WAY_BYTES, SendQueue
 from heturun.launch.console import PLAIN_EVERY_S, PlainLines
 from heturun.launch.nonblocking_writer import Backlog, Printer
-from heturun.launch.supervisor.root_cause import BarMoved
+from heturun.launch.supervisor.root_cause import ProgressUpdate
 from pipeline.cluster.channel import ControlMessage
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, job, program
 
@@ -81,11 +81,11 @@ def test_a_printer_that_fails_says_so_once_and_takes_no_more() -> None:
 def test_progress_lines_get_rarer_and_never_repeat() -> None:
     plain, said = PlainLines(0.0, PLAIN_EVERY_S), list[str]()
     for second in range(24 * 3600):
-        plain, line = plain.after(BarMoved(0, second // 60, 1440, "epoch 3"), float(second))
+        plain, line = plain.after(ProgressUpdate(0, second // 60, 1440, "epoch 3"), float(second))
         said += [] if line is None else [line]
     assert said[0] == "epoch 3 0/1440"
     assert len(set(said)) == len(said) and 20 < len(said) < 100
-    assert plain.after(BarMoved(0, 1439, 1440, "epoch 3"), 1e9)[1] is None or said[-1] != "epoch 3 1439/1440"
+    assert plain.after(ProgressUpdate(0, 1439, 1440, "epoch 3"), 1e9)[1] is None or said[-1] != "epoch 3 1439/1440"
 
 
 def output(rank: int, text: str) -> ControlMessage:
@@ -94,7 +94,7 @@ def output(rank: int, text: str) -> ControlMessage:
 
 def test_an_agent_waits_for_no_launcher_that_stands_still_and_drops_no_news() -> None:
     sent: list[ControlMessage] = []
-    outbox, gone = Outbox(sent.append), threading.Event()
+    outbox, gone = SendQueue(sent.append), threading.Event()
     outbox.start()
     outbox.put({"type": "started", "rank": 0})
     outbox.put(output(0, "x" * UNDER_WAY_BYTES))

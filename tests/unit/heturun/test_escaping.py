@@ -10,11 +10,11 @@ from markdown_it import MarkdownIt
 from tensorboard.plugin_util import markdown_to_safe_html
 
 from heturun.__main__ import main
-from heturun.compare.metrics import Figures
+from heturun.compare.metrics import RunMetrics
 from heturun.compare.progress import Screen
 from heturun.compare.results import Result, Trial
-from heturun.compare.table import markdown, scores_of
-from heturun.compare.variants import Contender
+from heturun.compare.table import aggregate_results, markdown
+from heturun.compare.variants import Variant
 from pipeline.report.plots import draw_distances
 from pipeline.report.summary import RankReport, summary_text
 from pipeline.report.writers import _table
@@ -37,8 +37,8 @@ def cells(html):
 
 @pytest.mark.parametrize("text", TEXTS)
 def test_a_label_shows_as_typed_in_the_table_of_a_comparison(text):
-    result = Result(trial=Trial(Contender(text, ()), "", 1), figures=Figures(), why="two\nlines")
-    html = MarkdownIt("commonmark").enable(["table", "strikethrough"]).render(markdown(scores_of([result])))
+    result = Result(trial=Trial(Variant(text, ()), "", 1), figures=RunMetrics(), why="two\nlines")
+    html = MarkdownIt("commonmark").enable(["table", "strikethrough"]).render(markdown(aggregate_results([result])))
     assert (cells(html)[0], cells(html)[-1]) == (text, "two lines")
 
 

@@ -7,8 +7,8 @@ from threading import Event
 from typing import Any
 
 from heturun.launch.process_plan import Process
-from heturun.launch.supervisor.hang_report import Inquiry, where_all_stood
-from heturun.launch.supervisor.root_cause import Stood
+from heturun.launch.supervisor.hang_report import HangReporter, format_hang_report
+from heturun.launch.supervisor.root_cause import HangReport
 from heturun.launch.supervisor.status_poll import Looks
 from pipeline.core.actions import parse
 from pipeline.core.worker_status import LAST, WorkerStatus
@@ -46,8 +46,8 @@ def process(rank: int) -> Process:
 
 
 def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> None:
-    stood = Stood(1, {0: WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
-    assert where_all_stood(stood, [process(0), process(1), process(2)]) == [
+    stood = HangReport(1, {0: WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
+    assert format_hang_report(stood, [process(0), process(1), process(2)]) == [
         "a deadline has passed at rank 1; where everybody stood:",
         "rank  where   does                                 for     waits for  did before",
         "0     w0/0/0  RG0                                  30.0 s  stage 1    F0 SA0",
@@ -57,9 +57,9 @@ def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> N
 
 
 def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all_is_said() -> None:
-    told: list[Stood] = []
+    told: list[HangReport] = []
     looks, asked = Looks(), list[int]()
-    inquiry = Inquiry(looks, told.append)
+    inquiry = HangReporter(looks, told.append)
 
     class Line:
         def __init__(self, rank: int) -> None:
@@ -82,7 +82,7 @@ STUCK = """
 from pipeline.cluster.launcher_client import Control
 from pipeline.core.worker_status import Whereabouts
 control = Control.from_environment()
-control.when_looked_at(lambda: {"rank": rank, "standing": Whereabouts("RG7", 3.0, "stage 1", ("F7", "SA7"))})
+control.add_status_provider(lambda: {"rank": rank, "standing": Whereabouts("RG7", 3.0, "stage 1", ("F7", "SA7"))})
 control.publish(str(rank), "here")
 control.lookup(str(1 - rank), timeout_s=60)
 if rank == 0:

@@ -14,7 +14,14 @@ from heturun.__main__ import main
 from heturun.agent.main import with_threads
 from heturun.launch.cluster_config import Cluster, Node, load_cluster, this_machine
 from heturun.launch.hosts import num_gpus
-from heturun.launch.process_plan import common_environment, here_note, layout_here, layout_of, on_cluster, plan_job
+from heturun.launch.process_plan import (
+    common_environment,
+    fallback_layout,
+    fallback_note,
+    layout_of,
+    on_cluster,
+    plan_job,
+)
 from heturun.launch.supervisor.root_cause import (
     EXIT_S,
     SETTLE_S,
@@ -27,7 +34,7 @@ from heturun.launch.supervisor.root_cause import (
     Started,
     Verdict,
 )
-from pipeline.cluster.cpu_limits import granted, own_share, share
+from pipeline.cluster.cpu_limits import granted, share, threads_per_worker
 from pipeline.errors import UserError
 from pipeline.placement import Placement, load_placement, rcpu, rgpu
 from tests.helpers.heturun_jobs import ROOT, clean_environment, heturun
@@ -186,7 +193,7 @@ def test_without_a_layout_every_worker_is_a_pipeline_of_one_stage() -> None:
 
 def test_a_layout_may_name_hosts_without_their_domain() -> None:
     placement = Placement("x", ((rgpu("w0", 0),), (rgpu("w1", 0),)))
-    moved = on_cluster(placement, plan_cluster("w0.example.org", "w1.example.org"), own_names=(), here=())
+    moved = on_cluster(placement, plan_cluster("w0.example.org", "w1.example.org"), local_names=(), here=())
     assert moved.hosts == ("w0.example.org", "w1.example.org")
 
 
@@ -210,7 +217,7 @@ def test_on_one_machine_that_is_not_in_the_default_layout_its_workers_are_taken_
 
     def taken(workers: int, *more: str, layout: Placement = default, gpus: int = 0) -> Placement | None:
         cluster = this_machine(workers=workers, servers=0)
-        return layout_here(["python3", "train.py", *more], layout, cluster, gpus=gpus)
+        return fallback_layout(["python3", "train.py", *more], layout, cluster, gpus=gpus)
 
     shapes = {workers: taken(workers) for workers in (1, 2, 3, 4)}
     assert {w: p and (p.num_stages, p.num_pipelines) for w, p in shapes.items()} == {
@@ -224,13 +231,13 @@ def test_on_one_machine_that_is_not_in_the_default_layout_its_workers_are_taken_
     assert replicas is not None and replicas.num_stages == 1
     on_gpus = taken(4, gpus=4)
     assert on_gpus is not None and {device.kind for row in on_gpus.rows for device in row} == {"gpu"}
-    assert "hosts w0, w1" in here_note(on_gpus, default) and "--placement 2x2 (2 stage(s)" in here_note(
+    assert "hosts w0, w1" in fallback_note(on_gpus, default) and "--placement 2x2 (2 stage(s)" in fallback_note(
         on_gpus, default
     )
     assert taken(4, "--placement", "pipe_4_4") is None  # the user's choice, and error
     assert taken(4, layout=Placement("mine", ((rcpu("w9", 0),),))) is None  # the user's own file
     for cluster in (plan_cluster("w0"), plan_cluster("a", "b")):
-        assert layout_here(["train.py"], default, cluster, gpus=0) is None
+        assert fallback_layout(["train.py"], default, cluster, gpus=0) is None
 
 
 def test_gpus_are_counted_without_cuda(tmp_path: Path) -> None:
@@ -264,7 +271,7 @@ def test_the_environment_has_the_users_paths_and_leaves_threads_to_the_hosts_unl
 def test_a_workers_threads_are_its_share_of_the_cores_that_it_may_use() -> None:
     assert [share(8, inf, workers) for workers in (1, 2, 3, 8, 20)] == [8, 4, 2, 1, 1]
     assert [share(8, 4.0, 3), share(8, 2.5, 1), share(8, 0.5, 1)] == [1, 2, 1]
-    assert with_threads({"LOCAL_WORLD_SIZE": "1"})["OMP_NUM_THREADS"] == str(own_share(1))
+    assert with_threads({"LOCAL_WORLD_SIZE": "1"})["OMP_NUM_THREADS"] == str(threads_per_worker(1))
     assert with_threads({"LOCAL_WORLD_SIZE": "1", "OMP_NUM_THREADS": "7"})["OMP_NUM_THREADS"] == "7"
     assert with_threads({})["OMP_NUM_THREADS"] == "1"  # the coordinator
 
@@ -312,7 +319,7 @@ def test_a_rank_that_lost_its_peer_waits_for_the_peers_own_error() -> None:
 
 def test_a_secondary_failure_is_reported_when_nothing_better_comes() -> None:
     outcome = after((0.0, Failed(0, "rank 1 went away", secondary=True)), (0.1, Exited(0, 3, killed=False)))
-    assert outcome.look_again_at(0.2) == SETTLE_S
+    assert outcome.next_deadline(0.2) == SETTLE_S
     verdict = outcome.verdict(SETTLE_S)
     assert verdict is not None
     assert (verdict.rank, verdict.exited, verdict.message) == (0, 3, "rank 1 went away")
@@ -328,7 +335,7 @@ def test_ranks_ended_by_mpirun_are_not_to_blame() -> None:
 def test_a_rank_that_said_why_it_fails_is_given_time_to_exit() -> None:
     said = (0.0, Failed(1, "bad shard", secondary=False))
     assert after(said).verdict(0.5) is None
-    assert after(said).look_again_at(0.5) == EXIT_S
+    assert after(said).next_deadline(0.5) == EXIT_S
     exited = after(said, (0.5, Exited(1, 9, killed=False))).verdict(0.5)
     stayed = after(said).verdict(EXIT_S)
     assert exited is not None and stayed is not None

@@ -12,7 +12,13 @@ import pytest
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.process_plan import plan_job
 from heturun.launch.roles import ROLES, Helper, Role
-from heturun.launch.supervisor.elastic_policy import Fleet, FleetOrder, HelpAgain, Tolerance, Without
+from heturun.launch.supervisor.elastic_policy import (
+    FaultPolicy,
+    RestartHelper,
+    SupervisorAction,
+    SupervisorState,
+    Without,
+)
 from heturun.launch.supervisor.root_cause import (
     SETTLE_S,
     Closed,
@@ -31,14 +37,14 @@ from tests.helpers.heturun_jobs import MARKER, clean_environment, job, program, 
 from tests.helpers.netns import two_hosts
 
 
-def fleet_of(*helpers: Role, elastic: bool = False) -> Fleet:
+def fleet_of(*helpers: Role, elastic: bool = False) -> SupervisorState:
     """Two workers, and these helpers from rank 2 on; all have started."""
     made = [Helper(name=f"toy{i}", role=role, rank=2 + i, host="h", workers=2) for i, role in enumerate(helpers)]
-    fleet = Fleet.of([[0], [1]], helpers=made, rules=Tolerance())
+    fleet = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy())
     return after(fleet, *map(Started, range(2 + len(helpers))), *([Elastic(0, 1)] if elastic else []), now=0.0)
 
 
-def after(fleet: Fleet, *events: JobEvent, now: float) -> Fleet:
+def after(fleet: SupervisorState, *events: JobEvent, now: float) -> SupervisorState:
     for event in events:
         fleet = fleet.after(event, now)
     return fleet
@@ -53,7 +59,7 @@ def test_a_helper_that_fails_ends_the_job_at_once_or_after_its_roles_patience() 
     fleet = after(fleet_of(hasty, patient), *ends(2, 3), now=1.0)
     assert fleet.verdict(1.0) == Verdict(2, 3, None)
     fleet = after(fleet_of(hasty, patient), Published(3, "toy1", "here"), *ends(3, 3), now=1.0)
-    assert (fleet.verdict(9.9), fleet.look_again_at(1.0)) == (None, 10.0)
+    assert (fleet.verdict(9.9), fleet.next_deadline(1.0)) == (None, 10.0)
     assert fleet.verdict(10.0) == Verdict(3, 3, None)
 
 
@@ -71,7 +77,7 @@ def test_the_first_failure_is_the_reason_be_it_a_workers() -> None:
     assert after(fleet, *ends(2, 1), now=1.1).verdict(1.1) == Verdict(1, 5, None)
 
 
-def orders(fleet: Fleet, now: float) -> tuple[Fleet, list[FleetOrder]]:
+def orders(fleet: SupervisorState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
     return fleet.orders(now)
 
 
@@ -80,7 +86,7 @@ def test_a_helper_starts_again_as_often_as_its_role_allows() -> None:
     fleet, given = orders(after(fleet, Exited(2, 137, False), now=1.0), 1.0)
     assert given == [] and fleet.verdict(1.0) is None
     fleet, given = orders(after(fleet, Closed(2), now=1.1), 1.1)
-    assert given == [HelpAgain(2, 1, Verdict(2, 137, None))]
+    assert given == [RestartHelper(2, 1, Verdict(2, 137, None))]
     assert orders(after(fleet, *ends(2, 1), now=1.2), 1.2)[1] == []  # late words of the first
     fleet = after(fleet, Started(2, 1), *ends(2, 137, 1), now=2.0)
     assert orders(fleet, 2.0)[1] == []
@@ -96,14 +102,14 @@ def test_why_a_helper_went_away_is_awaited_before_it_starts_again() -> None:
     gone = Lost((2,), "the agent went away", explained=False)
     fleet = after(fleet_of(Role(command=("x",), restarts=1)), gone, now=1.0)
     assert orders(fleet, 1.0)[1] == []
-    assert fleet.look_again_at(1.0) == 1.0 + SETTLE_S
-    assert orders(fleet, 1.0 + SETTLE_S)[1] == [HelpAgain(2, 1, Verdict(2, None, "the agent went away"))]
+    assert fleet.next_deadline(1.0) == 1.0 + SETTLE_S
+    assert orders(fleet, 1.0 + SETTLE_S)[1] == [RestartHelper(2, 1, Verdict(2, None, "the agent went away"))]
 
 
-def with_servers(*, copies: int) -> Fleet:
+def with_servers(*, copies: int) -> SupervisorState:
     """Two workers, and three servers from rank 2 on, which are in use."""
     made = [Helper(name=f"server{n}", role=ROLES["server"], rank=2 + n, host="h", workers=2) for n in range(3)]
-    fleet = Fleet.of([[0], [1]], helpers=made, rules=Tolerance(), server_copies=copies)
+    fleet = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy(), server_copies=copies)
     published = [Published(2 + n, f"server{n}", "here") for n in range(3)]
     return after(fleet, *map(Started, range(5)), *published, Elastic(0, 1), now=0.0)
 
@@ -128,11 +134,11 @@ def test_a_server_that_the_workers_have_given_up_counts_as_lost() -> None:
 
 
 def test_a_server_starts_again_as_often_as_a_pipeline_may_once_nobody_asks_it_any_more() -> None:
-    fleet = replace(with_servers(copies=2), rules=Tolerance(max_restarts=1))
+    fleet = replace(with_servers(copies=2), rules=FaultPolicy(max_restarts=1))
     fleet, given = orders(after(fleet, *ends(3, 137), now=1.0), 1.0)
     assert given == [Without(3, Verdict(3, 137, None))]
     fleet, given = orders(after(fleet, Published(9, SERVER_LOST, "server1"), now=1.2), 1.2)
-    assert given == [HelpAgain(3, 1, Verdict(3, 137, None))]
+    assert given == [RestartHelper(3, 1, Verdict(3, 137, None))]
     fleet = after(fleet, Started(3, 1), Published(3, "server1", "there"), now=2.0)
     assert after(fleet, *ends(4, 1), now=2.1).orders(2.1)[0].verdict(2.1) == Verdict(4, 1, None), "it has nothing yet"
     fleet = after(fleet, Published(9, SERVER_RETURNED, "server1"), now=3.0)

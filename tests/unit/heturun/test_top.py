@@ -22,14 +22,14 @@ from typing import Any
 import pytest
 
 from heturun.launch.process_plan import Process
-from heturun.launch.supervisor.elastic_policy import Fleet, Tolerance
+from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
 from heturun.launch.supervisor.root_cause import Closed, Elastic, Exited, Published, Started
 from heturun.launch.supervisor.status_poll import Account, Looks
-from heturun.launch.supervisor.status_server import JobWindow
-from heturun.top.discovery import Viewer, attach, found_jobs
+from heturun.launch.supervisor.status_server import StatusServer
+from heturun.top.discovery import Viewer, attach, find_jobs
 from heturun.top.html_view import middle, page
 from heturun.top.server import PageServer
-from heturun.top.snapshot import JobSight, PipelineSight, WorkerSight, seen
+from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, seen
 from heturun.top.table import as_lines, rows_of
 from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
@@ -114,20 +114,22 @@ def row(rank: int, **values: Any) -> dict[str, Any]:
     return {**known, **values}
 
 
-def fleet(*events: Any) -> Fleet:
+def fleet(*events: Any) -> SupervisorState:
     """Started, elastic, after these events."""
-    made = Fleet.of([(0, 1), (2, 3)], helpers=(), rules=Tolerance(max_restarts=1), least=1)
+    made = SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy(max_restarts=1), least=1)
     for event in (*map(Started, range(4)), Elastic(0, 1), *events):
         made = made.after(event, 1.0)
     return made
 
 
-def look(made: Fleet, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0) -> JobSight:
+def look(
+    made: SupervisorState, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0
+) -> JobSnapshot:
     told = {rank: Account(heard, [row]) for rank, row in rows.items()}
     return seen(tuple(map(process, range(4))), made, told, now=now, command="train.py", seconds=61.0)
 
 
-def states(sight: JobSight) -> list[str]:
+def states(sight: JobSnapshot) -> list[str]:
     return [pipeline.state for pipeline in sight.pipelines]
 
 
@@ -138,30 +140,33 @@ def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
     assert states(look(fleet(), everybody, now=9.0)) == ["silent", "silent"]
     at_a_stop = {rank: row(rank, trains=False, updates=9 * (rank < 2)) for rank in range(4)}
     assert states(look(fleet(), at_a_stop)) == ["pauses", "begins"]
-    assert states(look(Fleet.of([(0, 1), (2, 3)], helpers=(), rules=Tolerance()), {})) == ["starts", "starts"]
+    assert states(look(SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy()), {})) == [
+        "starts",
+        "starts",
+    ]
 
 
 def test_losses_are_counted_until_a_pipeline_is_back() -> None:
     """One that was frozen was never started again: the others have seen its loss."""
     frozen = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)} | {rank: row(rank) for rank in (2, 3)}
-    assert look(fleet(), frozen).pipelines[1] == PipelineSight(number=1, state="joins", lost=1, joined=0)
+    assert look(fleet(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joins", lost=1, joined=0)
     back = {rank: row(rank, lost=[1] * (rank < 2)) for rank in range(4)}
-    assert look(fleet(), back).pipelines[1] == PipelineSight(number=1, state="trains", lost=1, joined=1)
+    assert look(fleet(), back).pipelines[1] == PipelineSnapshot(number=1, state="trains", lost=1, joined=1)
 
 
 def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
     killed = fleet(Exited(2, 137, False), Closed(2), Exited(3, 1, False))
     left = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)}
     killed, _ = killed.orders(9.0)
-    assert look(killed, left).pipelines[1] == PipelineSight(number=1, state="lost", lost=1)
+    assert look(killed, left).pipelines[1] == PipelineSnapshot(number=1, state="lost", lost=1)
     killed, _ = killed.after(Closed(3), 9.0).orders(9.0)
-    again = PipelineSight(number=1, state="starts", lost=1, restarts=1)
+    again = PipelineSnapshot(number=1, state="starts", lost=1, restarts=1)
     assert look(killed, left).pipelines[1] == again
     assert look(killed.after(Published(0, "x", "y"), 9.0), left).pipelines[1] == again
 
 
 def test_threads_of_one_process_are_workers_all_the_same() -> None:
-    made = Fleet.of([(0,)], helpers=(), rules=Tolerance()).after(Started(0), 1.0)
+    made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
     told = {0: Account(1.0, [row(rank) for rank in range(4)])}
     sight = seen((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
     assert [(each.pipeline, each.stage) for each in sight.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
@@ -170,7 +175,7 @@ def test_threads_of_one_process_are_workers_all_the_same() -> None:
 
 def test_a_sight_is_the_same_after_its_journey() -> None:
     sight = replace(look(fleet(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
-    assert JobSight.from_values(json.loads(json.dumps(sight.to_values()))) == sight
+    assert JobSnapshot.from_values(json.loads(json.dumps(sight.to_values()))) == sight
 
 
 # --- how it is shown
@@ -189,17 +194,17 @@ def test_the_table_of_a_small_job() -> None:
     ]
 
 
-def large(pipelines: int, stages: int, *, lost: int) -> JobSight:
+def large(pipelines: int, stages: int, *, lost: int) -> JobSnapshot:
     """Of which all pipelines train but one, the higher their number the faster."""
-    return JobSight(
+    return JobSnapshot(
         command="python3 train_resnet.py " + "--and-so-on " * 20,
         seconds=1e6,
         pipelines=tuple(
-            PipelineSight(number=n, state="lost" if n == lost else "trains", lost=int(n == lost))
+            PipelineSnapshot(number=n, state="lost" if n == lost else "trains", lost=int(n == lost))
             for n in range(pipelines)
         ),
         workers=tuple(
-            WorkerSight(
+            WorkerSnapshot(
                 pipeline=n, stage=stage, device=f"a-host-with-a-long-name-{n}.example.org:cuda:{stage}",
                 samples_per_s=None if n == lost else 1000.0 + n, own_s=0.1234, busy=0.5, waits=0.25,
                 together=tuple(range(n, n + 9)), loss=12345.678, memory_bytes=123_000_000_000,
@@ -247,12 +252,12 @@ def test_nothing_that_a_job_says_becomes_part_of_the_page() -> None:
 
 
 @contextmanager
-def window(folder: Path, sight: JobSight) -> Iterator[Viewer]:
+def window(folder: Path, sight: JobSnapshot) -> Iterator[Viewer]:
     """A launcher whose job always looks like this."""
     private = folder / "heturun-x"
     private.mkdir(mode=0o700)
-    opened = JobWindow(private, {"pid": os.getpid(), "command": "train.py"}, sight.to_values)
-    viewer = attach(None, found_jobs([str(folder)]))
+    opened = StatusServer(private, {"pid": os.getpid(), "command": "train.py"}, sight.to_values)
+    viewer = attach(None, find_jobs([str(folder)]))
     try:
         yield viewer
     finally:
@@ -265,17 +270,17 @@ def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path
     with window(tmp_path, sight) as viewer:
         assert viewer.look() == sight
         assert (tmp_path / "heturun-x" / "window.json").stat().st_mode & 0o077 == 0
-        (job,) = found_jobs([str(tmp_path)])
+        (job,) = find_jobs([str(tmp_path)])
         dead = tmp_path / "heturun-dead"
         dead.mkdir()
         values = {"pid": 1, "command": "", "address": "127.0.0.1:1", "key": "00"}
         (dead / "window.json").write_text(json.dumps(values))
-        assert len(found_jobs([str(tmp_path)])) == 2
-        attach(None, found_jobs([str(tmp_path)])).close()
+        assert len(find_jobs([str(tmp_path)])) == 2
+        attach(None, find_jobs([str(tmp_path)])).close()
         with pytest.raises(UserError, match=r"2 jobs run here.*\n    heturun top \d+    train.py"):
             attach(None, [job, job])
         with pytest.raises(UserError, match="no job of yours with process 1 runs"):
-            attach(1, found_jobs([str(tmp_path)]))
+            attach(1, find_jobs([str(tmp_path)]))
         with pytest.raises(PermissionError):
             Viewer(job._replace(key=bytes(32)))
 
@@ -396,7 +401,7 @@ class Launcher:
     def elastic(self, min_replicas: int) -> None:
         return None
 
-    def when_looked_at(self, tell: Callable[[], dict[str, Any]]) -> None:
+    def add_status_provider(self, tell: Callable[[], dict[str, Any]]) -> None:
         self.tell = tell
 
 
@@ -404,7 +409,7 @@ def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
     launcher = Launcher()
     train(tiny_settings(tmp_path), tiny_task(), join_world(None, timeout_s=60, directory=ROOT, control=launcher))
     launcher.rows.append(launcher.tell())
-    made = Fleet.of([(0,)], helpers=(), rules=Tolerance()).after(Started(0), 1.0)
+    made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
     sights = [
         seen((process(0),), made, {0: Account(1.0, [row])}, now=1.0, command="", seconds=1.0) for row in launcher.rows
     ]
@@ -418,7 +423,7 @@ def test_top_finds_a_job_and_prints_what_its_processes_say(tmp_path: Path) -> No
     words = row(0, device="cpu", together=[0], live=[0])
     code = f"""from pipeline.cluster.launcher_client import Control
 control = Control.from_environment()
-control.when_looked_at(lambda: {words})
+control.add_status_provider(lambda: {words})
 print('ready', flush=True)
 time.sleep(100)"""
     environment = clean_environment(TMPDIR=str(tmp_path))
@@ -455,12 +460,12 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
     assert re.search(r"(?m)^1 trains +0  localhost:cpu .* ms .* [MG]B$", shown), shown
 
 
-def in_full_swing(folder: Path, job: subprocess.Popen[bytes]) -> JobSight:
+def in_full_swing(folder: Path, job: subprocess.Popen[bytes]) -> JobSnapshot:
     """The job when all its workers have a speed, a partner and a loss."""
     deadline, sight = time.monotonic() + 120, None
     while time.monotonic() < deadline:
         assert job.poll() is None, "it ended"
-        found = found_jobs([str(folder)])
+        found = find_jobs([str(folder)])
         viewer = attach(None, found) if found else None
         while viewer is not None and (sight := viewer.look()) is not None:
             if all(w.samples_per_s and len(w.together) == 2 and w.loss for w in sight.workers):

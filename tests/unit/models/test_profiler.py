@@ -18,7 +18,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.cluster.cpu_limits import host_memory, own_share
+from pipeline.cluster.cpu_limits import host_memory, threads_per_worker
 from pipeline.cluster.world import join_world
 from pipeline.core.memory_footprint import Footprint
 from pipeline.errors import UserError
@@ -205,7 +205,7 @@ def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> 
     profile = read_costs(tmp_path / "p.json")
     assert profile.conditions.batch == 2 and len(profile.everywhere) == 1 and profile.links == ()
     assert all(cost.forward_s > 0 and cost.activation_bytes for cost in profile.costs)
-    assert (profile.cores is not None) == ("side by side" in done.stdout) == (own_share(1) > 1)
+    assert (profile.cores is not None) == ("side by side" in done.stdout) == (threads_per_worker(1) > 1)
     assert [path.name for path in tmp_path.iterdir()] == ["p.json"]  # nothing was trained
 
 
