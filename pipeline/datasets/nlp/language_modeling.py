@@ -4,7 +4,7 @@
                                                                   place 1    g h | i j | k              h i | j k | l
 
 A sample is a piece of one place, and samples are numbered so that a batch has one of every place, and the next batch
-the next ones (`Pieces`). Words are those between spaces, for both texts are tokenised, in small letters; every line
+the next ones (`BpttWindows`). Words are those between spaces, for both texts are tokenised, in small letters; every line
 ends with <eos>, and one that begins with a space has that as its first word, as in ChocoSGD.
 (Merity et al. 2016, arXiv:1609.07843; Marcus et al. 1993; Mikolov et al. 2010.)
 """
@@ -84,7 +84,7 @@ def numbered(text: Iterable[str], vocabulary: Mapping[str, int]) -> Tensor:
 
 def _split(text: Tensor, vocabulary: Mapping[str, int], options: Options, *, apart: int) -> Split:
     length, places = options.sequence_length or PIECE, options.batch_size * options.pipelines
-    pieces = Pieces(batchify(text, places, padding=vocabulary[PADDING]), length, apart)
+    pieces = BpttWindows(batchify(text, places, padding=vocabulary[PADDING]), length, apart)
     return Split(
         inputs=BpttInputs(pieces),
         targets=BpttTargets(pieces),
@@ -111,7 +111,7 @@ def batchify(text: Tensor, places: int, *, padding: int) -> Tensor:
 
 
 @dataclass(frozen=True, eq=False)
-class Pieces:
+class BpttWindows:
     """The samples of a text, of up to `length` words.
 
     apart: 1 where all places come in one batch of all pipelines. Where P pipelines read a P-th of the samples each, one
@@ -144,7 +144,7 @@ class Pieces:
 class BpttInputs:
     """(words (time,), place ()) int64; in a batch, time is that of the longest piece."""
 
-    pieces: Pieces
+    pieces: BpttWindows
 
     def __len__(self) -> int:
         return len(self.pieces)
@@ -165,7 +165,7 @@ class BpttInputs:
 class BpttTargets:
     """(the word after each (length,),) int64, -1 behind the end of the text."""
 
-    pieces: Pieces
+    pieces: BpttWindows
 
     def __len__(self) -> int:
         return len(self.pieces)

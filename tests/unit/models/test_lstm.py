@@ -24,7 +24,7 @@ from pipeline.datasets.nlp.language_modeling import (
     IGNORE,
     BpttInputs,
     BpttTargets,
-    Pieces,
+    BpttWindows,
     batchify,
     build_vocabulary,
     numbered,
@@ -78,7 +78,7 @@ def test_the_vocabulary_is_that_of_the_training_text(tmp_path: Path) -> None:
 def test_every_pipeline_reads_its_columns_on(size: int, batch_size: int, pipelines: int, length: int) -> None:
     """As ChocoSGD: ceil((size / places - 1) / length) steps, worker r has columns r B to (r + 1) B."""
     columns = batchify(torch.arange(size), batch_size * pipelines, padding=-7)
-    pieces = Pieces(columns, length)
+    pieces = BpttWindows(columns, length)
     for pipeline in range(pipelines):
         plan = TrainSampler(
             size=len(pieces), batch_size=batch_size, pipelines=pipelines, pipeline=pipeline, order=sequential_order
@@ -94,7 +94,7 @@ def test_every_pipeline_reads_its_columns_on(size: int, batch_size: int, pipelin
 
 
 def test_in_a_validation_too() -> None:
-    pieces = Pieces(batchify(torch.arange(42), 6, padding=0), 4, apart=3)
+    pieces = BpttWindows(batchify(torch.arange(42), 6, padding=0), 4, apart=3)
     for pipeline in range(3):
         plan = ValidationSampler(size=len(pieces), batch_size=2, pipelines=3, pipeline=pipeline)
         read = torch.cat([BpttInputs(pieces).together(plan.keys(batch))[0] for batch in range(plan.count)], 1)
@@ -102,7 +102,7 @@ def test_in_a_validation_too() -> None:
 
 
 def test_samples_alone_are_those_of_a_batch() -> None:
-    pieces = Pieces(batchify(torch.arange(14), 2, padding=0), 4)
+    pieces = BpttWindows(batchify(torch.arange(14), 2, padding=0), 4)
     assert [piece.tolist() for piece, _ in map(BpttInputs(pieces).__getitem__, range(4))] == [
         [0, 1, 2, 3], [7, 8, 9, 10], [4, 5], [11, 12]
     ]  # fmt: skip
