@@ -37,9 +37,9 @@ from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.nccl.pair import TorchPair, nccl_backend
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server import sharding
-from pipeline.replicas.parameter_server.discovery import find_servers, looked_up
+from pipeline.replicas.parameter_server.discovery import find_servers, lookup_server
 from pipeline.replicas.parameter_server.health_check import watch
-from pipeline.replicas.parameter_server.recovery import Returns
+from pipeline.replicas.parameter_server.recovery import ServerRecovery
 from pipeline.replicas.sync_driver import HARMLESS
 from pipeline.report.event_log import Diary
 from pipeline.report.training_log import AtWill, Listeners
@@ -180,7 +180,8 @@ class CoordinatedCollectives:
         if given is None and world.pipeline == 0 and (kind == "local" or world.stage == 0):
             what = f"stage {world.stage}" if kind == "local" else "every stage"
             print(
-                f"--server-balance {kind} needs {sharding.NEEDS[kind]}: all servers keep as much of {what}", flush=True
+                f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: all servers keep as much of {what}",
+                flush=True,
             )
         self.assembly.shares, self.assembly.copies = given or sharding.even(len(found)), self.settings.server_replicas
         self.assembly.servers = {server(number): address for number, (_, address) in enumerate(found)}
@@ -188,7 +189,7 @@ class CoordinatedCollectives:
     def _watch_servers(self) -> None:
         """For those whose weights others have as well: their loss, and their return, is to be found out."""
         world, limit_s = self.world, self.settings.heartbeat_timeout
-        returns = Returns(self.assembly, lambda number: looked_up(world, world.identity.servers[number][0]))
+        returns = ServerRecovery(self.assembly, lambda number: lookup_server(world, world.identity.servers[number][0]))
         self.assembly.fill_servers = returns.fill
         for number in range(len(self.assembly.servers)):
             values = (self.assembly.mesh, returns, number)

@@ -24,7 +24,7 @@ def find_servers(world: World, key: bytes) -> tuple[list[tuple[str, str]], Popen
         PeerLost: one did not say in time where it listens.
     """
     if world.identity.servers:
-        return [(host, looked_up(world, name)) for name, host in world.identity.servers], None
+        return [(host, lookup_server(world, name)) for name, host in world.identity.servers], None
     process = None
     if world.rank == 0 and world.incarnation == 0:
         process, address = spawn(MODULE, "the server", key, world.address)
@@ -36,7 +36,7 @@ def find_servers(world: World, key: bytes) -> tuple[list[tuple[str, str]], Popen
     return [_of_rank_0(world)], process
 
 
-def looked_up(world: World, name: str) -> str:
+def lookup_server(world: World, name: str) -> str:
     """Where the launcher knows a server of that name to listen now; raises as `find_servers`."""
     assert world.control is not None, "servers are named by the launcher"
     try:
@@ -47,7 +47,7 @@ def looked_up(world: World, name: str) -> str:
 
 def _of_rank_0(world: World) -> tuple[str, str]:
     if world.control is not None:
-        told = json.loads(looked_up(world, OWN))
+        told = json.loads(lookup_server(world, OWN))
     else:
         world.store.wait([OWN], timedelta(seconds=world.timeout_s))
         told = read_value(world.store, OWN)

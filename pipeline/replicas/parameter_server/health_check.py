@@ -16,12 +16,12 @@ from pipeline.core.peers import returning, server
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p.communicator import Communicator
 
-THERE = "there"  # the stream of these questions
+PING = "there"  # the stream of these questions
 MOST_PAUSE_S = 0.5
 
 
-class Judge(Protocol):
-    """Who hears what was found: `servers.returning.Returns`."""
+class HealthListener(Protocol):
+    """Who hears what was found: `servers.returning.ServerRecovery`."""
 
     def counts(self, number: int) -> bool:
         """Whether this server is not lost."""
@@ -36,7 +36,9 @@ class Judge(Protocol):
         """It answered."""
 
 
-def watch(wires: Communicator, judge: Judge, number: int, *, limit_s: float, pause: Callable[[float], object]) -> None:
+def watch(
+    wires: Communicator, judge: HealthListener, number: int, *, limit_s: float, pause: Callable[[float], object]
+) -> None:
     """Says when a server answers, and when it has not for `limit_s`, or has ended.
 
     Args:
@@ -50,7 +52,7 @@ def watch(wires: Communicator, judge: Judge, number: int, *, limit_s: float, pau
         within_s, began = min(limit_s / 2, limit_s - silent_s), wires.now()
         try:
             if counts or judge.seeks(number):
-                wires.ask([((server if counts else returning)(number), ())], THERE, within_s=within_s)
+                wires.ask([((server if counts else returning)(number), ())], PING, within_s=within_s)
                 silent_s = 0.0
                 judge.there(number)
         except (GroupBroken, PeerLost) as error:

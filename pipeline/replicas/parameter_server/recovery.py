@@ -19,8 +19,8 @@ from pipeline.replicas.sync_driver import Contacts
 from pipeline.sync.parameter_server.client import Slice, SliceHeading
 
 
-class Returns:
-    """What one replica knows of lost servers: a `watching.Judge`.
+class ServerRecovery:
+    """What one replica knows of lost servers: a `watching.HealthListener`.
 
     Args:
         find: where the server of that number listens now.

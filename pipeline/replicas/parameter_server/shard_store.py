@@ -26,7 +26,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Peer
 from pipeline.replicas.p2p.communicator import Communicator
-from pipeline.replicas.parameter_server.health_check import THERE
+from pipeline.replicas.parameter_server.health_check import PING
 from pipeline.replicas.parameter_server.optimizer import ShardOptimizer
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
@@ -260,4 +260,4 @@ def serve(mesh: Communicator, store: ShardStore) -> None:
     """Lets the store answer whoever asks over the mesh."""
     for stream in store.streams:
         mesh.serve(stream, partial(store.answer, stream))
-    mesh.serve(THERE, lambda peer, nothing: ())
+    mesh.serve(PING, lambda peer, nothing: ())

@@ -47,7 +47,7 @@ def _local(servers: Sequence[str], stage: set[str]) -> tuple[float, ...] | None:
     return tuple(one / sum(here) for one in here) if any(here) else None
 
 
-NEEDS = {
+REQUIREMENTS = {
     "mixed": "two hosts or more with workers and a server each, and not more hosts with a server only",
     "local": "a server on the host where all replicas of the stage are",
 }

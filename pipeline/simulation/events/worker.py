@@ -30,7 +30,7 @@ from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.health_check import watch
-from pipeline.replicas.parameter_server.recovery import Returns
+from pipeline.replicas.parameter_server.recovery import ServerRecovery
 from pipeline.replicas.reducer import DialogueReducer
 from pipeline.report.event_log import Diary
 from pipeline.schedules.orders import Program, schedule_of
@@ -176,7 +176,7 @@ class VirtualWorker:
 
     def _watch_servers(self) -> None:
         engine, limit_s = self.run.engine, self.run.rules.heartbeat_timeout_s
-        returns = Returns(self.assembly, lambda number: self.run.servers.addresses[server(number)])
+        returns = ServerRecovery(self.assembly, lambda number: self.run.servers.addresses[server(number)])
         self.assembly.fill_servers = returns.fill
 
         def pause(seconds: float) -> bool:
