@@ -15,15 +15,15 @@ from pipeline.core.actions import Action, Op
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.transport.protocol import Tensors
 
-Book = dict[int, Tensors]  # by micro-batch
+TensorBuffer = dict[int, Tensors]  # by micro-batch
 
 
-class Way(NamedTuple):
+class Route(NamedTuple):
     """What an action sends or receives: with whom, on which channel, out of which book or into it."""
 
     worker: int
     channel: str
-    book: Book
+    book: TensorBuffer
 
 
 @dataclass
@@ -33,12 +33,12 @@ class StageBuffers:
     chunk: int
     first: bool
     last: bool
-    inputs: Book = field(default_factory=dict)
-    outputs: Book = field(default_factory=dict)
-    gradients: Book = field(default_factory=dict)
-    input_gradients: Book = field(default_factory=dict)
+    inputs: TensorBuffer = field(default_factory=dict)
+    outputs: TensorBuffer = field(default_factory=dict)
+    gradients: TensorBuffer = field(default_factory=dict)
+    input_gradients: TensorBuffer = field(default_factory=dict)
     targets: dict[int, tuple[Tensors, Any]] = field(default_factory=dict)
-    ways: dict[Op, Way] = field(default_factory=dict)
+    ways: dict[Op, Route] = field(default_factory=dict)
 
     def left(self) -> dict[str, list[int]]:
         """Micro-batches that nobody has fetched, by book; nothing after a program."""
@@ -61,5 +61,5 @@ def make_buffers(worker: int, shape: PipelineSpec) -> dict[int | None, StageBuff
             Op.SEND_GRADIENT: mail.input_gradients,
         }
         partners = {op: shape.partner(Action(op, 0, name), worker) for op in books}
-        mail.ways = {op: Way(*partner, books[op]) for op, partner in partners.items() if partner is not None}
+        mail.ways = {op: Route(*partner, books[op]) for op, partner in partners.items() if partner is not None}
     return mails

@@ -71,7 +71,7 @@ def generators_of(device: torch.device) -> tuple[Generator, ...]:
     return (torch.default_generator,)
 
 
-class Draws:
+class SeededCaller:
     """Calls the parts of a model so that what each draws follows from a seed, in a forward and in its repetition.
 
     A part that draws has the generators for itself (they belong to the process) for as long as it runs. Which parts do

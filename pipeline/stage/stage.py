@@ -28,10 +28,10 @@ from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import fill_missing, momenta, reset
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
-from pipeline.stage.rng import GENERATOR_LOCK, Draws, generators_of
+from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.state_dict import BufferBackup, buffer_names, copied, floating_buffers, model_state
 from pipeline.stage.tied_weights import Tie, borrow
-from pipeline.stage.weights import Version, Weights, homes_of
+from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
 __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
@@ -112,7 +112,7 @@ class Stage:
         self.updates = 0
         self.skipped_updates = 0
         self.waited_s = 0.0  # by the forward under way, for weights that were still on theirs
-        self._draws = Draws(generators_of(device))
+        self._draws = SeededCaller(generators_of(device))
 
     def _prepare(self, chunk: Chunk) -> None:
         """Changes its blocks as the options ask, and settles how they are called."""
@@ -128,7 +128,7 @@ class Stage:
 
     def _parameters_of(self, chosen: Callable[[nn.Module], bool]) -> set[str]:
         """The full names of the parameters of the chosen blocks."""
-        return {name for name, _, _ in homes_of(each for each in self.modules if chosen(each[1]))}
+        return {name for name, _, _ in parameter_refs(each for each in self.modules if chosen(each[1]))}
 
     @cached_property
     def late_gradient_names(self) -> frozenset[str]:

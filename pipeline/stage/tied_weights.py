@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from pipeline.schedules.pipeline_spec import TieLink
-from pipeline.stage.weights import Home, homes_of, new_leaf
+from pipeline.stage.weights import ParameterRef, new_leaf, parameter_refs
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class BorrowedParameter:
 
     name: str
     owner_name: str
-    homes: list[Home]
+    homes: list[ParameterRef]
     leaf: nn.Parameter
     gradient: Tensor | None = None
 
@@ -67,7 +67,7 @@ def borrow(modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str]
         borrowed: full name here -> the owner's name.
     """
     loans: dict[str, BorrowedParameter] = {}
-    for name, home, parameter in homes_of(modules):
+    for name, home, parameter in parameter_refs(modules):
         if name in borrowed:
             loans.setdefault(borrowed[name], BorrowedParameter(name, borrowed[name], [], parameter)).homes.append(home)
     for loan in loans.values():

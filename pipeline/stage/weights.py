@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from pipeline.errors import UserError
 from pipeline.stage.deferred_update import DeferredUpdate, ForParameters
 
-Home = tuple[nn.Module, str]  # where a module looks for a parameter
+ParameterRef = tuple[nn.Module, str]  # where a module looks for a parameter
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Slot:
     """Where one parameter lies: its full name, the modules that look for it, and its place in its dtype's buffer."""
 
     name: str
-    homes: tuple[Home, ...]
+    homes: tuple[ParameterRef, ...]
     shape: torch.Size
     stride: tuple[int, ...]
     dtype: torch.dtype
@@ -109,7 +109,7 @@ class Weights:
         owners: Mapping[str, str] = MappingProxyType({}),
         unfreezable: Collection[str] = (),
     ) -> None:
-        found = [each for each in homes_of(modules) if each[0] not in exclude]
+        found = [each for each in parameter_refs(modules) if each[0] not in exclude]
         trained = {id(parameter) for name, _, parameter in found if parameter.requires_grad or name in unfreezable}
         self.slots = _lay_out([each for each in found if id(each[2]) in trained], owners)
         self.frozen = {
@@ -315,7 +315,7 @@ def _device_of(modules: Sequence[tuple[str, nn.Module]]) -> torch.device:
     return torch.device("cpu")
 
 
-def homes_of(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[str, Home, nn.Parameter]]:
+def parameter_refs(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[str, ParameterRef, nn.Parameter]]:
     """(full name, home, parameter) in the order of the modules; a parameter comes once for each of its names."""
     for prefix, module in modules:
         for path, child in module.named_modules(remove_duplicate=False):
@@ -324,9 +324,11 @@ def homes_of(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[str, Ho
                     yield f"{prefix}{path}.{local}" if path else f"{prefix}{local}", (child, local), parameter
 
 
-def _lay_out(parameters: Iterable[tuple[str, Home, nn.Parameter]], owners: Mapping[str, str]) -> tuple[Slot, ...]:
+def _lay_out(
+    parameters: Iterable[tuple[str, ParameterRef, nn.Parameter]], owners: Mapping[str, str]
+) -> tuple[Slot, ...]:
     """One slot per distinct parameter, in this order."""
-    homes: dict[int, list[Home]] = {}
+    homes: dict[int, list[ParameterRef]] = {}
     first: dict[int, tuple[str, nn.Parameter]] = {}
     for name, home, parameter in parameters:
         homes.setdefault(id(parameter), []).append(home)

@@ -14,7 +14,7 @@ from torch.nn import functional
 from torchvision.ops import StochasticDepth
 
 from pipeline.models import Block, LayeredModel, build_blocks, make_model
-from pipeline.stage.rng import GENERATOR_LOCK, WATCHED, Draws, generators_of
+from pipeline.stage.rng import GENERATOR_LOCK, WATCHED, SeededCaller, generators_of
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, classification_batch, cuts, run_threads
@@ -127,13 +127,15 @@ def test_a_block_that_begins_to_draw_late_is_recomputed_with_the_same_numbers() 
 # --- which parts draw
 
 
-def run(draws: Draws, part: int, function: Callable[..., Any], *arguments: Any, times: int = WATCHED) -> list[Any]:
+def run(
+    draws: SeededCaller, part: int, function: Callable[..., Any], *arguments: Any, times: int = WATCHED
+) -> list[Any]:
     return [draws.call(part, number, function, *arguments) for number in range(times)]
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_block_that_draws_is_found_by_what_it_does(kind: str) -> None:
-    draws = Draws(generators_of(CPU))
+    draws = SeededCaller(generators_of(CPU))
     run(draws, 3, KINDS[kind]().train(), torch.ones(2, 12))
     assert draws.drawing == (set() if kind in ("quiet", "late") else {3})
 
@@ -141,7 +143,7 @@ def test_a_block_that_draws_is_found_by_what_it_does(kind: str) -> None:
 @pytest.mark.parametrize("dropout", [True, False])
 def test_all_blocks_of_a_bert_but_the_head_draw_unless_dropout_is_off(dropout: bool) -> None:
     model = tiny() if dropout else tiny(NO_DROPOUT)
-    draws, tensors = Draws(generators_of(CPU)), model.sample(2)
+    draws, tensors = SeededCaller(generators_of(CPU)), model.sample(2)
     for index, block in enumerate(build_blocks(model, 0, 4, 0)):
         tensors = run(draws, index, block.train(), *tensors)[-1]
         tensors = tensors if isinstance(tensors, tuple) else (tensors,)
@@ -151,7 +153,7 @@ def test_all_blocks_of_a_bert_but_the_head_draw_unless_dropout_is_off(dropout: b
 def test_an_mlp_draws_where_it_drops() -> None:
     for dropout, drawing in ((0.1, {0, 1}), (0.0, set())):
         model = make_model("mlp", inputs=4, width=4, depth=3, num_classes=4, dropout=dropout)
-        draws, x = Draws(generators_of(CPU)), torch.ones(2, 4)
+        draws, x = SeededCaller(generators_of(CPU)), torch.ones(2, 4)
         for index, block in enumerate(build_blocks(model, 0, 3, 0)):
             x = run(draws, index, block.train(), x)[-1]
         assert draws.drawing == drawing
@@ -176,7 +178,7 @@ class Philox:
 
 def test_on_a_gpu_both_generators_are_seeded_and_watched() -> None:
     host, device = Philox(), Philox()
-    draws = Draws((host, device))
+    draws = SeededCaller((host, device))
     assert run(draws, 0, host.draw) == [(0, 4), (1, 4)]
     assert run(draws, 1, device.draw) == [(0, 4), (1, 4)]
     assert run(draws, 2, lambda: (host.seed, device.seed)) == [(0, 0), (1, 1)]
@@ -184,7 +186,7 @@ def test_on_a_gpu_both_generators_are_seeded_and_watched() -> None:
 
 
 def test_only_who_draws_has_the_generators_for_itself() -> None:
-    draws = Draws(generators_of(CPU))
+    draws = SeededCaller(generators_of(CPU))
     assert run(draws, 0, GENERATOR_LOCK.locked, times=WATCHED + 2) == [True] * WATCHED + [False] * 2
     noisy = run(draws, 1, lambda: (torch.rand(1), GENERATOR_LOCK.locked()), times=WATCHED + 2)
     assert all(locked for _, locked in noisy)
@@ -200,7 +202,7 @@ def test_quiet_stages_that_are_threads_compute_side_by_side() -> None:
     met = []
 
     def stage() -> None:
-        draws = Draws(generators_of(CPU))
+        draws = SeededCaller(generators_of(CPU))
         run(draws, 0, lambda: None)
         met.append(draws.call(0, 5, meeting.wait))
 
