@@ -31,7 +31,7 @@ from heturun.agent.send_queue import SendQueue
 from heturun.launch import hosts
 from pipeline.cluster import channel as wire
 from pipeline.cluster import cpu_limits
-from pipeline.cluster.version_check import introduction
+from pipeline.cluster.version_check import version_info
 
 GRACE_S = 2.0  # between SIGTERM and SIGKILL
 MPIRUN_GRACE_S = 0.4  # mpirun itself sends SIGKILL a second after its SIGTERM
@@ -78,7 +78,7 @@ class Agent:
 
     def __init__(self, channel: wire.Channel, address: str, key: str, *, lost_s: int) -> None:
         self.channel, self.address, self.key, self.lost_s = channel, address, key, lost_s
-        self.outbox = SendQueue(channel.send)
+        self.send_queue = SendQueue(channel.send)
         self.events: SimpleQueue[Ended | StopRequest] = SimpleQueue()
         self.children: dict[int, Child] = {}
         self.open: set[int] = set()  # ranks whose last word is not yet sent
@@ -96,14 +96,14 @@ class Agent:
         begin = partial(_begin, start.get("ignored", ()))
         for process in start["processes"]:
             self._spawn(process, start["directory"], changes, begin)
-        self.outbox.start()
+        self.send_queue.start()
         for child in self.children.values():  # threads only now: a fork beside running threads is unsafe
             threading.Thread(target=self._follow, args=(child,), daemon=True).start()
         listener = threading.Thread(target=self._obey, daemon=True)
         listener.start()
         while self.open:
             self._handle(self._next_event())
-        self.outbox.finish(self.gone)
+        self.send_queue.finish(self.gone)
         self.abandoned = self.gone.is_set()
         self.channel.finish()
         listener.join(FAREWELL_S)  # leaving with something unread would cut off what was just sent
@@ -122,11 +122,11 @@ class Agent:
             self._end(event)
         elif event.status is None:
             self.open.discard(event.rank)
-            self.outbox.put({"type": "closed", "rank": event.rank})
+            self.send_queue.put({"type": "closed", "rank": event.rank})
         else:
             status = 128 - event.status if event.status < 0 else event.status
             killed = self.children[event.rank].killed
-            self.outbox.put({"type": "exit", "rank": event.rank, "status": status, "killed": killed})
+            self.send_queue.put({"type": "exit", "rank": event.rank, "status": status, "killed": killed})
 
     def _living(self) -> dict[int, Child]:
         """The processes that were started and are not through."""
@@ -168,12 +168,12 @@ class Agent:
             self._refuse(rank, f"heturun: {explain_spawn_error(error, spec['command'], directory)}")
             return
         self.children[rank] = Child(rank, process)
-        self.outbox.put({"type": "started", "rank": rank, "pid": process.pid})
+        self.send_queue.put({"type": "started", "rank": rank, "pid": process.pid})
 
     def _refuse(self, rank: int, why: str) -> None:
         """A command that cannot be started: as a shell says it, status 127."""
-        self.outbox.put({"type": "output", "rank": rank, "stream": "stderr", "lines": [why]})
-        self.outbox.put({"type": "exit", "rank": rank, "status": 127, "killed": False})
+        self.send_queue.put({"type": "output", "rank": rank, "stream": "stderr", "lines": [why]})
+        self.send_queue.put({"type": "exit", "rank": rank, "status": 127, "killed": False})
         self.events.put(Ended(rank, None))
 
     def _follow(self, child: Child) -> None:
@@ -195,12 +195,12 @@ class Agent:
 
     def _carry(self, rank: int, stream: str, pipe: IO[bytes]) -> None:
         for lines in whole_lines(pipe):
-            self.outbox.put({"type": "output", "rank": rank, "stream": stream, "lines": lines})
+            self.send_queue.put({"type": "output", "rank": rank, "stream": stream, "lines": lines})
 
     def _obey(self) -> None:
         while (message := self.channel.receive()) is not None:
             if message["type"] == "took":
-                self.outbox.took()
+                self.send_queue.took()
                 continue
             ranks = message.get("ranks")
             self.events.put(StopRequest(str(message["type"]), None if ranks is None else frozenset(ranks)))
@@ -340,7 +340,7 @@ def main(argv: list[str] | None = None) -> int:
             signal.signal(number, lambda *_: agent.events.put(StopRequest("signal")))
     _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # mpirun or the ssh session may end without a word
     ranks = [int(rank) for rank in options.ranks.split(",")]
-    channel.send({"type": "agent", "ranks": ranks, "incarnation": options.incarnation, **introduction()})
+    channel.send({"type": "agent", "ranks": ranks, "incarnation": options.incarnation, **version_info()})
     start = channel.receive()
     if start is None or start["type"] != "start":
         return 1  # the launcher ended, or stops, before this agent had begun
@@ -374,12 +374,12 @@ def _run(agent: Agent, start: wire.ControlMessage, options: argparse.Namespace, 
     if not mpi_cleanup.is_needed():
         _run_swept(agent, start)
         return
-    estate = mpi_cleanup.track_leftovers(starter, options.folder, far=options.key_file is not None)
-    heir = mpi_cleanup.CleanupProcess(estate.settle)  # also if this agent is killed, or raises
-    _run_swept(agent, {**start, "env": {**estate.variables, **start["env"]}})
+    leftovers = mpi_cleanup.track_leftovers(starter, options.folder, far=options.key_file is not None)
+    cleaner = mpi_cleanup.CleanupProcess(leftovers.settle)  # also if this agent is killed, or raises
+    _run_swept(agent, {**start, "env": {**leftovers.variables, **start["env"]}})
     if not agent.abandoned:
-        estate.remove_segments()
-        heir.dismiss()
+        leftovers.remove_segments()
+        cleaner.dismiss()
 
 
 def _run_swept(agent: Agent, start: wire.ControlMessage) -> None:

@@ -57,19 +57,19 @@ def main(words: Sequence[str]) -> int:
     """Runs what has no figures yet, and writes the page; exit status 0, 1 if a run failed, or 128 + signal."""
     options, launcher, command = _read(words)
 
-    from heturun.compare.results import Comparison, go_on, plan_trials
+    from heturun.compare.results import Comparison, plan_trials, resume_comparison
     from heturun.compare.storage import lock_directory, read_comparison, show
     from heturun.compare.table import aggregate_results, markdown
     from heturun.compare.variants import check_variants, expand_heteros, parse_variants
 
-    contenders = parse_variants(options.run, command)
-    check_variants(contenders, options.hetero, command)
+    variants = parse_variants(options.run, command)
+    check_variants(variants, options.hetero, command)
     asked = Comparison(command=command, launcher=launcher, warmup=options.warmup, steps=options.steps)
-    heteros = expand_heteros(options.hetero, lacking=_lacking(asked, contenders[0]))
-    trials, out = plan_trials(contenders, heteros, options.rounds), options.out
+    heteros = expand_heteros(options.hetero, lacking=_lacking(asked, variants[0]))
+    trials, out = plan_trials(variants, heteros, options.rounds), options.out
     with nullcontext() if options.dry_run else lock_directory(out):
         begun = read_comparison(out)
-        comparison = asked if begun is None else go_on(begun, asked, contenders, where=str(out))
+        comparison = asked if begun is None else resume_comparison(begun, asked, variants, where=str(out))
         if options.dry_run:
             for trial in trials:
                 print("heturun", shlex.join(comparison.words(trial, f"{out}/trials/N")))
@@ -106,7 +106,7 @@ def _read(words: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     return options, tuple(launcher), command
 
 
-def _lacking(comparison: Comparison, contender: Variant) -> list[str]:
+def _lacking(comparison: Comparison, variant: Variant) -> list[str]:
     """What profiles of --hetero may need, and this job has not.
 
     Raises:
@@ -114,7 +114,7 @@ def _lacking(comparison: Comparison, contender: Variant) -> list[str]:
     """
     from heturun.compare.results import Trial
 
-    options, plan = run.planned(comparison.words(Trial(contender, "", 0), "")[1:])
+    options, plan = run.planned(comparison.words(Trial(variant, "", 0), "")[1:])
     layout = plan.placement
     lacking = {
         "links": layout is not None and layout.num_stages == 1,
@@ -140,7 +140,7 @@ def _carry_out_all(comparison: Comparison, trials: Sequence[Trial], out: Path) -
             while (trial := next_trial(trials, comparison, failed)) is not None:
                 screen.begin(trials.index(trial), str(trial))
                 result = run_trial(trial, comparison, out, printed=screen.printed)
-                comparison = comparison.having(result)
+                comparison = comparison.with_result(result)
                 keep(out, comparison)
                 failed += [trial] if result.why else []
                 screen.say(str(result))

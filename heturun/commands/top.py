@@ -26,15 +26,15 @@ def main(words: Sequence[str]) -> int:
     from heturun.top.terminal import follow, show_once
 
     try:
-        viewer = attach(options.pid, find_jobs())
+        client = attach(options.pid, find_jobs())
         if options.serve is not None:
             from heturun.top.server import serve
 
-            serve(viewer, options.serve)
+            serve(client, options.serve)
         elif options.once:
-            return 0 if show_once(viewer) else 1
+            return 0 if show_once(client) else 1
         else:
-            follow(viewer)
+            follow(client)
     except KeyboardInterrupt:
         return 0
     print("heturun: the job has ended")

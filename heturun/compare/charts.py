@@ -13,8 +13,8 @@ from textwrap import fill
 from typing import Any, NamedTuple
 
 from heturun.compare.metrics import Curve
-from heturun.compare.table import Score
-from heturun.compare.variants import name_of
+from heturun.compare.table import Aggregate
+from heturun.compare.variants import hetero_label
 
 COLOURS = (
     "#4c78a8", "#f58518", "#54a24b", "#e45756", "#b279a2", "#72b7b2", "#9d755d", "#eeca3b", "#ff9da6", "#8e8e8e",
@@ -22,21 +22,21 @@ COLOURS = (
 ROOM = 1.35  # for the numbers beside the longest bar
 
 
-class Paper(NamedTuple):
+class Theme(NamedTuple):
     """What is drawn on, and with what."""
 
     ground: str
     ink: str
 
 
-LIGHT, DARK = Paper("#ffffff", "#24292f"), Paper("#16191d", "#d6dbe1")
+LIGHT, DARK = Theme("#ffffff", "#24292f"), Theme("#16191d", "#d6dbe1")
 
 
 class Bars(NamedTuple):
     """A row of panels: its name, and how long a score's bar is."""
 
     name: str
-    length: Callable[[Score], float | None]
+    length: Callable[[Aggregate], float | None]
 
 
 SPEED = Bars("samples/s", lambda s: s.figures.samples_per_s)
@@ -48,18 +48,18 @@ COSTS = (
 )
 
 
-class Against(NamedTuple):
+class LossChart(NamedTuple):
     """A picture of losses: its name, what its horizontal axis counts, whether by factors, and a score's curves."""
 
     name: str
     unit: str
     doubles: bool
-    curves: Callable[[Score], Sequence[Curve]]
+    curves: Callable[[Aggregate], Sequence[Curve]]
 
 
 AGAINST = (
-    Against("losses", "seconds of training", False, lambda s: s.curves),
-    Against("traffic", "MB sent by all workers", True, lambda s: s.costs),
+    LossChart("losses", "seconds of training", False, lambda s: s.curves),
+    LossChart("traffic", "MB sent by all workers", True, lambda s: s.costs),
 )
 
 
@@ -67,22 +67,22 @@ def _times(value: float | None, factor: float) -> float | None:
     return None if value is None else value * factor
 
 
-def pictures_of(scores: Sequence[Score], paper: Paper) -> dict[str, bytes]:
+def draw_charts(scores: Sequence[Aggregate], theme: Theme) -> dict[str, bytes]:
     """The name of each picture there is something to draw for, and its PNG."""
     rows = {"speed": [SPEED], "costs": COSTS}
     drawn = {name: [bars for bars in each if any(map(bars.length, scores))] for name, each in rows.items()}
-    found = {name: draw_bars(scores, each, paper) for name, each in drawn.items() if each}
+    found = {name: draw_bars(scores, each, theme) for name, each in drawn.items() if each}
     for against in AGAINST:
         if any(against.curves(score) for score in scores):
-            found[against.name] = draw_losses(scores, paper, against)
+            found[against.name] = draw_losses(scores, theme, against)
     return found
 
 
-def draw_bars(scores: Sequence[Score], rows: Sequence[Bars], paper: Paper) -> bytes:
+def draw_bars(scores: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme) -> bytes:
     """A panel per row and --hetero, a bar per contender with its number; for speeds the range of the rounds, too."""
     colours, columns = _colours(scores), _by_hetero(scores)
     height = len(rows) * (0.7 + 0.28 * len(colours))
-    with _panels(len(rows), len(columns), height=height, paper=paper) as (figure, panels):
+    with _panels(len(rows), len(columns), height=height, theme=theme) as (figure, panels):
         for bars, across in zip(rows, panels, strict=True):
             longest = max(bars.length(score) or 0.0 for score in scores)
             for (hetero, here), axes in zip(columns.items(), across, strict=True):
@@ -95,7 +95,7 @@ def draw_bars(scores: Sequence[Score], rows: Sequence[Bars], paper: Paper) -> by
         return _png(figure)
 
 
-def _draw_bar(axes: Any, score: Score, bars: Bars, *, place: int, colour: str) -> None:
+def _draw_bar(axes: Any, score: Aggregate, bars: Bars, *, place: int, colour: str) -> None:
     length, said = bars.length(score), " failed" if score.why else ""
     if length is not None:
         axes.barh(place, length, color=colour, height=0.7)
@@ -106,13 +106,13 @@ def _draw_bar(axes: Any, score: Score, bars: Bars, *, place: int, colour: str) -
     axes.text(max((length or 0.0, *(score.speeds if bars is SPEED else ()))), place, said, va="center", fontsize=8)
 
 
-def draw_losses(scores: Sequence[Score], paper: Paper, against: Against) -> bytes:
+def draw_losses(scores: Sequence[Aggregate], theme: Theme, against: LossChart) -> bytes:
     """Losses against what they took: a panel per --hetero, a line per contender and round."""
     from matplotlib.ticker import LogLocator
 
     colours, columns = _colours(scores), _by_hetero(scores)
     lines = {}
-    with _panels(1, len(columns), height=3.6, paper=paper) as (figure, panels):
+    with _panels(1, len(columns), height=3.6, theme=theme) as (figure, panels):
         for (hetero, here), axes in zip(columns.items(), panels[0], strict=True):
             for score in here:
                 for curve in against.curves(score):
@@ -129,28 +129,28 @@ def draw_losses(scores: Sequence[Score], paper: Paper, against: Against) -> byte
         return _png(figure)
 
 
-def _colours(scores: Sequence[Score]) -> dict[str, str]:
+def _colours(scores: Sequence[Aggregate]) -> dict[str, str]:
     return dict(zip(dict.fromkeys(score.label for score in scores), cycle(COLOURS), strict=False))
 
 
-def _by_hetero(scores: Sequence[Score]) -> dict[str, list[Score]]:
+def _by_hetero(scores: Sequence[Aggregate]) -> dict[str, list[Aggregate]]:
     return {name: [score for score in scores if score.hetero == name] for name in {score.hetero: 0 for score in scores}}
 
 
 def _name(axes: Any, what: str, hetero: str) -> None:
-    axes.set_title(fill(f"{what}, {name_of(hetero)}" if hetero else what, 60), loc="left", fontsize=9)
+    axes.set_title(fill(f"{what}, {hetero_label(hetero)}" if hetero else what, 60), loc="left", fontsize=9)
     axes.tick_params(axis="x", labelsize=7)
 
 
 @contextmanager
-def _panels(rows: int, columns: int, *, height: float, paper: Paper) -> Iterator[tuple[Any, Any]]:
+def _panels(rows: int, columns: int, *, height: float, theme: Theme) -> Iterator[tuple[Any, Any]]:
     """A figure that draws into memory, and its panels by row and column, which share their vertical axes."""
     import matplotlib
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
     inked = ("text.color", "axes.edgecolor", "axes.labelcolor", "xtick.color", "ytick.color")
-    look: Any = dict.fromkeys(inked, paper.ink) | dict.fromkeys(("figure.facecolor", "axes.facecolor"), paper.ground)
+    look: Any = dict.fromkeys(inked, theme.ink) | dict.fromkeys(("figure.facecolor", "axes.facecolor"), theme.ground)
     look |= {"axes.spines.top": False, "axes.spines.right": False, "text.parse_math": False}
     with matplotlib.rc_context(look):
         figure = Figure(figsize=(2.5 + 4.5 * columns, height), dpi=110, layout="constrained")

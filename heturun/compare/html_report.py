@@ -9,7 +9,7 @@ from html import escape
 from typing import NamedTuple
 
 from heturun.compare.results import Comparison
-from heturun.compare.table import Score, conclusions, table_cells
+from heturun.compare.table import Aggregate, conclusions, table_cells
 
 STYLE = """
 :root { color-scheme: light dark; --ground: #ffffff; --ink: #24292f; --faint: #66707a; --line: #d9dee3; }
@@ -38,7 +38,7 @@ ALT = {
 }
 
 
-class Picture(NamedTuple):
+class Chart(NamedTuple):
     """A PNG for light pages, and the same for dark ones."""
 
     light: bytes
@@ -50,8 +50,8 @@ class Section(NamedTuple):
 
     heading: str
     comparison: Comparison
-    scores: Sequence[Score]
-    pictures: Mapping[str, Picture]
+    scores: Sequence[Aggregate]
+    pictures: Mapping[str, Chart]
 
 
 def page(sections: Sequence[Section]) -> str:
@@ -82,7 +82,7 @@ def _section(section: Section) -> str:
     return "\n".join(part for part in parts if part)
 
 
-def _table(scores: Sequence[Score]) -> str:
+def _table(scores: Sequence[Aggregate]) -> str:
     columns, rows = table_cells(scores)
     kinds = [' class="number"' if column.numbers else "" for column in columns]
     head = "".join(f"<th{kind}>{escape(each.title)}</th>" for kind, each in zip(kinds, columns, strict=True))
@@ -93,7 +93,7 @@ def _table(scores: Sequence[Score]) -> str:
     return f'<div class="wide"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}\n</tbody></table></div>'
 
 
-def _picture(name: str, pictures: Mapping[str, Picture]) -> str:
+def _picture(name: str, pictures: Mapping[str, Chart]) -> str:
     if name not in pictures:
         return ""
     light, dark = (f"data:image/png;base64,{b64encode(png).decode('ascii')}" for png in pictures[name])
@@ -105,7 +105,7 @@ def _how(comparison: Comparison) -> str:
     """What was run, so that somebody else can run it."""
     if not comparison.command:
         return ""
-    ways = {result.trial.contender: 0 for result in comparison.results}
+    ways = {result.trial.variant: 0 for result in comparison.results}
     lines = [f"heturun {shlex.join([*comparison.launcher, '--', *comparison.command])}"]
     lines += [f"    {way.label}: {shlex.join(way.options)}" for way in ways]
     rounds = max((result.trial.round for result in comparison.results), default=0)

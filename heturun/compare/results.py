@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from heturun.compare.metrics import RunMetrics
-from heturun.compare.variants import Variant, hetero_options, name_of
+from heturun.compare.variants import Variant, hetero_label, hetero_options
 from heturun.launch.process_plan import value_of
 from pipeline.errors import UserError
 
@@ -29,13 +29,13 @@ WINDOWS = 25  # speed lines of a run: so fine are the warm-up's end, and the los
 class Trial(NamedTuple):
     """One contender under one --hetero, in one round (from 1)."""
 
-    contender: Variant
+    variant: Variant
     hetero: str
     round: int
 
     def __str__(self) -> str:
-        where = f", {name_of(self.hetero)}" if self.hetero else ""
-        return f"round {self.round}{where}: {self.contender.label}"
+        where = f", {hetero_label(self.hetero)}" if self.hetero else ""
+        return f"round {self.round}{where}: {self.variant.label}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,10 +76,10 @@ class Comparison:
         total = self.warmup + self.steps
         places = ("--out", folder, "--runs", f"{folder}/tensorboard", "--metrics", f"{folder}/metrics.jsonl")
         lines = () if "--disp-batches" in self.command else ("--disp-batches", str(max(1, total // WINDOWS)))
-        options = (*trial.contender.options, *hetero_options(trial.hetero), "--max-steps", str(total), *lines)
+        options = (*trial.variant.options, *hetero_options(trial.hetero), "--max-steps", str(total), *lines)
         return ["run", *self.launcher, "--", *self.command, *options, *places]
 
-    def having(self, result: Result) -> Comparison:
+    def with_result(self, result: Result) -> Comparison:
         """With this result, instead of an earlier one of the same trial."""
         results = {each.trial: each for each in self.results} | {result.trial: result}  # which keeps its place
         return replace(self, results=tuple(results.values()))
@@ -87,7 +87,7 @@ class Comparison:
     def to_values(self) -> dict[str, Any]:
         """As JSON-able values."""
         results = [
-            {**each.trial.contender._asdict(), "hetero": each.trial.hetero, "round": each.trial.round,
+            {**each.trial.variant._asdict(), "hetero": each.trial.hetero, "round": each.trial.round,
              "why": each.why, "folder": each.folder, "idle": each.idle, "figures": vars(each.figures)}
             for each in self.results
         ]  # fmt: skip
@@ -114,13 +114,13 @@ class Comparison:
         return cls(warmup=values["warmup"], steps=values["steps"], results=results, **words)
 
 
-def plan_trials(contenders: Sequence[Variant], heteros: Sequence[str], rounds: int) -> list[Trial]:
+def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int) -> list[Trial]:
     """All trials in their order."""
     return [
-        Trial(contender, hetero, number)
+        Trial(variant, hetero, number)
         for number in range(1, rounds + 1)
         for hetero in heteros or ("",)
-        for contender in contenders
+        for variant in variants
     ]
 
 
@@ -131,7 +131,7 @@ def next_trial(trials: Sequence[Trial], comparison: Comparison, failed: Sequence
     return next((trial for trial in trials if trial not in done and trial[:2] not in hopeless), None)
 
 
-def go_on(begun: Comparison, asked: Comparison, contenders: Sequence[Variant], *, where: str) -> Comparison:
+def resume_comparison(begun: Comparison, asked: Comparison, variants: Sequence[Variant], *, where: str) -> Comparison:
     """The comparison that was begun, if this is the same one; runs, conditions and rounds may have been added.
 
     Raises:
@@ -140,8 +140,8 @@ def go_on(begun: Comparison, asked: Comparison, contenders: Sequence[Variant], *
     for name, given in MUST_STAY.items():
         if getattr(begun, name) != getattr(asked, name):
             raise UserError(f"--out {where} has a comparison with another {given}; give another --out, or remove it")
-    known = {result.trial.contender.label: result.trial.contender for result in begun.results}
-    for each in contenders:
+    known = {result.trial.variant.label: result.trial.variant for result in begun.results}
+    for each in variants:
         if known.get(each.label, each) != each:
             raise UserError(f"--run {each.label}: in {where} it stands for other options; give it another name")
     return begun

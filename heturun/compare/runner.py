@@ -21,7 +21,7 @@ END_S = 30.0  # for it to end its job, on all hosts
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def carry_out(words: Sequence[str], log: Path, *, printed: Callable[[str], object]) -> int:
+def run_heturun(words: Sequence[str], log: Path, *, printed: Callable[[str], object]) -> int:
     """Runs heturun; its exit status, 128 + signal as a shell has it.
 
     On the main thread, while there is no other. `printed` is given what is new in the log, now and then.
@@ -79,12 +79,12 @@ def run_trial(trial: Trial, comparison: Comparison, out: Path, *, printed: Calla
     log = folder / "log.txt"
     try:
         folder.mkdir(parents=True)
-        status = carry_out(comparison.words(trial, str(folder)), log, printed=printed)
+        status = run_heturun(comparison.words(trial, str(folder)), log, printed=printed)
     except OSError as error:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
     why, figures, printed_all = "", RunMetrics(), log.read_text(encoding="utf-8", errors="replace")
     if status:
-        why = f"status {status}: {last_words(printed_all)}"
+        why = f"status {status}: {last_line(printed_all)}"
     else:
         figures = read_run(folder, warmup=comparison.warmup, threads=comparison.as_threads)
         why = "" if figures.samples_per_s else f"it ended well, but said no speed; {log} has what it printed"
@@ -92,6 +92,6 @@ def run_trial(trial: Trial, comparison: Comparison, out: Path, *, printed: Calla
     return Result(trial=trial, figures=RunMetrics() if why else figures, why=why, folder=str(folder), idle=idle)
 
 
-def last_words(log: str) -> str:
+def last_line(log: str) -> str:
     """The last line that says something; heturun prints what went wrong last."""
     return next((line.strip() for line in reversed(log.splitlines()) if line.strip()), "it said nothing")

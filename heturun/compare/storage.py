@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from heturun.compare.charts import DARK, LIGHT, pictures_of
-from heturun.compare.html_report import Picture, Section, page
+from heturun.compare.charts import DARK, LIGHT, draw_charts
+from heturun.compare.html_report import Chart, Section, page
 from heturun.compare.metrics import RunMetrics, extract_metrics
 from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.table import aggregate_results, markdown
@@ -149,8 +149,8 @@ def show(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
     sections, tables = [], []
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
         scores = aggregate_results(comparison.results)
-        light, dark = pictures_of(scores, LIGHT), pictures_of(scores, DARK)
-        pictures = {name: Picture(light[name], dark[name]) for name in light}
+        light, dark = draw_charts(scores, LIGHT), draw_charts(scores, DARK)
+        pictures = {name: Chart(light[name], dark[name]) for name in light}
         sections.append(Section(heading, comparison, scores, pictures))
         tables.append(f"## {escape_markdown(heading)}\n\n{markdown(scores)}\n" if heading else f"{markdown(scores)}\n")
         for name, picture in pictures.items():

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 from heturun.compare.metrics import Curve, RunMetrics, loss_at
 from heturun.compare.results import Result
-from heturun.compare.variants import name_of
+from heturun.compare.variants import hetero_label
 from pipeline.core.io.markdown import escape_markdown
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Score:
+class Aggregate:
     """A row: the medians of its figures, and what follows from those of the others under the same --hetero.
 
     Attributes:
@@ -41,22 +41,22 @@ class Score:
     idle: str = ""
 
 
-def aggregate_results(results: Sequence[Result]) -> list[Score]:
+def aggregate_results(results: Sequence[Result]) -> list[Aggregate]:
     """The rows: by --hetero, then by contender, each in the order of their first results."""
     found = []
     for hetero in dict.fromkeys(result.trial.hetero for result in results):
         here = [result for result in results if result.trial.hetero == hetero]
-        labels = list(dict.fromkeys(result.trial.contender.label for result in here))
+        labels = list(dict.fromkeys(result.trial.variant.label for result in here))
         found += [_score(label, labels[0], here) for label in labels]
     return found
 
 
-def _score(label: str, first: str, here: Sequence[Result]) -> Score:
-    own = {result.trial.round: result.figures for result in here if result.trial.contender.label == label}
-    base = {result.trial.round: result.figures for result in here if result.trial.contender.label == first}
+def _score(label: str, first: str, here: Sequence[Result]) -> Aggregate:
+    own = {result.trial.round: result.figures for result in here if result.trial.variant.label == label}
+    base = {result.trial.round: result.figures for result in here if result.trial.variant.label == first}
     ends = {number: _first_end(here, number) for number in own}
     each = own.values()
-    return Score(
+    return Aggregate(
         label=label,
         hetero=here[0].trial.hetero,
         figures=_medians(list(each)),
@@ -68,8 +68,8 @@ def _score(label: str, first: str, here: Sequence[Result]) -> Score:
         costs=tuple(
             _costs(figures.curve, figures.sent_bytes / 1e6) for figures in each if figures.curve and figures.sent_bytes
         ),
-        why=next((result.why for result in here if result.why and result.trial.contender.label == label), ""),
-        idle=next((result.idle for result in here if result.idle and result.trial.contender.label == label), ""),
+        why=next((result.why for result in here if result.why and result.trial.variant.label == label), ""),
+        idle=next((result.idle for result in here if result.idle and result.trial.variant.label == label), ""),
     )
 
 
@@ -107,7 +107,7 @@ class Column(NamedTuple):
 
     title: str
     meaning: str
-    cell: Callable[[Score], str]
+    cell: Callable[[Aggregate], str]
     numbers: bool = True
 
 
@@ -122,12 +122,12 @@ def _share(value: float | None) -> str:
     return "" if value is None else f"{value:.0%}"
 
 
-def _speed(score: Score) -> str:
+def _speed(score: Aggregate) -> str:
     spread = f" ({_number(min(score.speeds))} to {_number(max(score.speeds))})" if len(score.speeds) > 1 else ""
     return _number(score.figures.samples_per_s) + spread
 
 
-def _speed_up(score: Score) -> str:
+def _speed_up(score: Aggregate) -> str:
     return "" if score.speed_up is None else f"{score.speed_up:.2f}x"
 
 
@@ -147,18 +147,18 @@ COLUMNS = (
 )
 
 
-def table_cells(scores: Sequence[Score]) -> tuple[list[Column], list[list[str]]]:
+def table_cells(scores: Sequence[Aggregate]) -> tuple[list[Column], list[list[str]]]:
     """Those columns in which any row has something, and the rows."""
     named = [
         Column("run", "", lambda s: s.label, numbers=False),
-        Column("machines", "what --hetero made of them", lambda s: name_of(s.hetero), numbers=False),
+        Column("machines", "what --hetero made of them", lambda s: hetero_label(s.hetero), numbers=False),
         *COLUMNS,
     ]
     columns = [column for column in named if any(column.cell(score) for score in scores)]
     return columns, [[column.cell(score) for column in columns] for score in scores]
 
 
-def markdown(scores: Sequence[Score], *, for_terminal: bool = False) -> str:
+def markdown(scores: Sequence[Aggregate], *, for_terminal: bool = False) -> str:
     """The table in Markdown; for a terminal, where people read it as it is, only | is escaped."""
     columns, rows = table_cells(scores)
     rules = ["---:" if column.numbers else "---" for column in columns]
@@ -171,7 +171,7 @@ def _escape_pipes(cell: str) -> str:
     return cell.replace("|", "\\|")
 
 
-def conclusions(scores: Sequence[Score]) -> list[str]:
+def conclusions(scores: Sequence[Aggregate]) -> list[str]:
     """What the table comes to, a sentence for each --hetero."""
     said = []
     for hetero in dict.fromkeys(score.hetero for score in scores):
@@ -183,7 +183,7 @@ def conclusions(scores: Sequence[Score]) -> list[str]:
         learnt = [score for score in here if score.equal_loss is not None and math.isfinite(score.equal_loss)]
         best = min(learnt, key=lambda s: s.equal_loss or 0, default=None)
         second = "" if best is None else f"; {best.label} has the lowest loss at equal time"
-        where = f"{name_of(hetero)}: " if hetero else ""
+        where = f"{hetero_label(hetero)}: " if hetero else ""
         said.append(f"{where}{quick.label} {first}{second}.")
         idle = [f"{score.label}: {score.idle}." for score in here if score.idle]
         said += idle[:1]

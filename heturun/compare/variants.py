@@ -110,30 +110,30 @@ def hetero_options(hetero: str) -> tuple[str, ...]:
     return () if hetero in ("", EVEN) else ("--hetero", hetero)
 
 
-def name_of(hetero: str) -> str:
+def hetero_label(hetero: str) -> str:
     """A --hetero in words."""
     return "even machines" if hetero == EVEN else hetero
 
 
-def check_variants(contenders: Sequence[Variant], heteros: Sequence[str], command: Sequence[str]) -> None:
+def check_variants(variants: Sequence[Variant], heteros: Sequence[str], command: Sequence[str]) -> None:
     """Every option has one who gives it: compare itself, --run, --hetero, or the command behind `--`.
 
     Raises:
         UserError: two give the same one, or two runs have the same name.
     """
-    labels = [each.label for each in contenders]
+    labels = [each.label for each in variants]
     twice = next((label for label in labels if labels.count(label) > 1), None)
     if twice is not None:
         raise UserError(f"--run {twice} was given twice; one run is enough, --rounds repeats it")
     taken = {name: f"heturun compare sets it; {instead}" for name, instead in SET_HERE.items()}
     if heteros:
         taken["--hetero"] = "it stands before --, too; give it once"
-    for each in contenders:
+    for each in variants:
         given = _names(each.options)
         wrong = next((name for name in given if name in taken), None)
         if wrong is not None:
             raise UserError(f"{wrong} in --run {each.label}: {taken[wrong]}")
-    for each in contenders:
+    for each in variants:
         taken |= dict.fromkeys(_with_rivals(_names(each.options)), f"--run {each.label} gives it, too; give it once")
     wrong = next((name for name in _names(command) if name in taken), None)
     if wrong is not None:

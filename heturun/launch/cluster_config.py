@@ -43,7 +43,7 @@ MOST = MAX_PROCESSES_PER_HOST
 EXAMPLE = "{name: V100, memory_gb: 16, speed: 1.5}"
 
 
-class Card(NamedTuple):
+class GpuSpec(NamedTuple):
     """A GPU; speed: how many times as fast as the device that was profiled. None where the file does not say."""
 
     name: str = ""
@@ -51,7 +51,7 @@ class Card(NamedTuple):
     speed: float | None = None
 
 
-def parse_gpus(value: object, key: str) -> tuple[Card, ...]:
+def parse_gpus(value: object, key: str) -> tuple[GpuSpec, ...]:
     """`gpus: 8` or a list with a GPU in a line, as in [{name: V100, memory_gb: 16, speed: 1.5}].
 
     Raises:
@@ -63,17 +63,17 @@ def parse_gpus(value: object, key: str) -> tuple[Card, ...]:
         raise UserError(
             f"{key}: expected a whole number from 0 to {MOST}, or a list of GPUs, found {quoted(value)}; correct it"
         )
-    return (Card(),) * value
+    return (GpuSpec(),) * value
 
 
-def _card(value: object, key: str) -> Card:
-    if not isinstance(value, dict) or not all(name in Card._fields for name in value):
-        raise UserError(f"{key}: expected {', '.join(Card._fields)}, found {quoted(value)}; write e.g. {EXAMPLE}")
+def _card(value: object, key: str) -> GpuSpec:
+    if not isinstance(value, dict) or not all(name in GpuSpec._fields for name in value):
+        raise UserError(f"{key}: expected {', '.join(GpuSpec._fields)}, found {quoted(value)}; write e.g. {EXAMPLE}")
     for name in ("memory_gb", "speed"):
         given = value.get(name, 1)
         if isinstance(given, bool) or not isinstance(given, int | float) or not 0 < given < float("inf"):
             raise UserError(f"{key}.{name}: expected a number above 0, found {quoted(given)}; write e.g. {EXAMPLE}")
-    return Card(**{**value, "name": str(value.get("name", ""))})
+    return GpuSpec(**{**value, "name": str(value.get("name", ""))})
 
 
 LOCAL = "localhost"
@@ -91,7 +91,7 @@ class Node:
     interface: str | None = None
     user: str | None = None
     port: int | None = None
-    cards: tuple[Card, ...] | None = None
+    cards: tuple[GpuSpec, ...] | None = None
 
     @property
     def gpus(self) -> int | None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple, TextIO
 
-from heturun.launch.nonblocking_writer import Printer, write_to
+from heturun.launch.nonblocking_writer import NonBlockingWriter, write_to
 from heturun.launch.process_plan import Process
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.root_cause import ProgressUpdate, RankOutput
@@ -72,7 +72,7 @@ class Console:
         self._out = self._err if _same_file(sys.stdout, sys.stderr) else self._printer(sys.stdout, None)
         self.add(*processes)
 
-    def _printer(self, stream: TextIO | None, bars: _Terminal | None) -> Printer | None:
+    def _printer(self, stream: TextIO | None, bars: _Terminal | None) -> NonBlockingWriter | None:
         """None for a stream that was closed from the beginning."""
         if stream is None:
             return None
@@ -82,9 +82,9 @@ class Console:
             self._cannot_print(name, error)
 
         if bars is not None:
-            return Printer(bars.write, draw=bars.draw, close=bars.close, failed=failed)
+            return NonBlockingWriter(bars.write, draw=bars.draw, close=bars.close, failed=failed)
         stream.flush()
-        return Printer(write_to(stream.fileno()), failed=failed)
+        return NonBlockingWriter(write_to(stream.fileno()), failed=failed)
 
     def _cannot_print(self, name: str, error: OSError) -> None:
         if isinstance(error, BrokenPipeError):
@@ -149,7 +149,7 @@ class Console:
         if line is not None:
             self._say(line)
 
-    def finish(self, *last_words: str, idle_s: float = IDLE_S, give_up: Callable[[], bool] = lambda: False) -> None:
+    def finish(self, *last_line: str, idle_s: float = IDLE_S, give_up: Callable[[], bool] = lambda: False) -> None:
         """Closes the logs, prints what waits and the last words, on stderr, and takes the bar away.
 
         A reader who is there but slow is waited for; nobody is once `give_up` says so.
@@ -161,7 +161,7 @@ class Console:
         if self._out is not None and self._out is not self._err:
             self._out.finish(idle_s=idle_s, give_up=give_up)
         if self._err is not None:
-            self._err.put(*last_words)
+            self._err.put(*last_line)
             self._err.finish(idle_s=idle_s, give_up=give_up)
 
 

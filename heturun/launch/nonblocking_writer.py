@@ -56,7 +56,7 @@ def _dropped(count: int) -> bytes:
     return f"heturun: {count} line{'s were' if count > 1 else ' was'} dropped here: nobody read them in time".encode()
 
 
-class Printer:
+class NonBlockingWriter:
     """Writes lines on a thread of its own, until that fails; the caller never waits but in `finish`.
 
     Args:

@@ -43,7 +43,7 @@ class Role:
         places: how many there are, and on which hosts.
         asked: all start when a worker looks for one of them by name; else with the workers.
         keeps_weights: only jobs have them whose synchroniser keeps weights on servers.
-        patience_s: one that could be used and fails leaves the workers so long to end by themselves.
+        grace_s: one that could be used and fails leaves the workers so long to end by themselves.
         restarts: how often each is started again before its failure ends the job.
     """
 
@@ -51,13 +51,13 @@ class Role:
     places: Places = first_server
     asked: bool = False
     keeps_weights: bool = False
-    patience_s: float = 0.0
+    grace_s: float = 0.0
     restarts: int = 0
 
 
 ROLES: dict[str, Role] = {
     "coordinator": Role(
-        command=(sys.executable, "-m", "pipeline.coordination.server"), asked=True, patience_s=LAST_CHECKPOINT_S
+        command=(sys.executable, "-m", "pipeline.coordination.server"), asked=True, grace_s=LAST_CHECKPOINT_S
     ),
     "server": Role(
         command=(sys.executable, "-m", "pipeline.replicas.parameter_server.main"),

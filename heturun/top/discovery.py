@@ -48,7 +48,7 @@ def _read(folder: Path) -> JobEndpoint | None:
         return None
 
 
-class Viewer:
+class StatusClient:
     """Looks at one job through its window."""
 
     def __init__(self, job: JobEndpoint) -> None:
@@ -73,26 +73,26 @@ class Viewer:
         self._channel.close()
 
 
-def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> Viewer:
+def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
     """To the job whose launcher has this pid, or to the only one.
 
     Raises:
         UserError: there is none, or there are several to choose from.
     """
-    viewers = []
+    clients = []
     for job in jobs:
         if pid in (None, job.pid):
             try:
-                viewers.append(Viewer(job))
+                clients.append(StatusClient(job))
             except OSError:  # it was killed, and left its folder behind
                 continue
-    if len(viewers) == 1:
-        return viewers[0]
-    for viewer in viewers:
-        viewer.close()
-    if viewers:
-        listed = "\n".join(f"    heturun top {viewer.job.pid}    {viewer.job.command}" for viewer in viewers)
-        raise UserError(f"{len(viewers)} jobs run here; choose one:\n{listed}")
+    if len(clients) == 1:
+        return clients[0]
+    for client in clients:
+        client.close()
+    if clients:
+        listed = "\n".join(f"    heturun top {client.job.pid}    {client.job.command}" for client in clients)
+        raise UserError(f"{len(clients)} jobs run here; choose one:\n{listed}")
     which = "" if pid is None else f" with process {pid}"
     raise UserError(
         f"no job of yours{which} runs on this machine; call this where heturun was started, by the same user and with "

@@ -53,33 +53,33 @@ setTimeout(look, 1000);
 """
 
 
-def page(sight: JobSnapshot) -> str:
+def page(snapshot: JobSnapshot) -> str:
     """The whole file; it needs no other."""
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         f"<title>heturun top</title>\n<style>{STYLE}</style>\n</head>\n<body>\n"
-        f'<main>{middle(sight)}</main>\n<p id="over"></p>\n<script>{SCRIPT}</script>\n</body>\n</html>\n'
+        f'<main>{middle(snapshot)}</main>\n<p id="over"></p>\n<script>{SCRIPT}</script>\n</body>\n</html>\n'
     )
 
 
-def middle(sight: JobSnapshot) -> str:
+def middle(snapshot: JobSnapshot) -> str:
     """What changes."""
-    rows, more = rows_of(sight, MOST_ROWS)
+    rows, more = rows_of(snapshot, MOST_ROWS)
     titles = "".join(
         f'<th{_kind(column.numbers)} title="{escape(column.meaning)}">{escape(column.title)}</th>' for column in COLUMNS
     )
-    below = [*([more] if more else []), *losses(sight)]
+    below = [*([more] if more else []), *losses(snapshot)]
     return "\n".join(
         [
-            f"<h1>{escape(sight.command)}</h1>",
-            f'<p class="head">{escape(head(sight))}</p>',
+            f"<h1>{escape(snapshot.command)}</h1>",
+            f'<p class="head">{escape(head(snapshot))}</p>',
             f'<div class="wide"><table>\n<thead><tr>{titles}<th>its time</th></tr></thead>',
             f"<tbody>\n{chr(10).join(map(_row, rows))}\n</tbody></table></div>",
             f'<p class="legend">its time:{_key("own")}computes{_key("waits")}waits for replicas{_key("idle")}other</p>',
             *(f"<p>{escape(line)}</p>" for line in below),
             '<ul class="notes">',
-            *(f"<li>{escape(line)}</li>" for line in reversed(notes(sight))),
+            *(f"<li>{escape(line)}</li>" for line in reversed(notes(snapshot))),
             "</ul>",
         ]
     )

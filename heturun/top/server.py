@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
 from urllib.parse import parse_qs, urlsplit
 
-from heturun.top.discovery import Viewer
+from heturun.top.discovery import StatusClient
 from heturun.top.html_view import middle, page
 from heturun.top.snapshot import JobSnapshot
 from pipeline.cluster.channel import join_address, split_address
@@ -52,8 +52,8 @@ def parse_listen_address(text: str) -> tuple[str, int]:
 class CachedStatusClient:
     """One look for all who ask at about the same time; `over` is set when the job has ended."""
 
-    def __init__(self, viewer: Viewer) -> None:
-        self._viewer, self._lock = viewer, threading.Lock()
+    def __init__(self, client: StatusClient) -> None:
+        self._viewer, self._lock = client, threading.Lock()
         self._seen: JobSnapshot | None = None
         self._time = 0.0
         self.over = threading.Event()
@@ -72,9 +72,9 @@ class PageServer(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, viewer: Viewer, host: str, port: int) -> None:
+    def __init__(self, client: StatusClient, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.shared, self.token = CachedStatusClient(viewer), page_token(viewer.job.key)
+        self.shared, self.token = CachedStatusClient(client), page_token(client.job.key)
         super().__init__((host, port), PageRequest)
 
     @property
@@ -98,10 +98,10 @@ class PageRequest(BaseHTTPRequestHandler):
             self._answer(HTTPStatus.FORBIDDEN, "Open the address that heturun top has printed: its token is missing.")
         elif asked.path not in ("/", "/now"):
             self._answer(HTTPStatus.NOT_FOUND, "There is only one page.")
-        elif (sight := self.server.shared.look()) is None:
+        elif (snapshot := self.server.shared.look()) is None:
             self._answer(HTTPStatus.GONE, "The job has ended.")
         else:
-            self._answer(HTTPStatus.OK, page(sight) if asked.path == "/" else middle(sight))
+            self._answer(HTTPStatus.OK, page(snapshot) if asked.path == "/" else middle(snapshot))
 
     def _answer(self, status: HTTPStatus, text: str) -> None:
         body = text.encode()
@@ -115,7 +115,7 @@ class PageRequest(BaseHTTPRequestHandler):
         return None
 
 
-def serve(viewer: Viewer, where: str) -> None:
+def serve(client: StatusClient, where: str) -> None:
     """Until the job has ended.
 
     Raises:
@@ -123,7 +123,7 @@ def serve(viewer: Viewer, where: str) -> None:
     """
     host, port = parse_listen_address(where)
     try:
-        server = PageServer(viewer, host, port)
+        server = PageServer(client, host, port)
     except OSError as error:
         raise UserError(
             f"--serve {where}: {error.strerror or error}; give another port, as 0 for a free one"

@@ -8,7 +8,7 @@ from typing import Any
 
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import PipelineState, SupervisorState
-from heturun.launch.supervisor.status_poll import Account
+from heturun.launch.supervisor.status_poll import StatusReply
 
 SILENT_S = 3.0  # a worker that says nothing for longer, though it was asked, is frozen or cut off
 
@@ -88,8 +88,8 @@ class JobSnapshot:
 
 def seen(
     processes: Sequence[Process],
-    fleet: SupervisorState,
-    told: Mapping[int, Account],
+    job_state: SupervisorState,
+    told: Mapping[int, StatusReply],
     *,
     now: float,
     command: str,
@@ -102,9 +102,9 @@ def seen(
     workers = [worker for process in processes for worker in _workers(process, rows.get(process.rank, []))]
     silent = {rank for rank, said in told.items() if now - said.time >= SILENT_S}
     everything = [row for said in rows.values() for row in said]
-    by_rank = {rank: part for part in fleet.pipelines for rank in part.outcome.ranks}
+    by_rank = {rank: part for part in job_state.pipelines for rank in part.outcome.ranks}
     states = {process.pipeline: by_rank[process.rank] for process in processes}
-    several = {worker.pipeline: fleet.pipelines[0] for worker in workers}  # of one process, where they are threads
+    several = {worker.pipeline: job_state.pipelines[0] for worker in workers}  # of one process, where they are threads
     return JobSnapshot(
         command=command,
         seconds=seconds,

@@ -99,12 +99,12 @@ def _loss(loss: float) -> str:
 # --- rows
 
 
-def rows_of(sight: JobSnapshot, room: int | None = None) -> tuple[list[TableRow], str]:
+def rows_of(snapshot: JobSnapshot, room: int | None = None) -> tuple[list[TableRow], str]:
     """At most `room` rows (None: any number), and a line about pipelines that have none."""
-    workers = [row for pipeline in sight.pipelines for row in _stages(pipeline, sight.workers)]
+    workers = [row for pipeline in snapshot.pipelines for row in _stages(pipeline, snapshot.workers)]
     if room is None or len(workers) <= room:
         return workers, ""
-    whole = [_as_one(rows) for pipeline in sight.pipelines if (rows := _stages(pipeline, sight.workers))]
+    whole = [_as_one(rows) for pipeline in snapshot.pipelines if (rows := _stages(pipeline, snapshot.workers))]
     if len(whole) <= room:
         return whole, ""
     worth_a_look = sorted(whole, key=lambda row: (row.pipeline.state == "trains", row.worker.samples_per_s or 0.0))
@@ -131,23 +131,23 @@ def _as_one(rows: Sequence[TableRow]) -> TableRow:
 # --- lines
 
 
-def head(sight: JobSnapshot) -> str:
+def head(snapshot: JobSnapshot) -> str:
     """How the whole job does, in a line."""
-    trains = sum(pipeline.state == "trains" for pipeline in sight.pipelines)
+    trains = sum(pipeline.state == "trains" for pipeline in snapshot.pipelines)
     parts = [
-        str(timedelta(seconds=int(sight.seconds))),
-        f"{sight.samples_per_s:.1f} samples/s",
-        f"{trains} of {len(sight.pipelines)} pipelines train",
-        sight.progress,
+        str(timedelta(seconds=int(snapshot.seconds))),
+        f"{snapshot.samples_per_s:.1f} samples/s",
+        f"{trains} of {len(snapshot.pipelines)} pipelines train",
+        snapshot.progress,
     ]
     return "  ".join(part for part in parts if part)
 
 
-def losses(sight: JobSnapshot) -> list[str]:
+def losses(snapshot: JobSnapshot) -> list[str]:
     """What became of pipelines that were lost, a line each."""
     return [
         f"pipeline {one.number}: lost {_times(one.lost)}, joined again {_times(one.joined)}, {_restarts(one.restarts)}"
-        for one in sight.pipelines
+        for one in snapshot.pipelines
         if one.lost
     ]
 
@@ -160,21 +160,21 @@ def _restarts(count: int) -> str:
     return f"{count or 'no'} restart{'' if count == 1 else 's'}"
 
 
-def notes(sight: JobSnapshot) -> list[str]:
+def notes(snapshot: JobSnapshot) -> list[str]:
     """What the launcher said, the last at the end."""
-    return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in sight.notes]
+    return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in snapshot.notes]
 
 
-def as_lines(sight: JobSnapshot, *, width: int | None = None, height: int | None = None) -> list[str]:
+def as_lines(snapshot: JobSnapshot, *, width: int | None = None, height: int | None = None) -> list[str]:
     """The whole picture; None: as wide, or as high, as it needs to be."""
-    top = [f"heturun top  {sight.command}", head(sight), ""]
-    below = losses(sight)
+    top = [f"heturun top  {snapshot.command}", head(snapshot), ""]
+    below = losses(snapshot)
     if height is not None:
         below = below[: max(1, height // 6)]
     room = None if height is None else max(2, height - len(top) - 2 - len(below))
-    rows, more = rows_of(sight, room)
+    rows, more = rows_of(snapshot, room)
     lines = [*top, *_aligned(rows, width), *([more] if more else []), *below]
-    said = notes(sight)
+    said = notes(snapshot)
     if height is None or height - len(lines) > 1:
         lines += ["", *(said if height is None else said[-(height - len(lines) - 1) :])] if said else []
     return [line.rstrip() if width is None else cut(line.rstrip(), width) for line in lines]

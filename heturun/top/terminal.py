@@ -7,7 +7,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from heturun.top.discovery import Viewer
+from heturun.top.discovery import StatusClient
 from heturun.top.snapshot import JobSnapshot
 from heturun.top.table import as_lines
 from pipeline.core.io.encoding import write_line
@@ -19,46 +19,46 @@ EVERY_S = 1.0
 COLOURS = {"trains": "green", "lost": "bold red", "silent": "bold red", "joins": "yellow", "starts": "yellow"}
 
 
-def show_once(viewer: Viewer) -> bool:
+def show_once(client: StatusClient) -> bool:
     """Prints the job as it is now; whether it still runs."""
-    sight = viewer.look()
-    if sight is None:
+    snapshot = client.look()
+    if snapshot is None:
         return False
     wide = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-    for line in as_lines(sight, width=wide):
+    for line in as_lines(snapshot, width=wide):
         write_line(line, sys.stdout)
     return True
 
 
-def follow(viewer: Viewer) -> None:
+def follow(client: StatusClient) -> None:
     """Until the job has ended."""
     if sys.stdout.isatty():
-        _follow_in_place(viewer)
+        _follow_in_place(client)
         return
-    while show_once(viewer):
+    while show_once(client):
         write_line("", sys.stdout)
         time.sleep(EVERY_S)
 
 
-def _follow_in_place(viewer: Viewer) -> None:
+def _follow_in_place(client: StatusClient) -> None:
     from rich.console import Console
     from rich.live import Live
 
     last, console = None, Console()
     with Live(console=console, screen=True, auto_refresh=False) as live:
-        while (sight := viewer.look()) is not None:
-            last = sight
-            live.update(coloured(sight, width=console.width, height=console.height), refresh=True)
+        while (snapshot := client.look()) is not None:
+            last = snapshot
+            live.update(coloured(snapshot, width=console.width, height=console.height), refresh=True)
             time.sleep(EVERY_S)
     if last is not None:  # what was on the screen is gone with it
         console.print(coloured(last, width=console.width, height=None))
 
 
-def coloured(sight: JobSnapshot, *, width: int, height: int | None) -> Text:
+def coloured(snapshot: JobSnapshot, *, width: int, height: int | None) -> Text:
     """The lines of the picture with the states in colours."""
     from rich.text import Text
 
-    lines = as_lines(sight, width=width, height=height)
+    lines = as_lines(snapshot, width=width, height=height)
     text = Text("\n".join(lines), no_wrap=True, overflow="crop")
     text.stylize("bold", 0, len(lines[0]))
     text.highlight_regex(r"(?m)^pipeline +stage .*$", style="underline")

@@ -60,7 +60,7 @@ def seal(key: bytes, name: str, value: bytes) -> bytes:
     return _digest(key, name, value) + value
 
 
-def unseal(key: bytes, name: str, sealed: bytes) -> bytes:
+def verify(key: bytes, name: str, sealed: bytes) -> bytes:
     """The inverse of `seal`.
 
     Raises:
@@ -94,12 +94,12 @@ class AuthenticatedStore(Store):
         self._inner.set(name, self._seal(name, value))
 
     def get(self, name: str) -> bytes:
-        return unseal(self._key, name, self._timed().get(name))
+        return verify(self._key, name, self._timed().get(name))
 
     def compare_set(self, name: str, expected: str | bytes, desired: str | bytes) -> bytes:
         """Sets it to `desired` if it is `expected`, or, where that is empty, not there; returns what it is then."""
         before = self._seal(name, expected) if expected else b""
-        return unseal(self._key, name, self._inner.compare_set(name, before, self._seal(name, desired)))
+        return verify(self._key, name, self._inner.compare_set(name, before, self._seal(name, desired)))
 
     def add(self, name: str, amount: int) -> int:
         return int(self._inner.add(name, amount))

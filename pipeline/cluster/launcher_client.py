@@ -19,7 +19,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from pipeline.cluster import channel
-from pipeline.cluster.version_check import introduction
+from pipeline.cluster.version_check import version_info
 from pipeline.core.clock_offset import HostClock, compared
 
 CONNECT_S = 20.0
@@ -59,7 +59,7 @@ class LauncherClient:
     ) -> None:
         try:
             self._channel = channel.connect(address, bytes.fromhex(key), timeout_s=CONNECT_S, lost_s=lost_s)
-            self._channel.send({"type": "process", "rank": rank, "incarnation": incarnation, **introduction()})
+            self._channel.send({"type": "process", "rank": rank, "incarnation": incarnation, **version_info()})
         except OSError as error:
             raise ConnectionError(f"rank {rank} cannot reach the launcher at {address}: {error}") from error
         self._rank, self.on_push, self._lost_s = rank, on_push, lost_s

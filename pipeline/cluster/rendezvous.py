@@ -179,7 +179,7 @@ def set_interface(environment: MutableMapping[str, str], address: str, here: Net
         environment.setdefault(name, interface)
 
 
-class Meeting(NamedTuple):
+class Rendezvous(NamedTuple):
     """Where processes have met. Keep it while the store is used: C++ does not keep Python's objects.
 
     `address` is this process's own; `key` is the job's, or None where nobody gave one, so that the store is open.
@@ -190,7 +190,7 @@ class Meeting(NamedTuple):
     key: bytes | None
 
 
-def open_store(me: Identity, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str) -> Meeting:
+def open_store(me: Identity, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str) -> Rendezvous:
     """The store that rank 0 holds, connected; sets the interface variables.
 
     Raises:
@@ -209,7 +209,7 @@ def open_store(me: Identity, control: LauncherConnection | None, *, timeout_s: f
         store = _published_store(control, STORE_KEY, address, serves=me.rank == 0, timeout_s=timeout_s, who=rank_zero)
     else:
         store, address, key = _mpi_store(me, here, key, timeout_s=timeout_s, rank_zero=rank_zero)
-    return Meeting(sealed(store, key), address, key)
+    return Rendezvous(sealed(store, key), address, key)
 
 
 def read_value(store: Store, name: str) -> Any:

@@ -27,7 +27,7 @@ def edition(root: Path | None = None) -> str:
     return f"{VERSION} (sources {found.hexdigest()[:DIGITS]})"
 
 
-def introduction() -> ControlMessage:
+def version_info() -> ControlMessage:
     """What a hello says of this."""
     return {"host": socket.gethostname(), "edition": edition()}
 

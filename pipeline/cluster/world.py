@@ -32,7 +32,7 @@ from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.rank_info import Identity, identify, import_mpi
 from pipeline.cluster.rendezvous import (
     LauncherConnection,
-    Meeting,
+    Rendezvous,
     choose_address,
     networks,
     open_store,
@@ -89,7 +89,7 @@ def _wrong_size(me: Identity, placement: Placement) -> str:
 
 
 @dataclass(frozen=True)
-class Introduction:
+class PeerInfo:
     """What every process says of itself when it joins."""
 
     host: str
@@ -101,23 +101,23 @@ class Introduction:
         return json.dumps([self.host, self.cuda, self.shares_gpu, self.cores])
 
     @staticmethod
-    def of(values: Any, rank: int) -> Introduction:
+    def of(values: Any, rank: int) -> PeerInfo:
         """The inverse of `to_text`, of values that may have come from anybody."""
         try:
             host, cuda, shares_gpu, cores = values
-            return Introduction(str(host), bool(cuda), bool(shares_gpu), tuple(int(core) for core in cores))
+            return PeerInfo(str(host), bool(cuda), bool(shares_gpu), tuple(int(core) for core in cores))
         except (TypeError, ValueError):
             raise UntrustedMessage(
                 f"what joined as rank {rank} is no process of this job: it said {values!r:.60}"
             ) from None
 
 
-def nccl_fails(peers: Sequence[Introduction]) -> bool:
+def nccl_fails(peers: Sequence[PeerInfo]) -> bool:
     """Whether GPUs are used in a way that NCCL cannot serve: several ranks on one, or a rank without any."""
     return any(peer.cuda for peer in peers) and not all(peer.cuda and not peer.shares_gpu for peer in peers)
 
 
-def is_oversubscribed(peers: Sequence[Introduction], host: str, *, quota: float, ranks: int = 0) -> bool:
+def is_oversubscribed(peers: Sequence[PeerInfo], host: str, *, quota: float, ranks: int = 0) -> bool:
     """Whether a host has more ranks than cores: those that any of its ranks may run on, and no more than the quota.
 
     Args:
@@ -154,7 +154,7 @@ class World:
         self.incarnation = int(os.environ.get("HETURUN_INCARNATION", "0"))
         self.store: Any = None  # that all processes of the job share, if they have met
         self.job_key: bytes | None = None  # if there is one; known after that
-        self._meeting: Meeting | None = None
+        self._meeting: Rendezvous | None = None
         self._pipeline_store: Any = None
         self._connected = False
         self._everybody = False  # whether torch.distributed is all of the job
@@ -250,14 +250,14 @@ class World:
         timeout = timedelta(seconds=self.timeout_s)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=timeout)
 
-    def _meet_everybody(self, control: LauncherConnection | None) -> list[Introduction]:
+    def _meet_everybody(self, control: LauncherConnection | None) -> list[PeerInfo]:
         """All ranks of the job come to one store, and are where the layout has them."""
         peers = self._wait_for_all(self._meet(control), range(self.size))
         self._hosts = tuple(peer.host for peer in peers)
         self._check_hosts()
         return peers
 
-    def _meet_row(self, row: Sequence[int]) -> dict[int, Introduction]:
+    def _meet_row(self, row: Sequence[int]) -> dict[int, PeerInfo]:
         """Under heturun the stages of this pipeline come to a store of their own."""
         assert self.control is not None
         self._pipeline_store = pipeline_store(  # kept while it is used, which stage 0 serves
@@ -270,7 +270,7 @@ class World:
         )
         return dict(zip(row, self._wait_for_all(self._pipeline_store, row), strict=True))
 
-    def _judge(self, peers: Sequence[Introduction], oversubscribed: bool) -> None:
+    def _judge(self, peers: Sequence[PeerInfo], oversubscribed: bool) -> None:
         """What all of these peers, who exchange tensors, must choose alike."""
         self.shares_gpu, self.oversubscribed = nccl_fails(peers), oversubscribed
         self.uses_nccl = self.device.type == "cuda" and not self.shares_gpu and dist.is_nccl_available()
@@ -284,16 +284,16 @@ class World:
         self.store = PrefixStore(f"heturun/{restarts}", meeting.store)
         return self.store
 
-    def _peer(self) -> Introduction:
-        return Introduction(self.host, self.device.type == "cuda", self.shares_gpu, available_cores())
+    def _peer(self) -> PeerInfo:
+        return PeerInfo(self.host, self.device.type == "cuda", self.shares_gpu, available_cores())
 
-    def _wait_for_all(self, store: Any, ranks: Sequence[int]) -> list[Introduction]:
+    def _wait_for_all(self, store: Any, ranks: Sequence[int]) -> list[PeerInfo]:
         """What each of these ranks, this one among them, says of itself in the store."""
         keys = {rank: f"joined/{rank}" for rank in ranks}
         try:
             store.set(keys[self.rank], self._peer().to_text())
             store.wait(list(keys.values()), timedelta(seconds=self.timeout_s))
-            return [Introduction.of(read_value(store, key), rank) for rank, key in keys.items()]
+            return [PeerInfo.of(read_value(store, key), rank) for rank, key in keys.items()]
         except UntrustedMessage:
             raise
         except RuntimeError as error:

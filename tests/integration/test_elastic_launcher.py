@@ -24,12 +24,12 @@ from heturun.launch.supervisor.elastic_policy import (
     CUT_OFF,
     END_S,
     AbandonPipeline,
+    CleanUpPipeline,
     FaultPolicy,
-    Gone,
-    Restart,
+    NotifyHelpers,
+    RestartPipeline,
     SupervisorAction,
     SupervisorState,
-    Tell,
     TooFewPipelines,
 )
 from heturun.launch.supervisor.root_cause import (
@@ -38,12 +38,12 @@ from heturun.launch.supervisor.root_cause import (
     Elastic,
     Exited,
     Failed,
+    HostUnresponsive,
     JobEvent,
     Lost,
     Published,
-    Silent,
+    RootCause,
     Started,
-    Verdict,
 )
 from pipeline.cluster.channel import LOST_S, OUTAGE_S, Channel, listen
 from pipeline.cluster.cipher import Cipher
@@ -67,7 +67,7 @@ class Told:
 
     def __init__(self, *, pipelines: int = 2, elastic: int | None = 1, least: int | None = None, **rules: int) -> None:
         ranks = [(2 * i, 2 * i + 1) for i in range(pipelines)]
-        self.fleet = SupervisorState.of(
+        self.job_state = SupervisorState.of(
             ranks, helpers=[coordinator(2 * pipelines)], rules=FaultPolicy(**rules), least=least
         )
         self.orders: list[SupervisorAction] = []
@@ -79,13 +79,13 @@ class Told:
     def at(self, now: float, *events: JobEvent) -> list[SupervisorAction]:
         """The orders that follow from events, or from time alone."""
         for event in events:
-            self.fleet = self.fleet.after(event, now)
-        self.fleet, orders = self.fleet.orders(now)
+            self.job_state = self.job_state.after(event, now)
+        self.job_state, orders = self.job_state.orders(now)
         self.orders += orders
         return orders
 
-    def verdict(self, now: float) -> Verdict | TooFewPipelines | None:
-        return self.fleet.verdict(now)
+    def verdict(self, now: float) -> RootCause | TooFewPipelines | None:
+        return self.job_state.verdict(now)
 
 
 def ends(rank: int, status: int = 0, incarnation: int = 0, *, killed: bool = False) -> tuple[JobEvent, JobEvent]:
@@ -95,42 +95,42 @@ def ends(rank: int, status: int = 0, incarnation: int = 0, *, killed: bool = Fal
 def test_before_a_job_is_elastic_every_failure_ends_it() -> None:
     told = Told(elastic=None)
     assert told.at(1.0, *ends(2, 137)) == []
-    assert told.verdict(1.0) == Verdict(2, 137, None)
+    assert told.verdict(1.0) == RootCause(2, 137, None)
     told.at(1.1, Elastic(0, 1))
-    assert told.verdict(1.1) == Verdict(2, 137, None)
+    assert told.verdict(1.1) == RootCause(2, 137, None)
 
 
 def test_a_pipeline_that_is_killed_before_all_have_begun_is_left_out() -> None:
     told = Told(elastic=None, least=1)
-    verdict = Verdict(2, 137, None)
-    assert told.at(1.0, *ends(2, 137)) == [Tell(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
-    assert told.at(1.1, Failed(3, "rank 2 went away", secondary=True), *ends(3, 1)) == [Gone(1, 0)]
+    verdict = RootCause(2, 137, None)
+    assert told.at(1.0, *ends(2, 137)) == [NotifyHelpers(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
+    assert told.at(1.1, Failed(3, "rank 2 went away", secondary=True), *ends(3, 1)) == [CleanUpPipeline(1, 0)]
     assert told.verdict(9.0) is None
     told.at(9.0, Elastic(0, 1), *ends(0), *ends(1))
-    assert told.fleet.elastic == 1
-    assert told.fleet.over
+    assert told.job_state.elastic == 1
+    assert told.job_state.over
     cut_off = Told(elastic=None, least=1)
-    assert cut_off.at(1.0, Silent((2, 3), True))[0] == Tell(1, 0, CUT_OFF)
+    assert cut_off.at(1.0, HostUnresponsive((2, 3), True))[0] == NotifyHelpers(1, 0, CUT_OFF)
     assert cut_off.verdict(9.0) is None
 
 
 def test_before_all_have_begun_a_failure_of_a_processs_own_ends_the_job_which_would_meet_all() -> None:
     own = Told(elastic=None, least=1)
     assert own.at(1.0, *ends(2, 1), *ends(3, 143, killed=True)) == []
-    assert own.verdict(1.0) == Verdict(2, 1, None)
+    assert own.verdict(1.0) == RootCause(2, 1, None)
     after_a_loss = Told(elastic=None, least=1, pipelines=3)
     after_a_loss.at(1.0, *ends(2, 137))
     after_a_loss.at(2.0, Failed(4, "ImportError", secondary=False), *ends(4, 1))
-    assert after_a_loss.verdict(2.0) == Verdict(4, 1, "ImportError")
+    assert after_a_loss.verdict(2.0) == RootCause(4, 1, "ImportError")
 
 
 def test_too_few_pipelines_are_an_error_before_they_have_begun_too() -> None:
     told = Told(elastic=None, least=2)
     told.at(1.0, *ends(2, 137))
-    assert told.verdict(1.0) == TooFewPipelines(1, 2, Verdict(2, 137, None))
+    assert told.verdict(1.0) == TooFewPipelines(1, 2, RootCause(2, 137, None))
     allowed = Told(elastic=None, least=2, min_replicas=1, max_restarts=1)
     allowed.at(1.0, *ends(2, 137))
-    assert allowed.at(1.1, *ends(3, 143, killed=True)) == [Gone(1, 0), Restart(1, 1)]
+    assert allowed.at(1.1, *ends(3, 143, killed=True)) == [CleanUpPipeline(1, 0), RestartPipeline(1, 1)]
     allowed.at(2.0, Started(2, 1), Started(3, 1), *ends(3, 1, 1))
     assert allowed.verdict(2.0) is None
 
@@ -139,27 +139,27 @@ def test_a_job_whose_processes_never_said_that_it_is_elastic_does_not_end_well_a
     told = Told(elastic=None, least=1)
     told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True))
     told.at(2.0, *ends(0), *ends(1))
-    assert not told.fleet.over
-    assert told.verdict(2.0) == Verdict(2, 137, None)
+    assert not told.job_state.over
+    assert told.verdict(2.0) == RootCause(2, 137, None)
 
 
 def test_a_killed_rank_costs_its_pipeline_and_the_others_end_well() -> None:
     told = Told()
-    verdict = Verdict(2, 137, None)
-    assert told.at(1.0, *ends(2, 137)) == [Tell(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
-    assert told.at(1.1, *ends(3, 143, killed=True)) == [Gone(1, 0)]
+    verdict = RootCause(2, 137, None)
+    assert told.at(1.0, *ends(2, 137)) == [NotifyHelpers(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
+    assert told.at(1.1, *ends(3, 143, killed=True)) == [CleanUpPipeline(1, 0)]
     assert told.verdict(9.0) is None
-    assert not told.fleet.over
+    assert not told.job_state.over
     assert told.at(9.0, *ends(0), *ends(1)) == []
-    assert told.fleet.over
-    assert [(loss.pipeline, loss.verdict) for loss in told.fleet.losses] == [(1, verdict)]
+    assert told.job_state.over
+    assert [(loss.pipeline, loss.verdict) for loss in told.job_state.losses] == [(1, verdict)]
 
 
 def test_the_coordinator_is_told_at_once_and_the_reason_is_awaited() -> None:
     told = Told()
-    assert told.at(1.0, Failed(2, "rank 3 went away", secondary=True)) == [Tell(1, 0, "rank 3 went away")]
-    assert told.fleet.next_deadline(1.0) == 1.0 + SETTLE_S
-    assert told.at(1.2, *ends(3, 139)) == [AbandonPipeline(1, 0, Verdict(3, 139, None), 1)]
+    assert told.at(1.0, Failed(2, "rank 3 went away", secondary=True)) == [NotifyHelpers(1, 0, "rank 3 went away")]
+    assert told.job_state.next_deadline(1.0) == 1.0 + SETTLE_S
+    assert told.at(1.2, *ends(3, 139)) == [AbandonPipeline(1, 0, RootCause(3, 139, None), 1)]
 
 
 def test_status_2_is_the_users_mistake_and_ends_the_job() -> None:
@@ -167,46 +167,46 @@ def test_status_2_is_the_users_mistake_and_ends_the_job() -> None:
     told.at(1.0, Failed(2, "--lr: expected a number", secondary=False))
     assert told.verdict(1.0) is None
     told.at(1.1, *ends(2, 2))
-    assert told.verdict(1.1) == Verdict(2, 2, "--lr: expected a number")
+    assert told.verdict(1.1) == RootCause(2, 2, "--lr: expected a number")
 
 
 def test_fewer_pipelines_than_the_least_number_are_an_error() -> None:
-    assert Told(elastic=2).fleet.wanted == 2
+    assert Told(elastic=2).job_state.wanted == 2
     told = Told(elastic=2, min_replicas=1)
     told.at(1.0, *ends(0, 1))
     assert told.verdict(1.0) is None
     told = Told(pipelines=3, elastic=1, min_replicas=3, max_restarts=5)
     told.at(1.0, *ends(0, 1), *ends(1, 1))
-    assert told.verdict(1.0) == TooFewPipelines(2, 3, Verdict(0, 1, None))
-    assert not any(isinstance(order, Restart) for order in told.orders)
+    assert told.verdict(1.0) == TooFewPipelines(2, 3, RootCause(0, 1, None))
+    assert not any(isinstance(order, RestartPipeline) for order in told.orders)
 
 
 def test_when_all_pipelines_are_lost_the_first_loss_is_remembered() -> None:
     told = Told(max_restarts=1)
     told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True), *ends(0, 9))
-    assert told.verdict(1.0) == TooFewPipelines(0, 1, Verdict(0, 9, None))
+    assert told.verdict(1.0) == TooFewPipelines(0, 1, RootCause(0, 9, None))
 
 
 def test_of_all_that_were_lost_the_one_that_had_an_error_of_its_own_is_named() -> None:
     told = Told()
     waited = Failed(0, "Traceback\n  wait()\nPeerLate: waited 8 s for pipeline 1\n", secondary=True, status=1)
-    assert told.at(1.0, waited)[0] == Tell(0, 0, "PeerTimeout: waited 8 s for pipeline 1")
+    assert told.at(1.0, waited)[0] == NotifyHelpers(0, 0, "PeerTimeout: waited 8 s for pipeline 1")
     told.at(1.0 + SETTLE_S, *ends(0, 1), *ends(1, 143, killed=True))
     assert told.verdict(3.0) is None
     told.at(4.0, Failed(2, "OSError: the disk is gone", secondary=False, status=1), *ends(2, 1))
-    assert told.verdict(4.0) == TooFewPipelines(0, 1, Verdict(2, 1, "OSError: the disk is gone"))
+    assert told.verdict(4.0) == TooFewPipelines(0, 1, RootCause(2, 1, "OSError: the disk is gone"))
 
 
 def test_a_pipeline_starts_again_when_it_is_gone_and_as_often_as_allowed() -> None:
     told = Told(max_restarts=2)
     for incarnation in range(2):
-        assert Restart(1, incarnation + 1) not in told.at(1.0, *ends(2, 137, incarnation))
-        assert told.at(1.1, *ends(3, 143, incarnation, killed=True))[-1] == Restart(1, incarnation + 1)
-        assert told.fleet.left == 2
+        assert RestartPipeline(1, incarnation + 1) not in told.at(1.0, *ends(2, 137, incarnation))
+        assert told.at(1.1, *ends(3, 143, incarnation, killed=True))[-1] == RestartPipeline(1, incarnation + 1)
+        assert told.job_state.left == 2
     told.at(2.0, Started(2, 2), Started(3, 2), *ends(2, 137, 2), *ends(3, 137, 2))
-    assert told.fleet.left == 1
+    assert told.job_state.left == 1
     told.at(3.0, *ends(0), *ends(1))
-    assert told.fleet.over
+    assert told.job_state.over
     assert told.verdict(3.0) is None
 
 
@@ -215,25 +215,25 @@ def test_words_of_an_earlier_incarnation_change_nothing() -> None:
     told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True))
     assert told.at(1.5, Lost((2, 3), "the agent went away", 0), Failed(2, "late", True, 0), *ends(3, 1, 0)) == []
     assert told.at(99.0, *ends(2, 0, 1), *ends(3, 0, 1), *ends(0), *ends(1)) == []
-    assert told.fleet.over
+    assert told.job_state.over
 
 
 def test_a_restart_that_takes_too_long_is_given_up() -> None:
     told = Told(max_restarts=1)
     told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True))
     told.at(1.5, Started(2, 1))
-    assert told.fleet.next_deadline(1.5) == 61.0
+    assert told.job_state.next_deadline(1.5) == 61.0
     assert told.at(60.9) == []
     told.at(61.0)
     orders = told.at(61.0 + SETTLE_S)
-    assert orders == [AbandonPipeline(1, 1, Verdict(3, None, "it did not start in time"), 1)]
+    assert orders == [AbandonPipeline(1, 1, RootCause(3, None, "it did not start in time"), 1)]
 
 
 def test_nobody_to_copy_from_is_no_time_to_start_again() -> None:
     told = Told(max_restarts=1)
     told.at(1.0, *ends(0), *ends(1), *ends(2, 137), *ends(3, 143, killed=True))
-    assert told.fleet.over
-    assert told.orders[-1] == Gone(1, 0)
+    assert told.job_state.over
+    assert told.orders[-1] == CleanUpPipeline(1, 0)
 
 
 def test_a_host_that_is_cut_off_takes_all_its_pipelines_along() -> None:
@@ -241,7 +241,7 @@ def test_a_host_that_is_cut_off_takes_all_its_pipelines_along() -> None:
     told.at(1.0, Lost((3, 4, 5), "cut off"))
     told.at(1.0 + SETTLE_S)
     assert [order[:2] for order in told.orders] == [(1, 0), (2, 0), (2, 0), (2, 0), (1, 0)]
-    assert told.fleet.left == 1
+    assert told.job_state.left == 1
     assert told.verdict(9.0) is None
 
 
@@ -250,17 +250,17 @@ def test_a_lost_coordinator_lets_the_workers_write_their_checkpoint() -> None:
     told.at(1.0, Published(4, "coordinator", "x:1"), Started(4), *ends(4, 139))
     assert told.at(2.0, *ends(0, 1)) == []
     assert told.verdict(60.0) is None
-    assert told.fleet.next_deadline(60.0) == 1.0 + LAST_CHECKPOINT_S
-    assert told.verdict(61.0) == Verdict(4, 139, None)
+    assert told.job_state.next_deadline(60.0) == 1.0 + LAST_CHECKPOINT_S
+    assert told.verdict(61.0) == RootCause(4, 139, None)
     told.at(3.0, *ends(1), *ends(2), *ends(3))
-    assert not told.fleet.over
-    assert told.verdict(3.0) == Verdict(4, 139, None)
+    assert not told.job_state.over
+    assert told.verdict(3.0) == RootCause(4, 139, None)
 
 
 def test_a_coordinator_that_never_worked_ends_the_job_at_once() -> None:
     told = Told(elastic=None)
     told.at(1.0, Started(4), *ends(4, 1))
-    assert told.verdict(1.0) == Verdict(4, 1, None)
+    assert told.verdict(1.0) == RootCause(4, 1, None)
 
 
 def test_a_coordinator_that_failed_a_moment_later_is_the_reason_all_the_same() -> None:
@@ -269,43 +269,47 @@ def test_a_coordinator_that_failed_a_moment_later_is_the_reason_all_the_same() -
     for rank in range(4):
         told.at(1.0, Failed(rank, "the coordinator has ended", secondary=True), *ends(rank, 1))
     assert told.verdict(1.0) is None
-    assert not told.fleet.over
-    assert told.fleet.next_deadline(1.0) == 1.0 + SETTLE_S
-    assert told.verdict(1.0 + SETTLE_S) == TooFewPipelines(0, 1, Verdict(0, 1, "the coordinator has ended"))
+    assert not told.job_state.over
+    assert told.job_state.next_deadline(1.0) == 1.0 + SETTLE_S
+    assert told.verdict(1.0 + SETTLE_S) == TooFewPipelines(0, 1, RootCause(0, 1, "the coordinator has ended"))
     told.at(1.1, *ends(4, 143))
-    assert told.verdict(1.1) == Verdict(4, 143, None)
+    assert told.verdict(1.1) == RootCause(4, 143, None)
 
 
 def test_a_silent_host_ends_a_job_that_is_not_elastic_yet() -> None:
     told = Told(elastic=None)
-    told.at(1.0, Silent((2, 3), True))
-    assert told.verdict(1.0 + SETTLE_S) == Verdict(2, None, CUT_OFF)
+    told.at(1.0, HostUnresponsive((2, 3), True))
+    assert told.verdict(1.0 + SETTLE_S) == RootCause(2, None, CUT_OFF)
 
 
 def test_a_silent_host_is_waited_for_until_another_pipeline_has_ended_well() -> None:
     told = Told(max_restarts=1)
-    assert told.at(1.0, Silent((2, 3), True)) == []
-    assert told.at(90.0, Silent((2, 3), False), Silent((3,), True)) == []
+    assert told.at(1.0, HostUnresponsive((2, 3), True)) == []
+    assert told.at(90.0, HostUnresponsive((2, 3), False), HostUnresponsive((3,), True)) == []
     assert told.at(95.0, *ends(0)) == []
-    verdict = Verdict(2, None, CUT_OFF)
-    assert told.at(95.1, *ends(1)) == [Tell(1, 0, CUT_OFF), AbandonPipeline(1, 0, verdict, 1), Gone(1, 0)]
-    assert told.fleet.over
-    assert told.fleet.has_lost((2,), 0) and not told.fleet.has_lost((0, 1, 4), 0)
+    verdict = RootCause(2, None, CUT_OFF)
+    assert told.at(95.1, *ends(1)) == [
+        NotifyHelpers(1, 0, CUT_OFF),
+        AbandonPipeline(1, 0, verdict, 1),
+        CleanUpPipeline(1, 0),
+    ]
+    assert told.job_state.over
+    assert told.job_state.has_lost((2,), 0) and not told.job_state.has_lost((0, 1, 4), 0)
 
 
 def test_a_host_that_falls_silent_when_the_others_have_ended_is_not_waited_for() -> None:
     told = Told()
     assert told.at(1.0, *ends(0), *ends(1)) == []
-    assert told.at(1.1, Silent((2,), True), *ends(2)) == []  # it was through
-    assert told.at(6.0, Silent((3,), True))[1] == AbandonPipeline(1, 0, Verdict(3, None, CUT_OFF), 1)
-    assert told.fleet.over
+    assert told.at(1.1, HostUnresponsive((2,), True), *ends(2)) == []  # it was through
+    assert told.at(6.0, HostUnresponsive((3,), True))[1] == AbandonPipeline(1, 0, RootCause(3, None, CUT_OFF), 1)
+    assert told.job_state.over
 
 
 def test_a_host_that_answers_again_has_the_time_of_the_others() -> None:
     told = Told()
-    assert told.at(1.0, Silent((2, 3), True), Silent((2, 3), False), *ends(0), *ends(1)) == []
-    assert told.fleet.next_deadline(1.0) == 1.0 + END_S
-    assert told.at(1.0 + END_S)[0] == Tell(1, 0, "it had not ended 20 s after the others")
+    assert told.at(1.0, HostUnresponsive((2, 3), True), HostUnresponsive((2, 3), False), *ends(0), *ends(1)) == []
+    assert told.job_state.next_deadline(1.0) == 1.0 + END_S
+    assert told.at(1.0 + END_S)[0] == NotifyHelpers(1, 0, "it had not ended 20 s after the others")
 
 
 # --- plans and commands
@@ -400,8 +404,8 @@ def test_processes_that_start_again_are_told_how_often() -> None:
     helper = tell([4], 0)
     assert helper["processes"][0]["command"] == ROLES["coordinator"].command
     assert (helper["processes"][0]["env"]["RANK"], helper["address"]) == ("4", "127.0.0.1")
-    starters = LaunchCommands(plan, routes, None, 1234, Path("/none"))
-    (again,) = starters.again(plan.pipelines()[1], 1)
+    launch_commands = LaunchCommands(plan, routes, None, 1234, Path("/none"))
+    (again,) = launch_commands.again(plan.pipelines()[1], 1)
     assert (again.ranks, again.incarnation) == ((2, 3), 1)
     assert again.argv[-8:-2] == ("--connect", "127.0.0.1:1234", "--ranks", "2,3", "--incarnation", "1")
 

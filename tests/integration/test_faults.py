@@ -151,11 +151,11 @@ def test_a_pipeline_that_starts_again_copies_another_replica_when_its_giver_dies
 
 
 def test_a_pipeline_that_stays_when_the_others_have_ended_is_given_up() -> None:
-    fleet = SupervisorState.of([[0], [1]], helpers=[], rules=FaultPolicy())
+    job_state = SupervisorState.of([[0], [1]], helpers=[], rules=FaultPolicy())
     for event in (Started(0), Started(1), Elastic(0, 1), Exited(0, 0, killed=False), Closed(0)):
-        fleet = fleet.after(event, 10.0)
-    fleet, orders = fleet.orders(10.0)
-    assert not orders and not fleet.over and fleet.next_deadline(10.0) == 10.0 + END_S
-    fleet, orders = fleet.orders(10.0 + END_S)
+        job_state = job_state.after(event, 10.0)
+    job_state, orders = job_state.orders(10.0)
+    assert not orders and not job_state.over and job_state.next_deadline(10.0) == 10.0 + END_S
+    job_state, orders = job_state.orders(10.0 + END_S)
     assert [type(order) for order in orders if isinstance(order, AbandonPipeline)] == [AbandonPipeline]
-    assert fleet.over and fleet.verdict(10.0 + END_S) is None
+    assert job_state.over and job_state.verdict(10.0 + END_S) is None

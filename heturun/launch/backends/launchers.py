@@ -253,12 +253,12 @@ WORDS = 200  # lines of a starter that are kept
 class LaunchEnded(NamedTuple):
     """mpirun, ssh or a local agent ended; `status` as Popen has it."""
 
-    running: Running
+    running: LaunchedProcess
     status: int
 
 
 @dataclass(eq=False)
-class Running:
+class LaunchedProcess:
     """A starter that was started, and its last words. `told`: to end, by us."""
 
     starter: LaunchCommand

@@ -22,19 +22,19 @@ from heturun.launch.supervisor.root_cause import (
     Elastic,
     Exited,
     Failed,
+    HostUnresponsive,
     JobEvent,
+    KeyRequested,
     Lost,
     ProgressUpdate,
     Published,
     RankOutput,
-    Silent,
     Started,
-    Wanted,
 )
-from heturun.launch.supervisor.status_poll import Looks
+from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections, raise_file_limit
-from pipeline.cluster.version_check import VersionChecker, introduction
+from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.io.encoding import fault
 
 SILENT_S = 5.0  # an agent's host that has not answered for so long is said to be silent
@@ -42,7 +42,7 @@ LOOK_EVERY_S = 0.5
 WENT_AWAY = "the agent that ran it went away: it was killed, or its host was cut off"
 
 
-class Board:
+class KeyValueStore:
     """Values under keys, and who waits for them."""
 
     def __init__(self) -> None:
@@ -91,7 +91,7 @@ class PushQueues:
                 self._waiting.setdefault(rank, []).append(message)
 
 
-class Served(NamedTuple):
+class AgentRanks(NamedTuple):
     """Whom an agent serves."""
 
     ranks: tuple[int, ...]
@@ -119,19 +119,19 @@ class ControlServer:
         deliver: Callable[[JobEvent], None],
     ) -> None:
         self._key, self._start, self._deliver, self._lost_s = key, start, deliver, lost_s
-        self._board, self._mail = Board(), PushQueues()
-        self.looks = Looks()
+        self._board, self._mail = KeyValueStore(), PushQueues()
+        self.looks = StatusPoller()
         self._inquiry = HangReporter(self.looks, deliver)
-        self._agents: dict[wire.Channel, Served] = {}
+        self._agents: dict[wire.Channel, AgentRanks] = {}
         self._silent: set[wire.Channel] = set()  # agents that were said to be
         self._closed = threading.Event()
         self._order: str | None = None  # what agents that come late are told as well
         self._given_up: set[tuple[int, int]] = set()  # ranks and incarnations that must not start any more
         self._lock = threading.Lock()
-        self._editions = VersionChecker(introduction())
+        self._editions = VersionChecker(version_info())
         listener = wire.listen(local_only=local_only)
         self.port = int(listener.getsockname()[1])
-        self._porch = PendingConnections(listener)
+        self._pending = PendingConnections(listener)
 
     def serve(self) -> None:
         """Begins to accept connections, in threads; two per rank, beside those of strangers."""
@@ -168,18 +168,18 @@ class ControlServer:
     def close(self) -> None:
         """Stops listening; agents that are still connected take it as an order to end everything."""
         self._closed.set()
-        self._porch.close()
+        self._pending.close()
         with self._lock:
             agents = list(self._agents)
         for agent in agents:
             agent.close()
 
     def _accept(self) -> None:
-        for sock in self._porch.arrivals():
+        for sock in self._pending.arrivals():
             try:
                 threading.Thread(target=self._greet, args=(sock,), daemon=True).start()
             except RuntimeError:  # no more threads for now
-                self._porch.reject(sock)
+                self._pending.reject(sock)
 
     def _watch(self) -> None:
         """Tells of agents whose hosts fall silent, and of those that speak again."""
@@ -191,10 +191,10 @@ class ControlServer:
             self._silent = now
             for channel in changed:
                 ranks, incarnation = agents[channel]
-                self._deliver(Silent(ranks, channel in now, incarnation))
+                self._deliver(HostUnresponsive(ranks, channel in now, incarnation))
 
     def _greet(self, sock: socket.socket) -> None:
-        nonces = self._porch.admit(sock, self._key)
+        nonces = self._pending.admit(sock, self._key)
         if nonces is None:
             return
         channel = wire.accepted(sock, self._key, nonces, lost_s=self._lost_s)
@@ -228,7 +228,7 @@ class ControlServer:
     def _serve_agent(self, channel: wire.Channel, ranks: tuple[int, ...], incarnation: int) -> None:
         self._deliver(AgentJoined(ranks, incarnation))  # before it can have anything to say
         with self._lock:
-            self._agents[channel] = Served(ranks, incarnation)
+            self._agents[channel] = AgentRanks(ranks, incarnation)
             wanted = [rank for rank in ranks if (rank, incarnation) not in self._given_up]
             order = self._order if wanted else "stop"
         _send(channel, self._start(wanted, incarnation) if order is None else {"type": order})
@@ -263,7 +263,7 @@ class ControlServer:
             self._deliver(Published(rank, str(message["key"]), str(message["value"])))
         elif kind == "lookup":
             if not self._board.lookup(message["key"], _answerer(channel, int(message["number"]))):
-                self._deliver(Wanted(rank, str(message["key"])))
+                self._deliver(KeyRequested(rank, str(message["key"])))
         elif kind == "time":
             _send(channel, {"type": "time", "number": message["number"], "now_s": time.time()})
         elif kind == "elastic":

@@ -1,4 +1,4 @@
-"""What an elastic job survives: one `Outcome` per pipeline; events and times in, orders and a verdict out.
+"""What an elastic job survives: one `RankStates` per pipeline; events and times in, orders and a verdict out.
 
 a failure before "elastic" was said       the end of the job, as `outcome` has it
       but: killed, or its host gone       of a job that is to be elastic: as below, the others begin without it
@@ -23,13 +23,13 @@ from heturun.launch.roles import Helper
 from heturun.launch.supervisor.root_cause import (
     SETTLE_S,
     Elastic,
+    HostUnresponsive,
     JobEvent,
     Lost,
-    Outcome,
     Published,
+    RankStates,
+    RootCause,
     Signalled,
-    Silent,
-    Verdict,
 )
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED
 from pipeline.core.server_ring import ServerRing
@@ -50,7 +50,7 @@ class FaultPolicy(NamedTuple):
     start_s: float = 60.0
 
 
-class Tell(NamedTuple):
+class NotifyHelpers(NamedTuple):
     """Tell the helpers that this incarnation of a pipeline is lost."""
 
     pipeline: int
@@ -63,18 +63,18 @@ class AbandonPipeline(NamedTuple):
 
     pipeline: int
     incarnation: int
-    verdict: Verdict
+    verdict: RootCause
     left: int
 
 
-class Gone(NamedTuple):
+class CleanUpPipeline(NamedTuple):
     """Nothing of a lost pipeline runs any more; what started it may end."""
 
     pipeline: int
     incarnation: int
 
 
-class Restart(NamedTuple):
+class RestartPipeline(NamedTuple):
     """Start the processes of a pipeline again, in this incarnation."""
 
     pipeline: int
@@ -86,17 +86,17 @@ class RestartHelper(NamedTuple):
 
     rank: int
     incarnation: int
-    verdict: Verdict
+    verdict: RootCause
 
 
-class Without(NamedTuple):
+class DropServer(NamedTuple):
     """Say why a server ended, and that the job goes on: others have copies of all that it kept."""
 
     rank: int
-    verdict: Verdict
+    verdict: RootCause
 
 
-SupervisorAction = Tell | AbandonPipeline | Gone | Restart | RestartHelper | Without
+SupervisorAction = NotifyHelpers | AbandonPipeline | CleanUpPipeline | RestartPipeline | RestartHelper | DropServer
 
 
 class TooFewPipelines(NamedTuple):
@@ -104,15 +104,15 @@ class TooFewPipelines(NamedTuple):
 
     left: int
     wanted: int
-    first: Verdict
+    first: RootCause
 
 
-class Loss(NamedTuple):
+class PipelineLoss(NamedTuple):
     """A pipeline was lost, and why; `follows`: it had only waited for others."""
 
     pipeline: int
     incarnation: int
-    verdict: Verdict
+    verdict: RootCause
     follows: bool
 
 
@@ -124,7 +124,7 @@ class PipelineState:
     """
 
     number: int
-    outcome: Outcome
+    outcome: RankStates
     incarnation: int = 0
     start_by: float = inf
     told: bool = False
@@ -136,7 +136,7 @@ class PipelineState:
         """With one more event; those of an earlier incarnation change nothing."""
         if getattr(event, "incarnation", self.incarnation) != self.incarnation:
             return self
-        if isinstance(event, Silent):
+        if isinstance(event, HostUnresponsive):
             ranks = frozenset(event.ranks) & frozenset(self.outcome.ranks)
             return replace(self, silent=self.silent | ranks if event.silent else self.silent - ranks)
         return replace(self, outcome=self.outcome.after(event, now))
@@ -150,7 +150,7 @@ class PipelineState:
 
     def again(self, start_by: float) -> PipelineState:
         """The next incarnation, of which nothing is known yet."""
-        return PipelineState(self.number, Outcome(self.outcome.ranks), self.incarnation + 1, start_by)
+        return PipelineState(self.number, RankStates(self.outcome.ranks), self.incarnation + 1, start_by)
 
     def given_up(self, text: str, now: float) -> PipelineState:
         """Nobody waits any longer for those of its ranks that are not through."""
@@ -176,22 +176,22 @@ class HelperState:
     """What is known of a helper in its present incarnation.
 
     usable: it has said that it can be used. spared: it is a server that the job goes on without, whatever it does.
-    unasked: the coordinator has said so to all.
+    evicted: the coordinator has said so to all.
     """
 
     helper: Helper
-    outcome: Outcome
+    outcome: RankStates
     incarnation: int = 0
     usable: bool = False
-    spared: bool = False
-    unasked: bool = False
+    dropped: bool = False
+    evicted: bool = False
 
     def after(self, event: JobEvent, now: float) -> HelperState:
         """With one more event; those of an earlier incarnation change nothing."""
         if isinstance(event, Published):
             if event.key in (SERVER_LOST, SERVER_RETURNED) and event.value == self.helper.name:
                 lost = event.key == SERVER_LOST
-                return replace(self, spared=lost, unasked=lost)
+                return replace(self, dropped=lost, evicted=lost)
             return replace(self, usable=self.usable or event.key == self.helper.name)
         if getattr(event, "incarnation", self.incarnation) != self.incarnation:
             return self
@@ -200,19 +200,19 @@ class HelperState:
     @property
     def failed_at(self) -> float:
         """When it failed for good; inf while it has not, may start again, or is not needed."""
-        if self.spared:
+        if self.dropped:
             return inf
         final = self.incarnation >= self.helper.role.restarts or self.outcome.mistake is not None
-        return self.outcome.complaints[0].time if self.outcome.complaints and final else inf
+        return self.outcome.failures[0].time if self.outcome.failures and final else inf
 
     def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[RestartHelper]]:
         """It after it was started again, if that is due, and the order to do so; `max_restarts`: of a lost server."""
-        may = self.incarnation < max_restarts if self.unasked else not self.spared and self.failed_at == inf
+        may = self.incarnation < max_restarts if self.evicted else not self.dropped and self.failed_at == inf
         verdict = self.outcome.verdict(now) if may and self.outcome.over else None
         if verdict is None:
             return self, []
-        known = {"spared": self.spared, "unasked": self.unasked}
-        state = HelperState(self.helper, Outcome(self.outcome.ranks), self.incarnation + 1, **known)
+        known = {"spared": self.dropped, "unasked": self.evicted}
+        state = HelperState(self.helper, RankStates(self.outcome.ranks), self.incarnation + 1, **known)
         return state, [RestartHelper(self.helper.rank, state.incarnation, verdict)]
 
 
@@ -232,12 +232,12 @@ class SupervisorState:
     """
 
     pipelines: tuple[PipelineState, ...]
-    whole: Outcome
+    whole: RankStates
     helpers: tuple[HelperState, ...]
     rules: FaultPolicy
     least: int | None = None
     elastic: int | None = None
-    losses: tuple[Loss, ...] = ()
+    losses: tuple[PipelineLoss, ...] = ()
     end_by: float = inf
     stopped: bool = False
     server_copies: int = 1
@@ -254,9 +254,9 @@ class SupervisorState:
     ) -> SupervisorState:
         """A job of which nothing is known yet, from the ranks of its pipelines."""
         return cls(
-            pipelines=tuple(PipelineState(number, Outcome(tuple(ranks))) for number, ranks in enumerate(pipelines)),
-            whole=Outcome(tuple(sorted(rank for ranks in pipelines for rank in ranks))),
-            helpers=tuple(HelperState(helper, Outcome((helper.rank,))) for helper in helpers),
+            pipelines=tuple(PipelineState(number, RankStates(tuple(ranks))) for number, ranks in enumerate(pipelines)),
+            whole=RankStates(tuple(sorted(rank for ranks in pipelines for rank in ranks))),
+            helpers=tuple(HelperState(helper, RankStates((helper.rank,))) for helper in helpers),
             rules=rules,
             least=least,
             server_copies=server_copies,
@@ -265,13 +265,13 @@ class SupervisorState:
     def after(self, event: JobEvent, now: float) -> SupervisorState:
         """What is known after one more event, which arrived at time `now`."""
         if isinstance(event, Elastic):
-            begins = self.elastic is None and not self._at_fault.complaints
+            begins = self.elastic is None and not self._at_fault.failures
             return replace(self, elastic=event.min_replicas) if begins else self
         if isinstance(event, Published) and event.key == STOPPED:
             return replace(self, stopped=True)
         if isinstance(event, Signalled):
             return self
-        if isinstance(event, Silent) and event.silent and self.elastic is None:
+        if isinstance(event, HostUnresponsive) and event.silent and self.elastic is None:
             event = Lost(event.ranks, CUT_OFF, event.incarnation)
         return replace(
             self,
@@ -284,29 +284,29 @@ class SupervisorState:
 
     def orders(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
         """What is to be done now about pipelines and helpers that were lost, and the fleet after it."""
-        fleet, orders = self._with_copies(now)
-        if any(helper.failed_at < inf for helper in fleet.helpers):
-            return fleet, orders
-        fleet, more = fleet._with_helpers(now)
-        fleet, orders = fleet._at(now), [*orders, *more]
-        for pipeline in fleet.pipelines:
-            if fleet.elastic is not None or pipeline.number in fleet._excused:
-                fleet, more = fleet._orders(pipeline.at(now), now)
+        job_state, orders = self._with_copies(now)
+        if any(helper.failed_at < inf for helper in job_state.helpers):
+            return job_state, orders
+        job_state, more = job_state._with_helpers(now)
+        job_state, orders = job_state._at(now), [*orders, *more]
+        for pipeline in job_state.pipelines:
+            if job_state.elastic is not None or pipeline.number in job_state._excused:
+                job_state, more = job_state._orders(pipeline.at(now), now)
                 orders += more
-        return fleet, orders
+        return job_state, orders
 
     def _with_copies(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
         """The job goes on without a server that was of use and failed, if others have copies of all that it kept."""
         servers = [helper for helper in self.helpers if helper.helper.role.keeps_weights]
-        lost = frozenset(number for number, server in enumerate(servers) if server.spared)
+        lost = frozenset(number for number, server in enumerate(servers) if server.dropped)
         ring = ServerRing(len(servers), self.server_copies, lost)
         for number, server in enumerate(servers):
             verdict = server.outcome.verdict(now) if server.usable and server.failed_at < inf else None
             if verdict is not None and ring.without(number).whole:
-                spared = replace(server, spared=True)
-                helpers = tuple(spared if helper is server else helper for helper in self.helpers)
-                fleet, more = replace(self, helpers=helpers)._with_copies(now)
-                return fleet, [Without(server.helper.rank, verdict), *more]
+                dropped = replace(server, dropped=True)
+                helpers = tuple(dropped if helper is server else helper for helper in self.helpers)
+                job_state, more = replace(self, helpers=helpers)._with_copies(now)
+                return job_state, [DropServer(server.helper.rank, verdict), *more]
         return self, []
 
     def _with_helpers(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
@@ -325,16 +325,16 @@ class SupervisorState:
         return frozenset(p.number for p in self.pipelines if p.number in lost or p.outcome.ended_from_outside)
 
     @property
-    def _at_fault(self) -> Outcome:
+    def _at_fault(self) -> RankStates:
         """The failures that end a job which has not begun."""
         excused = {rank for number in self._excused for rank in self.pipelines[number].outcome.ranks}
         if not excused:
             return self.whole
-        return replace(self.whole, complaints=tuple(c for c in self.whole.complaints if c.rank not in excused))
+        return replace(self.whole, failures=tuple(c for c in self.whole.failures if c.rank not in excused))
 
     def _at(self, now: float) -> SupervisorState:
         """Once a pipeline has ended well, nothing is left to do for the others."""
-        ended_well = any(pipeline.outcome.over and not pipeline.outcome.complaints for pipeline in self.pipelines)
+        ended_well = any(pipeline.outcome.over and not pipeline.outcome.failures for pipeline in self.pipelines)
         if self.elastic is None or not ended_well:
             return self
         end_by = min(self.end_by, now + END_S)
@@ -344,23 +344,23 @@ class SupervisorState:
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 
     def _orders(self, pipeline: PipelineState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
-        fleet, orders, known = self, list[SupervisorAction](), (pipeline.number, pipeline.incarnation)
-        if pipeline.outcome.complaints and not pipeline.told:
+        job_state, orders, known = self, list[SupervisorAction](), (pipeline.number, pipeline.incarnation)
+        if pipeline.outcome.failures and not pipeline.told:
             pipeline = replace(pipeline, told=True)
-            orders.append(Tell(*known, _last_line(pipeline.outcome.complaints[0].message) or "a process ended"))
+            orders.append(NotifyHelpers(*known, _last_line(pipeline.outcome.failures[0].message) or "a process ended"))
         verdict = None if pipeline.lost else pipeline.outcome.verdict(now)
         if verdict is not None:
             pipeline = replace(pipeline, lost=True)
-            loss = Loss(*known, verdict, follows=pipeline.outcome.primary is None)
-            fleet = replace(fleet._with(pipeline), losses=(*fleet.losses, loss))
-            orders.append(AbandonPipeline(*known, verdict, fleet.left))
+            loss = PipelineLoss(*known, verdict, follows=pipeline.outcome.primary is None)
+            job_state = replace(job_state._with(pipeline), losses=(*job_state.losses, loss))
+            orders.append(AbandonPipeline(*known, verdict, job_state.left))
         if pipeline.lost and not pipeline.gone and pipeline.outcome.over:
             pipeline = replace(pipeline, gone=True)
-            orders.append(Gone(*known))
-            if fleet._may_restart(pipeline):
+            orders.append(CleanUpPipeline(*known))
+            if job_state._may_restart(pipeline):
                 pipeline = pipeline.again(now + self.rules.start_s)
-                orders.append(Restart(pipeline.number, pipeline.incarnation))
-        return fleet._with(pipeline), orders
+                orders.append(RestartPipeline(pipeline.number, pipeline.incarnation))
+        return job_state._with(pipeline), orders
 
     def _with(self, changed: PipelineState) -> SupervisorState:
         return replace(self, pipelines=tuple(changed if p.number == changed.number else p for p in self.pipelines))
@@ -386,7 +386,7 @@ class SupervisorState:
         asked = self.least if self.elastic is None else self.elastic
         return max(1, asked or 1) if self.rules.min_replicas is None else self.rules.min_replicas
 
-    def verdict(self, now: float) -> Verdict | TooFewPipelines | None:
+    def verdict(self, now: float) -> RootCause | TooFewPipelines | None:
         """Why the job must end; None while it may go on."""
         failed = self._failed
         if failed is not None:
@@ -401,7 +401,7 @@ class SupervisorState:
             return None
         return TooFewPipelines(self.left, self.wanted, self._cause)
 
-    def _verdict_at_the_beginning(self, now: float) -> Verdict | TooFewPipelines | None:
+    def _verdict_at_the_beginning(self, now: float) -> RootCause | TooFewPipelines | None:
         verdict = self._at_fault.verdict(now)
         if verdict is not None or not self.losses:
             return verdict
@@ -410,7 +410,7 @@ class SupervisorState:
         return self.losses[0].verdict if self.closed else None  # the others have ended: it never was elastic
 
     @property
-    def _cause(self) -> Verdict:
+    def _cause(self) -> RootCause:
         """Why the first pipeline was lost that had not only waited for others; if all had, the first."""
         return min(self.losses, key=lambda loss: loss.follows).verdict
 
@@ -421,7 +421,7 @@ class SupervisorState:
         helped = any(helper.usable for helper in self.helpers)
         if not helped or any(outcome.primary is not None for outcome in outcomes):
             return 0.0
-        times = [complaint.time for outcome in outcomes for complaint in outcome.complaints]
+        times = [complaint.time for outcome in outcomes for complaint in outcome.failures]
         return max(times, default=0.0) + SETTLE_S
 
     @property
@@ -436,7 +436,7 @@ class SupervisorState:
     def _judged_at(self, failed: HelperState) -> float:
         """When its failure ends the job: the workers have ended, had their time to, or never began."""
         waits = failed.usable and not self.closed
-        return failed.failed_at + (failed.helper.role.patience_s if waits else 0.0)
+        return failed.failed_at + (failed.helper.role.grace_s if waits else 0.0)
 
     def next_deadline(self, now: float) -> float | None:
         """When time alone may bring orders or a verdict."""
@@ -461,7 +461,7 @@ class SupervisorState:
     def over(self) -> bool:
         """Every rank of every pipeline has ended, for good if `orders` were asked for, and nothing failed."""
         enough = not self.losses if self.elastic is None else self.left >= self.wanted
-        judged = all(pipeline.lost or not pipeline.outcome.complaints for pipeline in self.pipelines)
+        judged = all(pipeline.lost or not pipeline.outcome.failures for pipeline in self.pipelines)
         return self.closed and enough and judged and all(helper.failed_at == inf for helper in self.helpers)
 
     @property
@@ -495,7 +495,7 @@ class SupervisorState:
         lost = [(loss.incarnation, self.pipelines[loss.pipeline].outcome.ranks) for loss in self.losses]
         return any(when == incarnation and set(theirs) & set(ranks) for when, theirs in lost)
 
-    def _parts(self, incarnation: int) -> list[Outcome]:
+    def _parts(self, incarnation: int) -> list[RankStates]:
         all_parts: list[PipelineState | HelperState] = [*self.pipelines, *self.helpers]
         return [part.outcome for part in all_parts if part.incarnation == incarnation]
 

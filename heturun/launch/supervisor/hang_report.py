@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from heturun.launch.dryrun import aligned
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.root_cause import HangReport
-from heturun.launch.supervisor.status_poll import Looks
+from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.worker_status import WorkerStatus
 
 PATIENCE_S = 1.0  # for answers; less than processes wait for their "noted"
@@ -28,7 +28,7 @@ class HangReporter:
         looks: the way to them. deliver: is called with what they have said.
     """
 
-    def __init__(self, looks: Looks, deliver: Callable[[HangReport], None]) -> None:
+    def __init__(self, looks: StatusPoller, deliver: Callable[[HangReport], None]) -> None:
         self._looks, self._deliver = looks, deliver
         self._one = threading.Lock()  # inquiry at a time
         self._ended = -AGAIN_S

@@ -26,9 +26,9 @@ from heturun.agent.main import die_with_parent
 from heturun.launch.backends.launchers import (
     LaunchCommand,
     LaunchCommands,
+    LaunchedProcess,
     LaunchEnded,
     Routes,
-    Running,
     choose,
     environment,
     find_routes,
@@ -44,28 +44,28 @@ from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.elastic_policy import (
     AbandonPipeline,
+    CleanUpPipeline,
+    DropServer,
     FaultPolicy,
-    Gone,
-    Loss,
+    NotifyHelpers,
+    PipelineLoss,
     RestartHelper,
     SupervisorAction,
     SupervisorState,
-    Tell,
     TooFewPipelines,
-    Without,
 )
 from heturun.launch.supervisor.hang_report import format_hang_report
 from heturun.launch.supervisor.root_cause import (
     AgentJoined,
     HangReport,
     JobEvent,
+    KeyRequested,
     Lost,
     ProgressUpdate,
     Published,
     RankOutput,
+    RootCause,
     Signalled,
-    Verdict,
-    Wanted,
 )
 from heturun.launch.supervisor.status_server import start_status_server
 from pipeline.cluster.channel import ControlMessage
@@ -108,14 +108,14 @@ class Job:
         self.hub = ControlServer(
             self.key, local_only=routes.local_only, lost_s=plan.lost_s, start=start, deliver=self.deliver
         )
-        self.starters = LaunchCommands(plan, routes, mpirun, self.hub.port, folder)
+        self.launch_commands = LaunchCommands(plan, routes, mpirun, self.hub.port, folder)
         self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
         ranks = [[process.rank for process in pipeline] for pipeline in plan.pipelines()]
-        self.fleet = SupervisorState.of(
+        self.job_state = SupervisorState.of(
             ranks, helpers=plan.helpers, rules=rules, least=plan.default_min_replicas, server_copies=plan.server_copies
         )
         console.on_broken = self._nobody_reads
-        self.running: list[Running] = []
+        self.running: list[LaunchedProcess] = []
         self.speaking: set[tuple[int, int]] = set()  # ranks and incarnations whose agents may have more to say
         self.ended: list[LaunchEnded] = []  # starters that are believed when these have said it
         self.helping: set[int] = set()  # ranks of helpers that were started
@@ -142,13 +142,13 @@ class Job:
         On the main thread and before any other exists, as `die_with_parent` needs.
         """
         helpers = [helper for helper in self.plan.helpers if not helper.role.asked]
-        for starter in [*self.starters.first(), *map(self._expect, helpers)]:
+        for starter in [*self.launch_commands.first(), *map(self._expect, helpers)]:
             self._spawn(starter, starter.argv, die_with_parent)
 
     def _expect(self, helper: Helper) -> LaunchCommand:
         self.helping.add(helper.rank)
         self.console.add(helper)
-        return self.starters.helper(helper, 0)
+        return self.launch_commands.helper(helper, 0)
 
     def _start_more(self, *more: LaunchCommand) -> None:
         """Starts something when the launcher has threads; on the main thread, whose end the kernel watches."""
@@ -156,7 +156,9 @@ class Job:
             running = self._spawn(starter, tied(starter.argv), None)
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
 
-    def _spawn(self, starter: LaunchCommand, argv: Sequence[str], preexec: Callable[[], None] | None) -> Running:
+    def _spawn(
+        self, starter: LaunchCommand, argv: Sequence[str], preexec: Callable[[], None] | None
+    ) -> LaunchedProcess:
         process = subprocess.Popen(
             argv,
             env=environment(os.environ, self.key.hex()),
@@ -166,7 +168,7 @@ class Job:
             start_new_session=True,  # so that Ctrl-C reaches the launcher alone
             preexec_fn=preexec,
         )
-        running = Running(starter, process)
+        running = LaunchedProcess(starter, process)
         self.running.append(running)
         if process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):  # its exit tells
@@ -189,7 +191,7 @@ class Job:
         self.leave_nothing()
         return self._conclude(end)
 
-    def _watch(self, running: Running) -> None:
+    def _watch(self, running: LaunchedProcess) -> None:
         """Keeps what a starter itself has to say, for it matters only if the start fails, and tells that it ended."""
         assert running.process.stdout is not None
         for raw in running.process.stdout:
@@ -197,20 +199,20 @@ class Job:
             running.words.append(line)
         self.events.put(LaunchEnded(running, running.process.wait()))
 
-    def _until_something_ends_it(self) -> Verdict | TooFewPipelines | Signalled | None:
+    def _until_something_ends_it(self) -> RootCause | TooFewPipelines | Signalled | None:
         """None when every process ended well."""
         deadline = time.monotonic() + self.rules.start_s
         while True:
             now = time.monotonic()
-            self.fleet, orders = self.fleet.orders(now)
+            self.job_state, orders = self.job_state.orders(now)
             for order in orders:
                 self._carry_out(order)
-            verdict = self.fleet.verdict(now)
+            verdict = self.job_state.verdict(now)
             if verdict is not None:
                 return verdict
-            if self.fleet.over:
+            if self.job_state.over:
                 return None
-            if self.fleet.missing and now >= deadline:
+            if self.job_state.missing and now >= deadline:
                 return self._late()
             signalled = self._take(self._next_look(now, deadline))
             if signalled is not None:
@@ -218,7 +220,7 @@ class Job:
 
     def _next_look(self, now: float, deadline: float) -> float | None:
         """When to look again, though nothing may have happened."""
-        times = [self.fleet.next_deadline(now), deadline if self.fleet.missing else None]
+        times = [self.job_state.next_deadline(now), deadline if self.job_state.missing else None]
         known = [when for when in times if when is not None]
         return min(known) if known else None
 
@@ -247,11 +249,11 @@ class Job:
             self.checkpoint = event.value
         elif isinstance(event, HangReport) and not self.stopping:
             self.console.say(*format_hang_report(event, self.plan.processes))
-        elif isinstance(event, Wanted) and not self.stopping:
+        elif isinstance(event, KeyRequested) and not self.stopping:
             roles = [each.role for each in self.plan.helpers if each.name == event.key]
             wanted = [each for each in self.plan.helpers if each.role in roles and each.rank not in self.helping]
             self._start_more(*map(self._expect, wanted))
-        self.fleet = self.fleet.after(event, time.monotonic())
+        self.job_state = self.job_state.after(event, time.monotonic())
 
     def _believe_what_ended(self) -> None:
         """Starters whose agents have said all they had to say; this launcher may have slept, and not yet read it."""
@@ -259,38 +261,38 @@ class Job:
             starter = event.running.starter
             if not any((rank, starter.incarnation) in self.speaking for rank in starter.ranks):
                 self.ended.remove(event)
-                self.fleet = self.fleet.after(self._left_alone(event), time.monotonic())
+                self.job_state = self.job_state.after(self._left_alone(event), time.monotonic())
 
     def _carry_out(self, order: SupervisorAction) -> None:
         """Does what an elastic job's losses ask for; helpers are told first, for the other pipelines wait."""
         if isinstance(order, RestartHelper):
             self._help_again(order)
             return
-        if isinstance(order, Without):
+        if isinstance(order, DropServer):
             self.console.say(f"{self._why(order.verdict)}; the job goes on, for others have copies of all that it kept")
             return
         pipeline = self.plan.pipelines()[order.pipeline]
         number, ranks = pipeline[0].pipeline, [process.rank for process in pipeline]
-        if isinstance(order, Tell):
+        if isinstance(order, NotifyHelpers):
             told = {"type": "lost", "pipeline": number, "incarnation": order.incarnation, "message": order.message}
             for helper in self.plan.helpers:
                 self.hub.push(helper.rank, told)
         elif isinstance(order, AbandonPipeline):
             self.console.say(f"pipeline {number} is lost: {self._why(order.verdict)}; {_go_on(order.left)}")
             self.hub.give_up(ranks, order.incarnation)
-            self._dismiss(lambda starter: bool(self.fleet.unstarted(starter.ranks, starter.incarnation)), ranks)
-        elif isinstance(order, Gone):
-            self._dismiss(lambda starter: not self.fleet.open(starter.ranks, starter.incarnation), ranks)
+            self._dismiss(lambda starter: bool(self.job_state.unstarted(starter.ranks, starter.incarnation)), ranks)
+        elif isinstance(order, CleanUpPipeline):
+            self._dismiss(lambda starter: not self.job_state.open(starter.ranks, starter.incarnation), ranks)
         else:
             allowed = self.rules.max_restarts
             self.console.say(f"pipeline {number} starts again ({order.incarnation} of {allowed} restarts)")
-            self._start_more(*self.starters.again(pipeline, order.incarnation))
+            self._start_more(*self.launch_commands.again(pipeline, order.incarnation))
 
     def _help_again(self, order: RestartHelper) -> None:
         helper = next(helper for helper in self.plan.helpers if helper.rank == order.rank)
         times = f"{order.incarnation} of {helper.role.restarts or self.rules.max_restarts} restarts"
         self.console.say(f"{self._why(order.verdict)}; it starts again ({times})")
-        self._start_more(self.starters.helper(helper, order.incarnation))
+        self._start_more(self.launch_commands.helper(helper, order.incarnation))
 
     def _dismiss(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
         """Ends starters of these ranks: they may still be on their way to the host, or not notice that it is gone."""
@@ -298,15 +300,15 @@ class Job:
             if set(running.starter.ranks) & set(ranks) and condition(running.starter):
                 running.signal(signal.SIGTERM)
 
-    def _why(self, verdict: Verdict) -> str:
+    def _why(self, verdict: RootCause) -> str:
         """A failure in one line, for example "rank 4 (w0, stage 0, pipeline 2) exited with status 1 (KeyError: 7)"."""
         words = [line for line in self._words(verdict) if line.strip()]
         return f"{self._who(verdict)} {_how(verdict.exited)}" + (f" ({words[-1].strip()})" if words else "")
 
-    def _who(self, verdict: Verdict) -> str:
+    def _who(self, verdict: RootCause) -> str:
         return str(self.plan.who(verdict.rank))
 
-    def _words(self, verdict: Verdict) -> list[str]:
+    def _words(self, verdict: RootCause) -> list[str]:
         return verdict.message.splitlines() if verdict.message is not None else self.console.tail(verdict.rank)
 
     def _left_alone(self, ended: LaunchEnded) -> JobEvent:
@@ -317,13 +319,13 @@ class Job:
         starter, words = ended.running.starter, cause_last(ended.running.words)
         status = _shell_status(ended.status)
         taken = ended.status < 0 and not ended.running.told
-        ranks = starter.ranks if taken else self.fleet.open(starter.ranks, starter.incarnation)
-        unstarted = self.fleet.unstarted(ranks, starter.incarnation)
+        ranks = starter.ranks if taken else self.job_state.open(starter.ranks, starter.incarnation)
+        unstarted = self.job_state.unstarted(ranks, starter.incarnation)
         when = "before its processes had started" if unstarted else "before its processes"
         first = f"{starter.name} {_how(status)} {when}"
         if words and unstarted and not taken:
             words[-1] = self._with_remedy(words[-1], ranks)
-        if words and self.fleet.elastic is not None:  # a line will do, for the job goes on
+        if words and self.job_state.elastic is not None:  # a line will do, for the job goes on
             first, words = f"{first}: {words[-1]}", []
         text = "\n".join([f"{first}:", *words] if words else [first])
         return Lost(ranks, text, starter.incarnation, status if taken else None)
@@ -338,17 +340,17 @@ class Job:
         self.otherwise = USER_STATUS
         return f"{said.rstrip('.')}; {remedy}"
 
-    def _late(self) -> Verdict:
-        missing = [str(self.plan.who(rank)) for rank in self.fleet.missing]
+    def _late(self) -> RootCause:
+        missing = [str(self.plan.who(rank)) for rank in self.job_state.missing]
         named = ", ".join(missing[:4]) + (f" and {len(missing) - 4} more" if len(missing) > 4 else "")
         first = (
             f"not started within {self.rules.start_s:g} s: {named}; check those hosts, or give more time with --timeout"
         )
-        late = [running for running in self.running if set(running.starter.ranks) & set(self.fleet.missing)]
+        late = [running for running in self.running if set(running.starter.ranks) & set(self.job_state.missing)]
         words = [f"{running.starter.name}: {word}" for running in late for word in cause_last(running.words)]
-        return Verdict(self.fleet.missing[0], None, "\n".join([*words, first]))
+        return RootCause(self.job_state.missing[0], None, "\n".join([*words, first]))
 
-    def _alive(self) -> list[Running]:
+    def _alive(self) -> list[LaunchedProcess]:
         return [running for running in self.running if running.process.poll() is None]
 
     def _stop(self) -> None:
@@ -356,9 +358,9 @@ class Job:
         self.stopping = True
         self.hub.order("stop")
         for running in self._alive():
-            if self.fleet.unstarted(running.starter.ranks, running.starter.incarnation):
+            if self.job_state.unstarted(running.starter.ranks, running.starter.incarnation):
                 running.signal(signal.SIGTERM)  # it may still be on its way to the host
-        if self._until(lambda: self.fleet.closed and not self.hub.has_agents(), STOP_S):
+        if self._until(lambda: self.job_state.closed and not self.hub.has_agents(), STOP_S):
             self._until(self._ended, LEAVE_S)
 
     def leave_nothing(self) -> None:
@@ -373,9 +375,9 @@ class Job:
             running.kill()
         self.hub.close()
 
-    def _is_lost(self, running: Running) -> bool:
+    def _is_lost(self, running: LaunchedProcess) -> bool:
         """Whether nobody waits for a starter: it may be on a host that is gone."""
-        return self.fleet.has_lost(running.starter.ranks, running.starter.incarnation)
+        return self.job_state.has_lost(running.starter.ranks, running.starter.incarnation)
 
     def _ended(self) -> bool:
         """Whether nothing is left, here or on another host: agents leave when all of theirs has ended."""
@@ -389,7 +391,7 @@ class Job:
                 break
         return done()
 
-    def _conclude(self, end: Verdict | TooFewPipelines | Signalled | None) -> int:
+    def _conclude(self, end: RootCause | TooFewPipelines | Signalled | None) -> int:
         """The last words, and the exit status."""
         if end is None:
             self.console.finish(*self._summary(), give_up=self._interrupted)
@@ -416,10 +418,10 @@ class Job:
                     return True
         return False
 
-    def _what_remains(self, end: Verdict | TooFewPipelines) -> list[str]:
+    def _what_remains(self, end: RootCause | TooFewPipelines) -> list[str]:
         """The sentence with which a job ends that has lost too many pipelines, or weights that were on a server."""
         checkpoint = f"last checkpoint: {self.checkpoint or 'none was written'}"
-        if isinstance(end, Verdict):
+        if isinstance(end, RootCause):
             who = self.plan.who(end.rank)
             lost = isinstance(who, Helper) and who.role.keeps_weights
             return [f"heturun: nobody else had the weights that it kept; {checkpoint}"] if lost else []
@@ -430,14 +432,16 @@ class Job:
 
     def _summary(self) -> list[str]:
         """What an elastic job that ended well has lost on the way."""
-        helpers = [each for each in self.fleet.helpers if each.helper.role.keeps_weights]
-        servers = [str(each.helper) for each in helpers if each.spared]
-        servers += [f"{each.helper}, and started it again" for each in helpers if each.incarnation and not each.spared]
-        lost = "; ".join([*(self._summary_of(loss) for loss in self.fleet.losses), *servers])
+        helpers = [each for each in self.job_state.helpers if each.helper.role.keeps_weights]
+        servers = [str(each.helper) for each in helpers if each.dropped]
+        servers += [f"{each.helper}, and started it again" for each in helpers if each.incarnation and not each.dropped]
+        lost = "; ".join([*(self._summary_of(loss) for loss in self.job_state.losses), *servers])
         return [f"heturun: the job ended well, though it lost {lost}"] if lost else []
 
-    def _summary_of(self, loss: Loss) -> str:
-        again = ", and started it again" if self.fleet.pipelines[loss.pipeline].incarnation > loss.incarnation else ""
+    def _summary_of(self, loss: PipelineLoss) -> str:
+        again = (
+            ", and started it again" if self.job_state.pipelines[loss.pipeline].incarnation > loss.incarnation else ""
+        )
         number = self.plan.pipelines()[loss.pipeline][0].pipeline
         return f"pipeline {number} ({self._why(loss.verdict)}){again}"
 

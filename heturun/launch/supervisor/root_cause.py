@@ -92,7 +92,7 @@ class Lost(NamedTuple):
     explained: bool = True
 
 
-class Silent(NamedTuple):
+class HostUnresponsive(NamedTuple):
     """The host of these ranks' agent has not answered for a while or, if not `silent`, does so again."""
 
     ranks: tuple[int, ...]
@@ -115,7 +115,7 @@ class Published(NamedTuple):
     value: str
 
 
-class Wanted(NamedTuple):
+class KeyRequested(NamedTuple):
     """A process waits for a value that nobody has published yet."""
 
     rank: int
@@ -147,16 +147,16 @@ JobEvent = (
     | Failed
     | AgentJoined
     | Lost
-    | Silent
+    | HostUnresponsive
     | Elastic
     | Published
-    | Wanted
+    | KeyRequested
     | HangReport
     | Signalled
 )
 
 
-class Verdict(NamedTuple):
+class RootCause(NamedTuple):
     """The first real failure: its exit status, None when none is known; and its own words, if any."""
 
     rank: int
@@ -164,7 +164,7 @@ class Verdict(NamedTuple):
     message: str | None
 
 
-class Complaint(NamedTuple):
+class FailureRecord(NamedTuple):
     """A sign of failure: when, whose, in what words, and whether it only follows from another failure.
 
     `status`: what the rank said that it would end with, or what ended its starter. `said`: by the rank itself.
@@ -180,42 +180,44 @@ class Complaint(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Outcome:
+class RankStates:
     """What is known of some ranks so far: exit statuses, complaints in the order of arrival, and who is through."""
 
     ranks: Collection[int]
     started: frozenset[int] = frozenset()
     exits: Mapping[int, int] = field(default_factory=dict)
-    complaints: tuple[Complaint, ...] = ()
+    failures: tuple[FailureRecord, ...] = ()
     closed: frozenset[int] = frozenset()
     killed: frozenset[int] = frozenset()  # those among the exits that were told to end
 
-    def after(self, event: JobEvent, now: float) -> Outcome:
+    def after(self, event: JobEvent, now: float) -> RankStates:
         """The outcome with one more event, which arrived at time `now`; events of other ranks change nothing."""
         if isinstance(event, Lost):
             return self._lost(event, now)
-        if isinstance(event, Silent | Signalled | AgentJoined) or event.rank not in self.ranks:
+        if isinstance(event, HostUnresponsive | Signalled | AgentJoined) or event.rank not in self.ranks:
             return self
         if isinstance(event, Started):
             return replace(self, started=self.started | {event.rank})
         if isinstance(event, Closed):
             return replace(self, closed=self.closed | {event.rank})
         if isinstance(event, Failed):
-            complaint = Complaint(now, event.rank, event.message, event.secondary, event.status, said=True)
+            complaint = FailureRecord(now, event.rank, event.message, event.secondary, event.status, said=True)
             return self._complained(complaint)
         if isinstance(event, Exited):
             return self._exited(event, now)
         return self
 
-    def _exited(self, event: Exited, now: float) -> Outcome:
+    def _exited(self, event: Exited, now: float) -> RankStates:
         rank = event.rank
         known = replace(self, exits={**self.exits, rank: event.status}, started=self.started | {rank})
         if event.killed:
             known = replace(known, killed=self.killed | {rank})
-        complaint = Complaint(now, rank, None, event.killed, explained=not event.killed)  # who told it may yet come out
+        complaint = FailureRecord(
+            now, rank, None, event.killed, explained=not event.killed
+        )  # who told it may yet come out
         return known if event.status == 0 else known._complained(complaint)
 
-    def _lost(self, event: Lost, now: float) -> Outcome:
+    def _lost(self, event: Lost, now: float) -> RankStates:
         ranks = [rank for rank in event.ranks if rank in self.ranks]
         known = replace(self, closed=self.closed | frozenset(ranks))
         if event.status is not None:  # whatever became of them by then, unless they ended by themselves
@@ -224,11 +226,11 @@ class Outcome:
             victims = [rank for rank in ranks if rank not in self.exits and rank not in self.closed]
         if not victims:
             return known
-        complaint = Complaint(now, victims[0], event.message, event.status is None, event.status)
+        complaint = FailureRecord(now, victims[0], event.message, event.status is None, event.status)
         return known._complained(complaint._replace(explained=event.explained))
 
-    def _complained(self, complaint: Complaint) -> Outcome:
-        return replace(self, complaints=(*self.complaints, complaint))
+    def _complained(self, complaint: FailureRecord) -> RankStates:
+        return replace(self, failures=(*self.failures, complaint))
 
     @property
     def missing(self) -> tuple[int, ...]:
@@ -241,16 +243,16 @@ class Outcome:
         return len(self.closed) == len(self.ranks)
 
     @property
-    def mistake(self) -> Verdict | None:
+    def mistake(self) -> RootCause | None:
         """The first rank that ended with status 2, or said that it would, which means a mistake of the user's."""
-        for complaint in self.complaints:
+        for complaint in self.failures:
             rank = complaint.rank
             status = self.exits[rank] if complaint.message is None else complaint.status
             if not complaint.secondary and status == USER_ERROR_STATUS:
-                return Verdict(rank, USER_ERROR_STATUS, self._words(rank, None))
+                return RootCause(rank, USER_ERROR_STATUS, self._words(rank, None))
         return None
 
-    def verdict(self, now: float) -> Verdict | None:
+    def verdict(self, now: float) -> RootCause | None:
         """The failure to report; None while there is none or while its status or a more primary one may yet come."""
         chosen = self._chosen(now)
         if chosen is None:
@@ -258,31 +260,31 @@ class Outcome:
         rank = chosen.rank
         if self._may_exit(rank) and chosen.message is not None and now < chosen.time + EXIT_S:
             return None
-        return Verdict(rank, self._status(rank), self._words(rank, chosen.message))
+        return RootCause(rank, self._status(rank), self._words(rank, chosen.message))
 
     def next_deadline(self, now: float) -> float | None:
         """When time alone turns the complaints into a verdict."""
-        if not self.complaints:
+        if not self.failures:
             return None
         chosen = self._chosen(now)
-        return self.complaints[0].time + SETTLE_S if chosen is None else chosen.time + EXIT_S
+        return self.failures[0].time + SETTLE_S if chosen is None else chosen.time + EXIT_S
 
     @property
-    def primary(self) -> Complaint | None:
+    def primary(self) -> FailureRecord | None:
         """The first primary complaint of a rank that did not itself say it was secondary."""
-        excused = {c.rank for c in self.complaints if c.secondary and c.message is not None}
-        for complaint in self.complaints:
+        excused = {c.rank for c in self.failures if c.secondary and c.message is not None}
+        for complaint in self.failures:
             if not complaint.secondary and (complaint.message is not None or complaint.rank not in excused):
                 return complaint
         return None
 
-    def _chosen(self, now: float) -> Complaint | None:
+    def _chosen(self, now: float) -> FailureRecord | None:
         """The first primary complaint; without one, in time, the first."""
         if self.primary is not None:
             return self.primary
-        known = self.over and all(complaint.explained for complaint in self.complaints)
-        if self.complaints and (known or now >= self.complaints[0].time + SETTLE_S):
-            return self.complaints[0]
+        known = self.over and all(complaint.explained for complaint in self.failures)
+        if self.failures and (known or now >= self.failures[0].time + SETTLE_S):
+            return self.failures[0]
         return None
 
     @property
@@ -290,19 +292,19 @@ class Outcome:
         """Whether these ranks did nothing wrong: a signal ended the first of them, or its host went away."""
         if self.primary is not None:
             return self._taken(self.primary.rank)
-        return any(self._taken(complaint.rank) for complaint in self.complaints)
+        return any(self._taken(complaint.rank) for complaint in self.failures)
 
     def _taken(self, rank: int) -> bool:
         """Whether a rank that had started was ended by a signal or lost, and had not said that it would fail."""
-        own = any(c.said and not c.secondary for c in self.complaints if c.rank == rank)
+        own = any(c.said and not c.secondary for c in self.failures if c.rank == rank)
         by_signal = self.exits.get(rank, 0) > SIGNALLED and rank not in self.killed
-        ended = any(c.status is not None and not c.said for c in self.complaints if c.rank == rank)  # its starter
+        ended = any(c.status is not None and not c.said for c in self.failures if c.rank == rank)  # its starter
         lost = rank in self.closed and rank not in self.exits
         return rank in self.started and not own and (by_signal or ended or lost)
 
     def _status(self, rank: int) -> int | None:
         """What a rank said that it would end with, else how it ended by itself, else what ended it."""
-        own = [c for c in self.complaints if c.rank == rank and c.status is not None]
+        own = [c for c in self.failures if c.rank == rank and c.status is not None]
         if rank in self.exits and rank not in self.killed and not any(c.said and not c.secondary for c in own):
             return self.exits[rank]
         said = sorted(own, key=lambda c: c.secondary)
@@ -314,5 +316,5 @@ class Outcome:
 
     def _words(self, rank: int, message: str | None) -> str | None:
         """The rank's own explanation, a primary one before a secondary one."""
-        said = sorted((c.secondary, c.message) for c in self.complaints if c.rank == rank and c.message is not None)
+        said = sorted((c.secondary, c.message) for c in self.failures if c.rank == rank and c.message is not None)
         return said[0][1] if said else message

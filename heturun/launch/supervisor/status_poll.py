@@ -12,14 +12,14 @@ from pipeline.cluster import channel as wire
 ANSWER_S = 0.5  # for the workers to answer; of one that does not in time, what it told last is shown
 
 
-class Account(NamedTuple):
+class StatusReply(NamedTuple):
     """What a process said of its workers, and when."""
 
     time: float
     rows: list[dict[str, Any]]
 
 
-class Looks:
+class StatusPoller:
     """The way to the processes of a job; for several threads.
 
     A process that has not answered yet is not asked again: it may be frozen, and would hear it all when it wakes up.
@@ -29,7 +29,7 @@ class Looks:
         self._changed = threading.Condition()
         self._channels: dict[int, wire.Channel] = {}
         self._asked: set[int] = set()
-        self._told: dict[int, Account] = {}
+        self._told: dict[int, StatusReply] = {}
 
     def connected(self, rank: int, channel: wire.Channel) -> None:
         with self._changed:
@@ -53,11 +53,11 @@ class Looks:
 
     def told(self, rank: int, rows: list[dict[str, Any]]) -> None:
         with self._changed:
-            self._told[rank] = Account(time.monotonic(), rows)
+            self._told[rank] = StatusReply(time.monotonic(), rows)
             self._asked.discard(rank)
             self._changed.notify_all()
 
-    def look(self, *, within_s: float = ANSWER_S) -> dict[int, Account]:
+    def look(self, *, within_s: float = ANSWER_S) -> dict[int, StatusReply]:
         """What every process says of its workers now, by rank."""
         with self._changed:
             channels = {rank: channel for rank, channel in self._channels.items() if rank not in self._asked}

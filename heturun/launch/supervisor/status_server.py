@@ -44,7 +44,7 @@ class StatusServer:
         self._key, self._picture = secrets.token_bytes(32), picture
         listener = wire.listen(local_only=True)
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
-        self._porch = PendingConnections(listener)
+        self._pending = PendingConnections(listener)
         threading.Thread(target=self._accept, name="window", daemon=True).start()
         text = json.dumps({**about, "address": address, "key": self._key.hex()})
         file = os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -53,17 +53,17 @@ class StatusServer:
 
     def close(self) -> None:
         """Nobody looks any more."""
-        self._porch.close()
+        self._pending.close()
 
     def _accept(self) -> None:
-        for sock in self._porch.arrivals():
+        for sock in self._pending.arrivals():
             try:
                 threading.Thread(target=self._serve, args=(sock,), daemon=True).start()
             except RuntimeError:  # no more threads for now
-                self._porch.reject(sock)
+                self._pending.reject(sock)
 
     def _serve(self, sock: socket.socket) -> None:
-        nonces = self._porch.admit(sock, self._key)
+        nonces = self._pending.admit(sock, self._key)
         if nonces is None:
             return
         channel = wire.accepted(sock, self._key, nonces)
@@ -79,9 +79,9 @@ def start_status_server(job: Job, folder: Path) -> None:
 
     def picture() -> dict[str, Any]:
         told, now, bar = job.hub.looks.look(), time.monotonic(), job.console.bar
-        sight = seen(
+        snapshot = seen(
             job.plan.processes,
-            job.fleet,
+            job.job_state,
             told,
             now=now,
             command=command,
@@ -89,7 +89,7 @@ def start_status_server(job: Job, folder: Path) -> None:
             progress="" if bar is None else f"{bar.text}, {bar.done} of {bar.total} batches",
             notes=list(job.console.notes),
         )
-        return sight.to_values()
+        return snapshot.to_values()
 
     with suppress(OSError):
         StatusServer(folder, {"pid": os.getpid(), "command": command}, picture)

@@ -11,7 +11,7 @@ import psutil
 import pytest
 from torch.distributed import PrefixStore, TCPStore
 
-from pipeline.cluster.authenticated_store import job_key, seal, sealed, unseal
+from pipeline.cluster.authenticated_store import job_key, seal, sealed, verify
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.rendezvous import Networks, listening_address, read_value
 from pipeline.errors import UntrustedMessage, UserError
@@ -23,13 +23,13 @@ KEY = b"k" * 32
 
 def test_a_seal_holds_for_one_value_under_one_name_with_one_key() -> None:
     written = seal(KEY, "joined/1", b"\x00value")
-    assert unseal(KEY, "joined/1", written) == b"\x00value"
+    assert verify(KEY, "joined/1", written) == b"\x00value"
     for key, name, value in [
         (b"K" * 32, "joined/1", written), (KEY, "joined/2", written), (KEY, "joined/1", written + b"!"),
         (KEY, "joined/1", b"\x00value"), (KEY, "joined/1", b""), (KEY, "joined/1\x00", written[:-6] + b"value"),
     ]:  # fmt: skip
         with pytest.raises(UntrustedMessage, match="not sealed with this job's key"):
-            unseal(key, name, value)
+            verify(key, name, value)
 
 
 @pytest.mark.parametrize("text", ["x", "0" * 31, "00" * 15])

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from pipeline.cluster.exit_handler import is_secondary, report_failures
 from pipeline.cluster.rank_info import first_host, identify, tasks_on_node
 from pipeline.cluster.rendezvous import Networks, choose_address, common_address, networks, set_interface
-from pipeline.cluster.world import Introduction, is_oversubscribed, join_world, nccl_fails
+from pipeline.cluster.world import PeerInfo, is_oversubscribed, join_world, nccl_fails
 from pipeline.errors import PeerLost, UserError
 from pipeline.placement import load_placement
 from pipeline.report.progress import LiveProgress, make_progress
@@ -367,7 +367,7 @@ def test_a_rank_zero_that_never_publishes_is_named_and_not_our_fault(tmp_path: P
 
 def test_nccl_serves_only_if_every_rank_has_a_gpu_of_its_own() -> None:
     own, shared, none = (
-        Introduction("w0", cuda, shares, (0,)) for cuda, shares in ((True, False), (True, True), (False, False))
+        PeerInfo("w0", cuda, shares, (0,)) for cuda, shares in ((True, False), (True, True), (False, False))
     )
     assert not nccl_fails([own, own]) and not nccl_fails([none, none])
     assert nccl_fails([own, shared, shared])
@@ -375,14 +375,14 @@ def test_nccl_serves_only_if_every_rank_has_a_gpu_of_its_own() -> None:
 
 
 def test_cores_are_those_that_the_ranks_of_a_host_may_use_together() -> None:
-    bound = [Introduction("w0", False, False, (core,)) for core in (0, 1)]  # as mpirun binds them
-    pinned = [Introduction("w1", False, False, (4, 5))] * 3  # as in a container of two cores
+    bound = [PeerInfo("w0", False, False, (core,)) for core in (0, 1)]  # as mpirun binds them
+    pinned = [PeerInfo("w1", False, False, (4, 5))] * 3  # as in a container of two cores
     assert not is_oversubscribed([*bound, *pinned], "w0", quota=64)
     assert is_oversubscribed([*bound, *pinned], "w1", quota=64)
     assert is_oversubscribed(bound, "w0", quota=1.5)
     # of a pipeline's ranks among others of the host: they share its cores, or have been given cores of their own
-    assert is_oversubscribed([Introduction("w0", False, False, (0, 1, 2))] * 2, "w0", quota=64, ranks=4)
-    assert not is_oversubscribed([Introduction("w0", False, False, (0, 1, 2, 3))] * 2, "w0", quota=64, ranks=4)
+    assert is_oversubscribed([PeerInfo("w0", False, False, (0, 1, 2))] * 2, "w0", quota=64, ranks=4)
+    assert not is_oversubscribed([PeerInfo("w0", False, False, (0, 1, 2, 3))] * 2, "w0", quota=64, ranks=4)
     assert not is_oversubscribed(bound[:2], "w0", quota=64, ranks=4)
     assert is_oversubscribed(bound[:2], "w0", quota=3, ranks=4)
 

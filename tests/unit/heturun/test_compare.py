@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics, loss_at
-from heturun.compare.results import Comparison, Result, Trial, go_on, next_trial, plan_trials
+from heturun.compare.results import Comparison, Result, Trial, next_trial, plan_trials, resume_comparison
 from heturun.compare.storage import lock_directory
 from heturun.compare.table import aggregate_results, conclusions, markdown
 from heturun.compare.variants import Variant, check_variants, parse_variant
@@ -84,15 +84,15 @@ def test_an_option_is_given_by_one_side_only(runs: list[str], heteros: list[str]
 
 
 def test_options_that_differ_may_stand_on_both_sides() -> None:
-    contenders = [parse_variant("hetpipe:staleness=1"), parse_variant("plain: --amp bf16")]
-    check_variants(contenders, [SLOW], ["train.py", "--pipeline", "pipedream", "--batch-size", "8"])
+    variants = [parse_variant("hetpipe:staleness=1"), parse_variant("plain: --amp bf16")]
+    check_variants(variants, [SLOW], ["train.py", "--pipeline", "pipedream", "--batch-size", "8"])
 
 
 # --- in which order
 
 
 def picture(trials: Sequence[Trial]) -> str:
-    return " ".join(f"{trial.contender.label}{trial.hetero}{trial.round}" for trial in trials)
+    return " ".join(f"{trial.variant.label}{trial.hetero}{trial.round}" for trial in trials)
 
 
 def test_all_take_turns_in_every_round() -> None:
@@ -109,8 +109,8 @@ def carried_out(trials: Sequence[Trial], comparison: Comparison, failing: str = 
     failed: list[Trial] = []
     tried: list[Trial] = []
     while (trial := next_trial(trials, comparison, failed)) is not None:
-        fails = trial.contender.label == failing
-        comparison = comparison.having(result(trial, why="no" if fails else ""))
+        fails = trial.variant.label == failing
+        comparison = comparison.with_result(result(trial, why="no" if fails else ""))
         failed += [trial] if fails else []
         tried.append(trial)
     return picture(tried), comparison
@@ -140,25 +140,25 @@ def test_what_fails_is_tried_once_and_again_at_the_next_start() -> None:
     trials = plan_trials([A, B], ["-", "+"], 2)
     tried, done = carried_out(trials, Comparison(), failing="a")
     assert tried == "a-1 b-1 a+1 b+1 b-2 b+2"
-    assert [each.why for each in done.results if each.trial.contender == A] == ["no", "no"]
+    assert [each.why for each in done.results if each.trial.variant == A] == ["no", "no"]
     assert carried_out(trials, done)[0] == "a-1 a+1 a-2 a+2"
     assert aggregate_results(carried_out(trials, done)[1].results)[0].label == "a", "it keeps its place"
 
 
 def test_a_comparison_survives_its_file() -> None:
-    done = Comparison(command=("x", "--y"), launcher=("-w", "4"), warmup=3, steps=9).having(
+    done = Comparison(command=("x", "--y"), launcher=("-w", "4"), warmup=3, steps=9).with_result(
         result(Trial(B, SLOW, 2), curve=((0.5, 2.0), (1.0, 1.5)))
     )
     assert Comparison.from_values(json.loads(json.dumps(done.to_values()))) == done
 
 
 def test_another_comparison_does_not_go_on_with_this_one() -> None:
-    begun = Comparison(command=("x",), warmup=3, steps=9).having(result(Trial(B, "", 1)))
-    assert go_on(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") is begun
+    begun = Comparison(command=("x",), warmup=3, steps=9).with_result(result(Trial(B, "", 1)))
+    assert resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") is begun
     with pytest.raises(UserError, match="--out d has a comparison with another --steps"):
-        go_on(begun, Comparison(command=("x",), warmup=3, steps=10), [A, B], where="d")
+        resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=10), [A, B], where="d")
     with pytest.raises(UserError, match="--run b: in d it stands for other options"):
-        go_on(begun, Comparison(command=("x",), warmup=3, steps=9), [Variant("b", ())], where="d")
+        resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [Variant("b", ())], where="d")
 
 
 def test_a_trial_is_a_heturun_that_leaves_everything_in_one_folder() -> None:
@@ -180,7 +180,9 @@ def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path:
         say_if_idle(late, places, lasted_s, "--hetero bad_worker:scale=60", said.append)
     (idle,) = IDLE.findall(f"[w0/0/0] {said[0]}\n[w0/0/0] Summary\n")
     assert said == [idle]
-    kept = Comparison().having(result(Trial(A, SLOW, 1))).having(replace(result(Trial(B, SLOW, 1)), idle=idle))
+    kept = (
+        Comparison().with_result(result(Trial(A, SLOW, 1))).with_result(replace(result(Trial(B, SLOW, 1)), idle=idle))
+    )
     assert Comparison.from_values(json.loads(json.dumps(kept.to_values()))) == kept
     assert conclusions(aggregate_results(kept.results))[-1] == f"b: {idle}."
 
@@ -274,10 +276,10 @@ def test_the_loss_at_a_time_is_the_mean_of_the_last_tenth_until_then() -> None:
     assert loss_at(curve, 15) == 99.0 and loss_at(curve, 5) is None
 
 
-def line(contender: Variant, number: int, speed: float, seconds: float, loss: float) -> Result:
+def line(variant: Variant, number: int, speed: float, seconds: float, loss: float) -> Result:
     """A run whose loss falls from 10 in a straight line."""
     curve = tuple((seconds * step / 100, 10 + (loss - 10) * step / 100) for step in range(1, 101))
-    return result(Trial(contender, SLOW, number), speed, curve=curve)
+    return result(Trial(variant, SLOW, number), speed, curve=curve)
 
 
 def test_a_ratio_is_taken_within_a_round_and_then_the_median() -> None:

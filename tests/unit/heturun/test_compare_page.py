@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from heturun.compare.charts import COLOURS, DARK, LIGHT, pictures_of
+from heturun.compare.charts import COLOURS, DARK, LIGHT, draw_charts
 from heturun.compare.results import Comparison, Trial
 from heturun.compare.storage import keep, read_comparison, show
 from heturun.compare.table import aggregate_results
@@ -48,11 +48,11 @@ def test_the_page_says_what_the_table_says_and_needs_nothing_else(tmp_path: Path
 
 def test_pictures_have_every_run_in_its_colour_on_both_papers(tmp_path: Path) -> None:
     scores = aggregate_results(comparison().results)
-    for paper in (LIGHT, DARK):
-        for name, png in pictures_of(scores, paper).items():
+    for theme in (LIGHT, DARK):
+        for name, png in draw_charts(scores, theme).items():
             (tmp_path / name).write_bytes(png)
             shown = colours(tmp_path / name)
-            for colour in (paper.ground, *COLOURS[:2]):
+            for colour in (theme.ground, *COLOURS[:2]):
                 assert tuple(bytes.fromhex(colour[1:])) in shown, (name, colour)
     assert sorted(file.name for file in tmp_path.iterdir()) == ["losses", "speed"], "nobody knows what it cost"
 
@@ -62,7 +62,7 @@ def test_losses_are_drawn_against_megabytes_where_those_were_counted() -> None:
     counted = dataclasses.replace(first, figures=dataclasses.replace(first.figures, sent_bytes=4e6))
     (score,) = aggregate_results([counted])
     assert score.costs[0][-1][0] == 4.0
-    assert pictures_of([score], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
+    assert draw_charts([score], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
 
 
 def test_several_comparisons_share_a_page(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from heturun.agent.send_queue import MOST_BYTES, UNDER_WAY_BYTES, SendQueue
 from heturun.launch.console import PLAIN_EVERY_S, PlainLines
-from heturun.launch.nonblocking_writer import Backlog, Printer
+from heturun.launch.nonblocking_writer import Backlog, NonBlockingWriter
 from heturun.launch.supervisor.root_cause import ProgressUpdate
 from pipeline.cluster.channel import ControlMessage
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, job, program
@@ -48,7 +48,7 @@ class Reader:
 
 def test_a_printer_holds_nobody_up_and_prints_on_when_it_is_read_again() -> None:
     reader, errors = Reader(), list[OSError]()
-    printer = Printer(reader.write, failed=errors.append)
+    printer = NonBlockingWriter(reader.write, failed=errors.append)
     line = "x" * 1000
     printer.put("first")
     assert reader.begun.wait(SOON_S)
@@ -71,7 +71,7 @@ def test_a_printer_that_fails_says_so_once_and_takes_no_more() -> None:
     def full(lines: object) -> None:
         raise OSError(28, "No space left on device")
 
-    printer = Printer(full, failed=errors.append)
+    printer = NonBlockingWriter(full, failed=errors.append)
     printer.put("lost")
     printer.finish(idle_s=SOON_S, give_up=lambda: False)
     printer.put("lost too")
@@ -94,20 +94,20 @@ def output(rank: int, text: str) -> ControlMessage:
 
 def test_an_agent_waits_for_no_launcher_that_stands_still_and_drops_no_news() -> None:
     sent: list[ControlMessage] = []
-    outbox, gone = SendQueue(sent.append), threading.Event()
-    outbox.start()
-    outbox.put({"type": "started", "rank": 0})
-    outbox.put(output(0, "x" * UNDER_WAY_BYTES))
+    send_queue, gone = SendQueue(sent.append), threading.Event()
+    send_queue.start()
+    send_queue.put({"type": "started", "rank": 0})
+    send_queue.put(output(0, "x" * UNDER_WAY_BYTES))
     time_before = time.monotonic()
     for i in range(50):
-        outbox.put(output(0, f"{i}" + "x" * (MOST_BYTES // 10)))  # one is under way, and not confirmed
+        send_queue.put(output(0, f"{i}" + "x" * (MOST_BYTES // 10)))  # one is under way, and not confirmed
     assert time.monotonic() - time_before < SOON_S
-    outbox.put({"type": "exit", "rank": 0})
-    outbox.put({"type": "closed", "rank": 0})
-    ended = threading.Thread(target=outbox.finish, args=(gone,))
+    send_queue.put({"type": "exit", "rank": 0})
+    send_queue.put({"type": "closed", "rank": 0})
+    ended = threading.Thread(target=send_queue.finish, args=(gone,))
     ended.start()
     while ended.is_alive():
-        outbox.took()
+        send_queue.took()
         ended.join(0.01)
     kinds = [message["type"] for message in sent]
     assert (kinds[0], kinds[-2:]) == ("started", ["exit", "closed"])

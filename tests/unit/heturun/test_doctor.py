@@ -17,7 +17,7 @@ from heturun.doctor.checks import Finding, findings
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.link_benchmark import LinkSpeed, Responder, measure, rounds
 from heturun.doctor.runner import HostReport, LinkResult
-from heturun.launch.cluster_config import Card, Node
+from heturun.launch.cluster_config import GpuSpec, Node
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 
@@ -71,7 +71,7 @@ def test_hosts_that_are_well_get_one_line_per_question_and_no_remedy() -> None:
         ({"ports": 3}, "free ports .* w1: 3; 128 or more are needed"),
         ({"cuda": None}, "GPUs .* w1: .*; torch there was built without CUDA"),
         (
-            {"gpus": ["H200, 140 GB"], "node": {"cards": (Card(), Card())}},
+            {"gpus": ["H200, 140 GB"], "node": {"cards": (GpuSpec(), GpuSpec())}},
             "GPUs .* w1: .*; the cluster file has `gpus: 2`",
         ),
         ({"skew_s": -2.5}, "clocks .* w1 is 2.5 s behind; let chrony"),

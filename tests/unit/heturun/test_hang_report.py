@@ -9,7 +9,7 @@ from typing import Any
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.hang_report import HangReporter, format_hang_report
 from heturun.launch.supervisor.root_cause import HangReport
-from heturun.launch.supervisor.status_poll import Looks
+from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.actions import parse
 from pipeline.core.worker_status import LAST, WorkerStatus
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -58,7 +58,7 @@ def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> N
 
 def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all_is_said() -> None:
     told: list[HangReport] = []
-    looks, asked = Looks(), list[int]()
+    looks, asked = StatusPoller(), list[int]()
     inquiry = HangReporter(looks, told.append)
 
     class Line:

@@ -30,9 +30,9 @@ from heturun.launch.supervisor.root_cause import (
     Failed,
     JobEvent,
     Lost,
-    Outcome,
+    RankStates,
+    RootCause,
     Started,
-    Verdict,
 )
 from pipeline.cluster.cpu_limits import granted, share, threads_per_worker
 from pipeline.errors import UserError
@@ -300,9 +300,9 @@ def test_the_smallest_grant_of_all_groups_above_counts_in_both_versions(tmp_path
     assert granted(tmp_path / "one", own) == 0.5
 
 
-def after(*events: tuple[float, JobEvent], size: int = 2) -> Outcome:
+def after(*events: tuple[float, JobEvent], size: int = 2) -> RankStates:
     """What is known after events at their times."""
-    outcome = Outcome(range(size))
+    outcome = RankStates(range(size))
     for now, event in events:
         outcome = outcome.after(event, now)
     return outcome
@@ -345,7 +345,7 @@ def test_a_rank_that_said_why_it_fails_is_given_time_to_exit() -> None:
 
 def test_an_agent_that_goes_away_after_its_ranks_is_no_failure() -> None:
     through = [(0.0, Started(0)), (0.1, Exited(0, 0, killed=False)), (0.2, Closed(0))]
-    assert after(*through, (0.3, Lost((0,), "gone")), size=1).complaints == ()
+    assert after(*through, (0.3, Lost((0,), "gone")), size=1).failures == ()
     lost = after((0.0, Started(0)), (0.3, Lost((0,), "gone")), size=1).verdict(0.3)
     assert lost is not None
     assert (lost.rank, lost.exited, lost.message) == (0, None, "gone")
@@ -395,7 +395,7 @@ def test_a_rank_that_said_its_status_need_not_have_ended_for_it_to_count() -> No
     mistake = (0.0, Failed(0, "--lr x: expected a number", secondary=False, status=2))
     waited = after(mistake)
     assert waited.verdict(EXIT_S - 0.1) is None
-    assert waited.verdict(EXIT_S) == Verdict(0, 2, "--lr x: expected a number")
+    assert waited.verdict(EXIT_S) == RootCause(0, 2, "--lr x: expected a number")
     assert waited.mistake == waited.verdict(EXIT_S)
     killed = after(mistake, (0.5, Exited(0, 143, killed=True)))
     crashed = after(mistake, (0.5, Exited(0, 139, killed=False)))  # a library that ends badly
@@ -408,7 +408,7 @@ def test_a_starter_that_a_signal_ended_is_the_cause_of_what_it_had_started() -> 
     reason = "mpirun was ended by signal 9 (SIGKILL) before its processes"
     assert after(*ends, *closed).verdict(0.2) is None  # somebody told them to end, and may yet be known
     outcome = after(*ends, *closed, (0.3, Lost((0, 1), reason, status=137)))
-    assert outcome.verdict(0.3) == Verdict(0, 137, reason)
+    assert outcome.verdict(0.3) == RootCause(0, 137, reason)
     well = after(*[(0.1, Exited(rank, 0, killed=False)) for rank in (0, 1)], (0.3, Lost((0, 1), reason, status=137)))
     assert well.verdict(9.0) is None
 
@@ -417,6 +417,6 @@ def test_an_agent_that_went_away_without_a_word_waits_for_what_is_known_of_it() 
     gone = (0.1, Lost((0,), "the agent went away", explained=False))
     started = (0.0, Started(0))
     assert after(started, gone, size=1).verdict(0.1) is None
-    assert after(started, gone, size=1).verdict(0.1 + SETTLE_S) == Verdict(0, None, "the agent went away")
+    assert after(started, gone, size=1).verdict(0.1 + SETTLE_S) == RootCause(0, None, "the agent went away")
     reason = "agent on localhost was ended by signal 9 (SIGKILL) before its processes"
-    assert after(started, gone, (0.2, Lost((0,), reason, status=137)), size=1).verdict(0.2) == Verdict(0, 137, reason)
+    assert after(started, gone, (0.2, Lost((0,), reason, status=137)), size=1).verdict(0.2) == RootCause(0, 137, reason)

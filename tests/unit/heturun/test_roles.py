@@ -13,11 +13,11 @@ from heturun.launch.cluster_config import this_machine
 from heturun.launch.process_plan import plan_job
 from heturun.launch.roles import ROLES, Helper, Role
 from heturun.launch.supervisor.elastic_policy import (
+    DropServer,
     FaultPolicy,
     RestartHelper,
     SupervisorAction,
     SupervisorState,
-    Without,
 )
 from heturun.launch.supervisor.root_cause import (
     SETTLE_S,
@@ -28,8 +28,8 @@ from heturun.launch.supervisor.root_cause import (
     JobEvent,
     Lost,
     Published,
+    RootCause,
     Started,
-    Verdict,
 )
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED
 from pipeline.errors import UserError
@@ -40,14 +40,14 @@ from tests.helpers.netns import two_hosts
 def fleet_of(*helpers: Role, elastic: bool = False) -> SupervisorState:
     """Two workers, and these helpers from rank 2 on; all have started."""
     made = [Helper(name=f"toy{i}", role=role, rank=2 + i, host="h", workers=2) for i, role in enumerate(helpers)]
-    fleet = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy())
-    return after(fleet, *map(Started, range(2 + len(helpers))), *([Elastic(0, 1)] if elastic else []), now=0.0)
+    job_state = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy())
+    return after(job_state, *map(Started, range(2 + len(helpers))), *([Elastic(0, 1)] if elastic else []), now=0.0)
 
 
-def after(fleet: SupervisorState, *events: JobEvent, now: float) -> SupervisorState:
+def after(job_state: SupervisorState, *events: JobEvent, now: float) -> SupervisorState:
     for event in events:
-        fleet = fleet.after(event, now)
-    return fleet
+        job_state = job_state.after(event, now)
+    return job_state
 
 
 def ends(rank: int, status: int, incarnation: int = 0) -> tuple[JobEvent, JobEvent]:
@@ -55,95 +55,97 @@ def ends(rank: int, status: int, incarnation: int = 0) -> tuple[JobEvent, JobEve
 
 
 def test_a_helper_that_fails_ends_the_job_at_once_or_after_its_roles_patience() -> None:
-    hasty, patient = Role(command=("x",)), Role(command=("x",), patience_s=9.0)
-    fleet = after(fleet_of(hasty, patient), *ends(2, 3), now=1.0)
-    assert fleet.verdict(1.0) == Verdict(2, 3, None)
-    fleet = after(fleet_of(hasty, patient), Published(3, "toy1", "here"), *ends(3, 3), now=1.0)
-    assert (fleet.verdict(9.9), fleet.next_deadline(1.0)) == (None, 10.0)
-    assert fleet.verdict(10.0) == Verdict(3, 3, None)
+    hasty, patient = Role(command=("x",)), Role(command=("x",), grace_s=9.0)
+    job_state = after(fleet_of(hasty, patient), *ends(2, 3), now=1.0)
+    assert job_state.verdict(1.0) == RootCause(2, 3, None)
+    job_state = after(fleet_of(hasty, patient), Published(3, "toy1", "here"), *ends(3, 3), now=1.0)
+    assert (job_state.verdict(9.9), job_state.next_deadline(1.0)) == (None, 10.0)
+    assert job_state.verdict(10.0) == RootCause(3, 3, None)
 
 
 @pytest.mark.parametrize("elastic", [False, True])
 def test_workers_that_fail_because_they_lost_a_helper_are_not_the_reason(elastic: bool) -> None:
-    fleet = after(fleet_of(Role(command=("x",)), elastic=elastic), Published(2, "toy0", "here"), now=0.0)
+    job_state = after(fleet_of(Role(command=("x",)), elastic=elastic), Published(2, "toy0", "here"), now=0.0)
     lost = [Failed(rank, "toy0 went away", secondary=True) for rank in (0, 1)]
-    fleet = after(fleet, *lost, now=1.0)
-    assert fleet.verdict(1.1) is None
-    assert after(fleet, *ends(2, 137), now=1.2).verdict(1.2) == Verdict(2, 137, None)
+    job_state = after(job_state, *lost, now=1.0)
+    assert job_state.verdict(1.1) is None
+    assert after(job_state, *ends(2, 137), now=1.2).verdict(1.2) == RootCause(2, 137, None)
 
 
 def test_the_first_failure_is_the_reason_be_it_a_workers() -> None:
-    fleet = after(fleet_of(Role(command=("x",))), *ends(1, 5), now=1.0)
-    assert after(fleet, *ends(2, 1), now=1.1).verdict(1.1) == Verdict(1, 5, None)
+    job_state = after(fleet_of(Role(command=("x",))), *ends(1, 5), now=1.0)
+    assert after(job_state, *ends(2, 1), now=1.1).verdict(1.1) == RootCause(1, 5, None)
 
 
-def orders(fleet: SupervisorState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
-    return fleet.orders(now)
+def orders(job_state: SupervisorState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
+    return job_state.orders(now)
 
 
 def test_a_helper_starts_again_as_often_as_its_role_allows() -> None:
-    fleet = fleet_of(Role(command=("x",), restarts=1))
-    fleet, given = orders(after(fleet, Exited(2, 137, False), now=1.0), 1.0)
-    assert given == [] and fleet.verdict(1.0) is None
-    fleet, given = orders(after(fleet, Closed(2), now=1.1), 1.1)
-    assert given == [RestartHelper(2, 1, Verdict(2, 137, None))]
-    assert orders(after(fleet, *ends(2, 1), now=1.2), 1.2)[1] == []  # late words of the first
-    fleet = after(fleet, Started(2, 1), *ends(2, 137, 1), now=2.0)
-    assert orders(fleet, 2.0)[1] == []
-    assert fleet.verdict(2.0) == Verdict(2, 137, None)
+    job_state = fleet_of(Role(command=("x",), restarts=1))
+    job_state, given = orders(after(job_state, Exited(2, 137, False), now=1.0), 1.0)
+    assert given == [] and job_state.verdict(1.0) is None
+    job_state, given = orders(after(job_state, Closed(2), now=1.1), 1.1)
+    assert given == [RestartHelper(2, 1, RootCause(2, 137, None))]
+    assert orders(after(job_state, *ends(2, 1), now=1.2), 1.2)[1] == []  # late words of the first
+    job_state = after(job_state, Started(2, 1), *ends(2, 137, 1), now=2.0)
+    assert orders(job_state, 2.0)[1] == []
+    assert job_state.verdict(2.0) == RootCause(2, 137, None)
 
 
 def test_a_helper_that_fails_by_the_users_mistake_does_not_start_again() -> None:
-    fleet = after(fleet_of(Role(command=("x",), restarts=9)), *ends(2, 2), now=1.0)
-    assert fleet.verdict(1.0) == Verdict(2, 2, None)
+    job_state = after(fleet_of(Role(command=("x",), restarts=9)), *ends(2, 2), now=1.0)
+    assert job_state.verdict(1.0) == RootCause(2, 2, None)
 
 
 def test_why_a_helper_went_away_is_awaited_before_it_starts_again() -> None:
     gone = Lost((2,), "the agent went away", explained=False)
-    fleet = after(fleet_of(Role(command=("x",), restarts=1)), gone, now=1.0)
-    assert orders(fleet, 1.0)[1] == []
-    assert fleet.next_deadline(1.0) == 1.0 + SETTLE_S
-    assert orders(fleet, 1.0 + SETTLE_S)[1] == [RestartHelper(2, 1, Verdict(2, None, "the agent went away"))]
+    job_state = after(fleet_of(Role(command=("x",), restarts=1)), gone, now=1.0)
+    assert orders(job_state, 1.0)[1] == []
+    assert job_state.next_deadline(1.0) == 1.0 + SETTLE_S
+    assert orders(job_state, 1.0 + SETTLE_S)[1] == [RestartHelper(2, 1, RootCause(2, None, "the agent went away"))]
 
 
 def with_servers(*, copies: int) -> SupervisorState:
     """Two workers, and three servers from rank 2 on, which are in use."""
     made = [Helper(name=f"server{n}", role=ROLES["server"], rank=2 + n, host="h", workers=2) for n in range(3)]
-    fleet = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy(), server_copies=copies)
+    job_state = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy(), server_copies=copies)
     published = [Published(2 + n, f"server{n}", "here") for n in range(3)]
-    return after(fleet, *map(Started, range(5)), *published, Elastic(0, 1), now=0.0)
+    return after(job_state, *map(Started, range(5)), *published, Elastic(0, 1), now=0.0)
 
 
 def test_a_job_goes_on_without_servers_as_long_as_others_have_copies() -> None:
-    fleet, given = orders(after(with_servers(copies=2), *ends(3, 137), now=1.0), 1.0)
-    assert given == [Without(3, Verdict(3, 137, None))] and fleet.verdict(1.0) is None
-    assert orders(fleet, 2.0) == (fleet, [])
-    assert after(fleet, *ends(0, 0), *ends(1, 0), now=2.0).over
-    fleet, given = orders(after(fleet, *ends(4, 1), now=2.0), 2.0)
-    assert given == [] and fleet.verdict(2.0) == Verdict(4, 1, None)
-    fleet, given = orders(after(with_servers(copies=3), *ends(2, 9), *ends(4, 9), now=1.0), 1.0)
-    assert [order.rank for order in given if isinstance(order, Without)] == [2, 4] and fleet.verdict(1.0) is None
+    job_state, given = orders(after(with_servers(copies=2), *ends(3, 137), now=1.0), 1.0)
+    assert given == [DropServer(3, RootCause(3, 137, None))] and job_state.verdict(1.0) is None
+    assert orders(job_state, 2.0) == (job_state, [])
+    assert after(job_state, *ends(0, 0), *ends(1, 0), now=2.0).over
+    job_state, given = orders(after(job_state, *ends(4, 1), now=2.0), 2.0)
+    assert given == [] and job_state.verdict(2.0) == RootCause(4, 1, None)
+    job_state, given = orders(after(with_servers(copies=3), *ends(2, 9), *ends(4, 9), now=1.0), 1.0)
+    assert [order.rank for order in given if isinstance(order, DropServer)] == [2, 4] and job_state.verdict(1.0) is None
 
 
 def test_a_server_that_the_workers_have_given_up_counts_as_lost() -> None:
     """It is frozen, say, and its process still there; the next one has the last copy of something."""
-    fleet = after(with_servers(copies=2), Published(9, SERVER_LOST, "server0"), now=0.5)
-    assert fleet.verdict(0.5) is None
-    fleet, given = orders(after(fleet, *ends(3, 137), now=1.0), 1.0)
-    assert given == [] and fleet.verdict(1.0) == Verdict(3, 137, None)
+    job_state = after(with_servers(copies=2), Published(9, SERVER_LOST, "server0"), now=0.5)
+    assert job_state.verdict(0.5) is None
+    job_state, given = orders(after(job_state, *ends(3, 137), now=1.0), 1.0)
+    assert given == [] and job_state.verdict(1.0) == RootCause(3, 137, None)
 
 
 def test_a_server_starts_again_as_often_as_a_pipeline_may_once_nobody_asks_it_any_more() -> None:
-    fleet = replace(with_servers(copies=2), rules=FaultPolicy(max_restarts=1))
-    fleet, given = orders(after(fleet, *ends(3, 137), now=1.0), 1.0)
-    assert given == [Without(3, Verdict(3, 137, None))]
-    fleet, given = orders(after(fleet, Published(9, SERVER_LOST, "server1"), now=1.2), 1.2)
-    assert given == [RestartHelper(3, 1, Verdict(3, 137, None))]
-    fleet = after(fleet, Started(3, 1), Published(3, "server1", "there"), now=2.0)
-    assert after(fleet, *ends(4, 1), now=2.1).orders(2.1)[0].verdict(2.1) == Verdict(4, 1, None), "it has nothing yet"
-    fleet = after(fleet, Published(9, SERVER_RETURNED, "server1"), now=3.0)
-    fleet, given = orders(after(fleet, *ends(4, 1), now=3.1), 3.1)
-    assert given == [Without(4, Verdict(4, 1, None))] and fleet.verdict(3.1) is None
+    job_state = replace(with_servers(copies=2), rules=FaultPolicy(max_restarts=1))
+    job_state, given = orders(after(job_state, *ends(3, 137), now=1.0), 1.0)
+    assert given == [DropServer(3, RootCause(3, 137, None))]
+    job_state, given = orders(after(job_state, Published(9, SERVER_LOST, "server1"), now=1.2), 1.2)
+    assert given == [RestartHelper(3, 1, RootCause(3, 137, None))]
+    job_state = after(job_state, Started(3, 1), Published(3, "server1", "there"), now=2.0)
+    assert after(job_state, *ends(4, 1), now=2.1).orders(2.1)[0].verdict(2.1) == RootCause(4, 1, None), (
+        "it has nothing yet"
+    )
+    job_state = after(job_state, Published(9, SERVER_RETURNED, "server1"), now=3.0)
+    job_state, given = orders(after(job_state, *ends(4, 1), now=3.1), 3.1)
+    assert given == [DropServer(4, RootCause(4, 1, None))] and job_state.verdict(3.1) is None
 
 
 def test_more_copies_than_servers_are_refused_before_anything_starts() -> None:

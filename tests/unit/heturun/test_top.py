@@ -24,9 +24,9 @@ import pytest
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
 from heturun.launch.supervisor.root_cause import Closed, Elastic, Exited, Published, Started
-from heturun.launch.supervisor.status_poll import Account, Looks
+from heturun.launch.supervisor.status_poll import StatusPoller, StatusReply
 from heturun.launch.supervisor.status_server import StatusServer
-from heturun.top.discovery import Viewer, attach, find_jobs
+from heturun.top.discovery import StatusClient, attach, find_jobs
 from heturun.top.html_view import middle, page
 from heturun.top.server import PageServer
 from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, seen
@@ -114,7 +114,7 @@ def row(rank: int, **values: Any) -> dict[str, Any]:
     return {**known, **values}
 
 
-def fleet(*events: Any) -> SupervisorState:
+def job_state(*events: Any) -> SupervisorState:
     """Started, elastic, after these events."""
     made = SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy(max_restarts=1), least=1)
     for event in (*map(Started, range(4)), Elastic(0, 1), *events):
@@ -125,21 +125,21 @@ def fleet(*events: Any) -> SupervisorState:
 def look(
     made: SupervisorState, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0
 ) -> JobSnapshot:
-    told = {rank: Account(heard, [row]) for rank, row in rows.items()}
+    told = {rank: StatusReply(heard, [row]) for rank, row in rows.items()}
     return seen(tuple(map(process, range(4))), made, told, now=now, command="train.py", seconds=61.0)
 
 
-def states(sight: JobSnapshot) -> list[str]:
-    return [pipeline.state for pipeline in sight.pipelines]
+def states(snapshot: JobSnapshot) -> list[str]:
+    return [pipeline.state for pipeline in snapshot.pipelines]
 
 
 def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
     everybody = {rank: row(rank) for rank in range(4)}
-    assert states(look(fleet(), everybody)) == ["trains", "trains"]
-    assert states(look(fleet(), {})) == ["runs", "runs"]  # a program that says nothing
-    assert states(look(fleet(), everybody, now=9.0)) == ["silent", "silent"]
+    assert states(look(job_state(), everybody)) == ["trains", "trains"]
+    assert states(look(job_state(), {})) == ["runs", "runs"]  # a program that says nothing
+    assert states(look(job_state(), everybody, now=9.0)) == ["silent", "silent"]
     at_a_stop = {rank: row(rank, trains=False, updates=9 * (rank < 2)) for rank in range(4)}
-    assert states(look(fleet(), at_a_stop)) == ["pauses", "begins"]
+    assert states(look(job_state(), at_a_stop)) == ["pauses", "begins"]
     assert states(look(SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy()), {})) == [
         "starts",
         "starts",
@@ -149,13 +149,13 @@ def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
 def test_losses_are_counted_until_a_pipeline_is_back() -> None:
     """One that was frozen was never started again: the others have seen its loss."""
     frozen = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)} | {rank: row(rank) for rank in (2, 3)}
-    assert look(fleet(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joins", lost=1, joined=0)
+    assert look(job_state(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joins", lost=1, joined=0)
     back = {rank: row(rank, lost=[1] * (rank < 2)) for rank in range(4)}
-    assert look(fleet(), back).pipelines[1] == PipelineSnapshot(number=1, state="trains", lost=1, joined=1)
+    assert look(job_state(), back).pipelines[1] == PipelineSnapshot(number=1, state="trains", lost=1, joined=1)
 
 
 def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
-    killed = fleet(Exited(2, 137, False), Closed(2), Exited(3, 1, False))
+    killed = job_state(Exited(2, 137, False), Closed(2), Exited(3, 1, False))
     left = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)}
     killed, _ = killed.orders(9.0)
     assert look(killed, left).pipelines[1] == PipelineSnapshot(number=1, state="lost", lost=1)
@@ -167,23 +167,23 @@ def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
 
 def test_threads_of_one_process_are_workers_all_the_same() -> None:
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
-    told = {0: Account(1.0, [row(rank) for rank in range(4)])}
-    sight = seen((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
-    assert [(each.pipeline, each.stage) for each in sight.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
-    assert states(sight) == ["trains", "trains"]
+    told = {0: StatusReply(1.0, [row(rank) for rank in range(4)])}
+    snapshot = seen((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
+    assert [(each.pipeline, each.stage) for each in snapshot.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
+    assert states(snapshot) == ["trains", "trains"]
 
 
 def test_a_sight_is_the_same_after_its_journey() -> None:
-    sight = replace(look(fleet(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
-    assert JobSnapshot.from_values(json.loads(json.dumps(sight.to_values()))) == sight
+    snapshot = replace(look(job_state(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
+    assert JobSnapshot.from_values(json.loads(json.dumps(snapshot.to_values()))) == snapshot
 
 
 # --- how it is shown
 
 
 def test_the_table_of_a_small_job() -> None:
-    sight = look(fleet(), {rank: row(rank) for rank in range(4)})
-    assert as_lines(sight)[:7] == [
+    snapshot = look(job_state(), {rank: row(rank) for rank in range(4)})
+    assert as_lines(snapshot)[:7] == [
         "heturun top  train.py",
         "0:01:01  84.0 samples/s  2 of 2 pipelines train",
         "",
@@ -220,8 +220,8 @@ def large(pipelines: int, stages: int, *, lost: int) -> JobSnapshot:
 @pytest.mark.parametrize("pipelines", [1, 4, 16, 256])
 @pytest.mark.parametrize("stages", [1, 4])
 def test_every_job_fits_a_terminal_of_80_by_24(pipelines: int, stages: int) -> None:
-    sight = large(pipelines, stages, lost=pipelines - 1)
-    lines = as_lines(sight, width=80, height=24)
+    snapshot = large(pipelines, stages, lost=pipelines - 1)
+    lines = as_lines(snapshot, width=80, height=24)
     assert len(lines) <= 24 and max(map(len, lines)) <= 80
     assert any(line.startswith(f"{pipelines - 1} lost") for line in lines), "the one that needs a look is there"
     rows = [line for line in lines if re.match(r"\d+ (trains|lost)|  +\d", line)]
@@ -229,46 +229,46 @@ def test_every_job_fits_a_terminal_of_80_by_24(pipelines: int, stages: int) -> N
 
 
 def test_colours_change_no_letter_and_mark_who_was_lost() -> None:
-    sight = large(16, 1, lost=11)
-    text = coloured(sight, width=80, height=24)
-    assert text.plain.splitlines() == as_lines(sight, width=80, height=24)
+    snapshot = large(16, 1, lost=11)
+    text = coloured(snapshot, width=80, height=24)
+    assert text.plain.splitlines() == as_lines(snapshot, width=80, height=24)
     assert [text.plain[span.start : span.end] for span in text.spans if span.style == COLOURS["lost"]] == ["11 lost"]
 
 
 def test_what_is_left_out_is_no_slower_than_what_is_shown() -> None:
-    sight = large(256, 4, lost=200)
-    rows, more = rows_of(sight, 10)
+    snapshot = large(256, 4, lost=200)
+    rows, more = rows_of(snapshot, 10)
     assert [row.pipeline.number for row in rows] == [*range(8), 200]
     assert more == "and 247 more (trains), none slower than these"
 
 
 def test_nothing_that_a_job_says_becomes_part_of_the_page() -> None:
-    sight = replace(large(2, 1, lost=1), command="<script>x</script>", notes=((1.0, "<b>"),), progress="<i>")
-    assert not re.search(r"<script>x|<b>|<i>", middle(sight))
-    assert middle(sight) in page(sight)
+    snapshot = replace(large(2, 1, lost=1), command="<script>x</script>", notes=((1.0, "<b>"),), progress="<i>")
+    assert not re.search(r"<script>x|<b>|<i>", middle(snapshot))
+    assert middle(snapshot) in page(snapshot)
 
 
 # --- the way there
 
 
 @contextmanager
-def window(folder: Path, sight: JobSnapshot) -> Iterator[Viewer]:
+def window(folder: Path, snapshot: JobSnapshot) -> Iterator[StatusClient]:
     """A launcher whose job always looks like this."""
     private = folder / "heturun-x"
     private.mkdir(mode=0o700)
-    opened = StatusServer(private, {"pid": os.getpid(), "command": "train.py"}, sight.to_values)
-    viewer = attach(None, find_jobs([str(folder)]))
+    opened = StatusServer(private, {"pid": os.getpid(), "command": "train.py"}, snapshot.to_values)
+    client = attach(None, find_jobs([str(folder)]))
     try:
-        yield viewer
+        yield client
     finally:
-        viewer.close()
+        client.close()
         opened.close()
 
 
 def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path) -> None:
-    sight = look(fleet(), {})
-    with window(tmp_path, sight) as viewer:
-        assert viewer.look() == sight
+    snapshot = look(job_state(), {})
+    with window(tmp_path, snapshot) as client:
+        assert client.look() == snapshot
         assert (tmp_path / "heturun-x" / "window.json").stat().st_mode & 0o077 == 0
         (job,) = find_jobs([str(tmp_path)])
         dead = tmp_path / "heturun-dead"
@@ -282,7 +282,7 @@ def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path
         with pytest.raises(UserError, match="no job of yours with process 1 runs"):
             attach(1, find_jobs([str(tmp_path)]))
         with pytest.raises(PermissionError):
-            Viewer(job._replace(key=bytes(32)))
+            StatusClient(job._replace(key=bytes(32)))
 
 
 def test_who_does_not_answer_is_not_asked_again() -> None:
@@ -297,7 +297,7 @@ def test_who_does_not_answer_is_not_asked_again() -> None:
             if self is awake:
                 threading.Thread(target=looks.told, args=(0, [{"asked": self.asked}])).start()
 
-    looks, awake, frozen = Looks(), Line(), Line()
+    looks, awake, frozen = StatusPoller(), Line(), Line()
     looks.connected(0, awake)  # type: ignore[arg-type]
     assert looks.look(within_s=60.0)[0].rows == [{"asked": 1}]
     looks.connected(1, frozen)  # type: ignore[arg-type]
@@ -320,8 +320,8 @@ def get(url: str) -> tuple[int, str]:
 
 
 @contextmanager
-def served(viewer: Viewer, host: str = "127.0.0.1") -> Iterator[PageServer]:
-    server = PageServer(viewer, host, 0)
+def served(client: StatusClient, host: str = "127.0.0.1") -> Iterator[PageServer]:
+    server = PageServer(client, host, 0)
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     try:
         yield server
@@ -331,25 +331,25 @@ def served(viewer: Viewer, host: str = "127.0.0.1") -> Iterator[PageServer]:
 
 
 def test_the_page_is_for_those_who_know_its_token(tmp_path: Path) -> None:
-    with window(tmp_path, large(2, 2, lost=1)) as viewer, served(viewer) as server:
+    with window(tmp_path, large(2, 2, lost=1)) as client, served(client) as server:
         status, text = get(server.url)
         assert status == 200 and "<main>" in text
         status, text = get(server.url.replace("/?", "/now?"))
         assert status == 200 and "<main>" not in text and "0 trains" in text
         for wrong in (server.url[:-1], server.url.partition("?")[0]):
             assert get(wrong)[0] == 403
-        assert viewer.job.key.hex() not in server.url
+        assert client.job.key.hex() not in server.url
 
 
 def test_a_page_that_is_served_at_all_addresses_is_at_one_that_browsers_can_open(tmp_path: Path) -> None:
-    with window(tmp_path, large(2, 2, lost=1)) as viewer, served(viewer, "0.0.0.0") as server:
+    with window(tmp_path, large(2, 2, lost=1)) as client, served(client, "0.0.0.0") as server:
         here = f"http://{socket.gethostname()}:"
         assert server.url.startswith(here) and get(server.url.replace(here, "http://127.0.0.1:"))[0] == 200
 
 
 def test_the_page_ends_with_the_job(tmp_path: Path) -> None:
-    with window(tmp_path, large(2, 2, lost=1)) as viewer, served(viewer) as server:
-        viewer.close()  # as the launcher's end would
+    with window(tmp_path, large(2, 2, lost=1)) as client, served(client) as server:
+        client.close()  # as the launcher's end would
         assert get(server.url)[0] == 410
         assert server.shared.over.is_set()
 
@@ -357,10 +357,10 @@ def test_the_page_ends_with_the_job(tmp_path: Path) -> None:
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium here (Debian's package chromium)")
 def test_a_browser_shows_the_page_and_keeps_it_up_to_date(tmp_path: Path) -> None:
     """The middle is asked for again: what the browser has in the end is newer than what the page came with."""
-    sight = large(4, 2, lost=2)
-    with window(tmp_path, sight) as viewer, served(viewer) as server:
+    snapshot = large(4, 2, lost=2)
+    with window(tmp_path, snapshot) as client, served(client) as server:
         looked = iter(range(1000))
-        server.shared.look = lambda: replace(sight, command=f"look {next(looked)}")  # type: ignore[method-assign]
+        server.shared.look = lambda: replace(snapshot, command=f"look {next(looked)}")  # type: ignore[method-assign]
         picture = Path(os.environ.get("HETURUN_SCREENSHOT", tmp_path / "page.png"))
         text = browse(server.url, tmp_path, "--dump-dom", f"--screenshot={picture}")
     found = re.search(r"<h1>look (\d+)</h1>", text)
@@ -411,9 +411,10 @@ def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
     launcher.rows.append(launcher.tell())
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
     sights = [
-        seen((process(0),), made, {0: Account(1.0, [row])}, now=1.0, command="", seconds=1.0) for row in launcher.rows
+        seen((process(0),), made, {0: StatusReply(1.0, [row])}, now=1.0, command="", seconds=1.0)
+        for row in launcher.rows
     ]
-    assert [states(sight) for sight in sights] == [*[["trains"]] * (len(sights) - 1), ["pauses"]]
+    assert [states(snapshot) for snapshot in sights] == [*[["trains"]] * (len(sights) - 1), ["pauses"]]
     assert [row["updates"] for row in launcher.rows[:-1]] == list(range(1, len(sights)))
     (worker,) = sights[-1].workers
     assert worker.loss is not None and (worker.memory_bytes or 0) > 1e6
@@ -450,27 +451,27 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
     environment = clean_environment(TMPDIR=str(folder))
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment) as job:
         try:
-            sight = in_full_swing(folder, job)
+            snapshot = in_full_swing(folder, job)
             top = [*HETURUN, "top", str(job.pid), "--once"]  # there may be others on this machine
             shown = subprocess.run(top, capture_output=True, text=True, env=environment, timeout=60).stdout
         finally:
             job.terminate()
-    assert states(sight) == ["trains", "trains"]
-    assert all(0 < (worker.busy or 0) <= 1 and worker.memory_bytes for worker in sight.workers)
+    assert states(snapshot) == ["trains", "trains"]
+    assert all(0 < (worker.busy or 0) <= 1 and worker.memory_bytes for worker in snapshot.workers)
     assert re.search(r"(?m)^1 trains +0  localhost:cpu .* ms .* [MG]B$", shown), shown
 
 
 def in_full_swing(folder: Path, job: subprocess.Popen[bytes]) -> JobSnapshot:
     """The job when all its workers have a speed, a partner and a loss."""
-    deadline, sight = time.monotonic() + 120, None
+    deadline, snapshot = time.monotonic() + 120, None
     while time.monotonic() < deadline:
         assert job.poll() is None, "it ended"
         found = find_jobs([str(folder)])
-        viewer = attach(None, found) if found else None
-        while viewer is not None and (sight := viewer.look()) is not None:
-            if all(w.samples_per_s and len(w.together) == 2 and w.loss for w in sight.workers):
-                viewer.close()
-                return sight
+        client = attach(None, found) if found else None
+        while client is not None and (snapshot := client.look()) is not None:
+            if all(w.samples_per_s and len(w.together) == 2 and w.loss for w in snapshot.workers):
+                client.close()
+                return snapshot
             time.sleep(0.1)
         time.sleep(0.1)
-    raise AssertionError(f"still not all of them train: {sight}")
+    raise AssertionError(f"still not all of them train: {snapshot}")
