@@ -39,7 +39,7 @@ class StepSchedule:
 
     max_updates: ends the run early. validate_every: epochs between validations, 0 for none. checkpoint_every: updates
     between checkpoints, besides those at the end of every epoch; None where no checkpoints are written.
-    agrees: whether replicas agree at the end of every epoch, so that the pipe has to be empty there.
+    syncs_at_epoch_end: whether replicas agree at the end of every epoch, so that the pipe has to be empty there.
     start, made: the first batch of a run that goes on with another's, and the updates made before it.
     """
 
@@ -49,7 +49,7 @@ class StepSchedule:
     max_updates: int | None = None
     validate_every: int = 1
     checkpoint_every: int | None = None
-    agrees: bool = False
+    syncs_at_epoch_end: bool = False
     start: int = 0
     made: int = 0
 
@@ -128,7 +128,7 @@ class StepSchedule:
             every = self.checkpoint_every or total
             updates = min(total, end_of_epoch, (updates // every + 1) * every)
             stop = self.batch_after(updates)
-            if self.validates(stop) or self.checkpoints(stop) or (self.agrees and self.ends_epoch(stop)):
+            if self.validates(stop) or self.checkpoints(stop) or (self.syncs_at_epoch_end and self.ends_epoch(stop)):
                 return stop
         return self.total_batches
 

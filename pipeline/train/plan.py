@@ -157,9 +157,9 @@ def plan_run(
     if data.left_out:
         say(data.left_out)
     schedule = schedule_of(settings.pipeline)
-    calendar = _calendar(settings, data, task, begun=begun, agrees=elastic)
+    calendar = _calendar(settings, data, task, begun=begun, syncs_at_epoch_end=elastic)
     if elastic and _runs_across_epochs(settings, calendar, stale=len(counts) > 1 and not schedule.splits_batches):
-        calendar = replace(calendar, agrees=False)
+        calendar = replace(calendar, syncs_at_epoch_end=False)
     check_parts(settings, task, elastic=elastic)
     shape = _shape(settings, counts, data, calendar, ties=ties, pipelines=pipelines, elastic=elastic)
     _prove(schedule, shape, calendar)
@@ -213,7 +213,9 @@ def _runs_across_epochs(settings: Settings, calendar: StepSchedule, *, stale: bo
     return stale and aligned and not settings.elastic and not stops_anyway
 
 
-def _calendar(settings: Settings, data: TrainSampler, task: Task, *, begun: Begun | None, agrees: bool) -> StepSchedule:
+def _calendar(
+    settings: Settings, data: TrainSampler, task: Task, *, begun: Begun | None, syncs_at_epoch_end: bool
+) -> StepSchedule:
     """When the run stops, and for what."""
     if settings.lr_schedule == "plateau" and task.val is None:
         raise UserError("--lr-schedule plateau follows the validation loss, and these data have none; choose step")
@@ -224,7 +226,7 @@ def _calendar(settings: Settings, data: TrainSampler, task: Task, *, begun: Begu
         max_updates=settings.max_steps,
         validate_every=0 if task.val is None else settings.validate_every,
         checkpoint_every=settings.checkpoint_every if settings.checkpoint or task.keep else None,
-        agrees=agrees,
+        syncs_at_epoch_end=syncs_at_epoch_end,
         start=data.first_batch,
         made=0 if begun is None else begun.updates,
     )
@@ -248,7 +250,7 @@ def _shape(
         stages_per_worker=settings.num_stages_per_worker,
         microbatches=settings.num_microbatches,
         accumulate=settings.accumulate,
-        batches_per_epoch=None if calendar.agrees else data.batches_per_epoch,
+        batches_per_epoch=None if calendar.syncs_at_epoch_end else data.batches_per_epoch,
         first=calendar.start,
         replicas=pipelines if "gradients" in acts_on else 1,
         mixing=sync.every if "parameters" in acts_on else 0,

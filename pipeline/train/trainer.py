@@ -226,7 +226,7 @@ class Trainer:
             self.calendar,
             self.task.criterion,
             speaks=others.speaks,
-            listeners=others.listeners() if self.calendar.agrees else InStep(others.sum_over_pipelines),
+            listeners=others.listeners() if self.calendar.syncs_at_epoch_end else InStep(others.sum_over_pipelines),
             length=lambda batch_index: at_once * self.batch_indices.batch_length(batch_index),
             rate=self.rate,
             progress=self.progress,

@@ -195,7 +195,7 @@ def test_the_calendar_stops_for_validation_and_checkpoints_only() -> None:
     rare = StepSchedule(batches_per_epoch=5, epochs=4, validate_every=3, max_updates=17)
     assert [rare.next_sync_point(0), rare.next_sync_point(15)] == [15, 17]
     assert rare.validates(17) and not rare.validates(10)
-    agreeing = StepSchedule(batches_per_epoch=5, epochs=4, validate_every=0, agrees=True)
+    agreeing = StepSchedule(batches_per_epoch=5, epochs=4, validate_every=0, syncs_at_epoch_end=True)
     assert [agreeing.next_sync_point(n) for n in (0, 5, 15)] == [5, 10, 20]
 
 
