@@ -1,4 +1,4 @@
-"""Connections between replicas: one that goes out, `OutgoingConnection`, and one that came in, `Incoming`.
+"""Connections between replicas: one that goes out, `OutgoingConnection`, and one that came in, `IncomingConnection`.
 
 Answers to one who asks much at once: a thread sends them, so that questions go on coming in meanwhile.
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 AHEAD = 4
 
 
-class Answers:
+class ReplySender:
     """Those that go out on one connection, in order, as a context; for the thread that reads it.
 
     Args:
@@ -56,7 +56,7 @@ class Answers:
                     self._failure = error
                     frames.shutdown(self._sock)
 
-    def __enter__(self) -> Answers:
+    def __enter__(self) -> ReplySender:
         return self
 
     def __exit__(self, error: object, *_: object) -> None:
@@ -126,12 +126,12 @@ class OutgoingConnection:
             self._using.release()
 
 
-class Incoming:
+class IncomingConnection:
     """An incoming connection: whose it is, with which generations of both it was made, and how it ended."""
 
     def __init__(self, sock: socket.socket, own: int, count: Callable[[SentBytes], None]) -> None:
         self.sock, self.own = sock, own
-        self.answers = Answers(sock, count)
+        self.answers = ReplySender(sock, count)
         self.sender, self.generation, self.kind = -1, 0, -1
         self.in_order = False
 
@@ -139,7 +139,7 @@ class Incoming:
         self.sender, self.generation, self.kind = header.sender, header.generation, header.kind
 
 
-def end_all(links: Iterable[OutgoingConnection], callers: Iterable[Incoming]) -> None:
+def end_all(links: Iterable[OutgoingConnection], callers: Iterable[IncomingConnection]) -> None:
     for link in links:
         link.end()
     for caller in callers:

@@ -18,7 +18,7 @@ from pipeline.core.peers import Peer, named
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Communicator, RpcConnection
-from pipeline.replicas.p2p.connections import Incoming, OutgoingConnection, end_all
+from pipeline.replicas.p2p.connections import IncomingConnection, OutgoingConnection, end_all
 from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.replicas.p2p.rpc_connection import SocketRpcConnection
@@ -52,7 +52,7 @@ class TcpCommunicator(Communicator):
         self._lock = threading.Lock()
         self._peers: dict[int, str] = {}
         self._links: dict[tuple[int, str], OutgoingConnection] = {}
-        self._callers: dict[socket.socket, Incoming] = {}
+        self._callers: dict[socket.socket, IncomingConnection] = {}
         self._closed = False
         listener = frames.listen(address)
         self.address = join_address(address, listener.getsockname()[1])
@@ -216,7 +216,7 @@ class TcpCommunicator(Communicator):
 
     def _read(self, sock: socket.socket) -> None:
         """The first frame says whose the connection is."""
-        caller = Incoming(sock, own=self._mailbox.generation, count=self._count)
+        caller = IncomingConnection(sock, own=self._mailbox.generation, count=self._count)
         with self._lock:
             if self._closed:
                 self._porch.reject(sock)
@@ -238,14 +238,14 @@ class TcpCommunicator(Communicator):
             sock.close()
         self._gone(caller)
 
-    def _gone(self, caller: Incoming) -> None:
+    def _gone(self, caller: IncomingConnection) -> None:
         if caller.sender < 0 or caller.kind == FrameKind.STATE:
             return
         counted = self._mailbox.cut(caller.sender, caller.generation, caller.own)
         if counted and not caller.in_order and not self._closed:
             self.on_broken(caller.sender)
 
-    def _take(self, caller: Incoming, header: Header) -> None:
+    def _take(self, caller: IncomingConnection, header: Header) -> None:
         if header.kind == FrameKind.PART:
             key = PartKey(header.sender, header.round, header.part, header.stream)
             memory = self._mailbox.posted(key, header.nbytes)
