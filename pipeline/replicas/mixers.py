@@ -27,7 +27,7 @@ from pipeline.replicas.sync_driver import HARMLESS, Contacts, converse
 from pipeline.stage.executor import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import Synchroniser
-from pipeline.sync.timing import TIMINGS, Moment, Move
+from pipeline.sync.timing import TIMINGS, MixOp, MixPoint
 
 
 class FlatWeights(Protocol):
@@ -85,15 +85,15 @@ class Mixer:
         )
         self._correction: Tensor | None = None  # that the weights have not had yet
         self._since = 0  # the step of its oldest part
-        self._moves: dict[Move, Callable[[], object]] = {
-            Move.ASK: self._ask,
-            Move.MEET: self._meet,
-            Move.START: self._start,
-            Move.FINISH: self._finish,
-            Move.ADOPT: self._adopt,
-            Move.CORRECT: self._correct,
-            Move.SHOW: self._show,
-            Move.HIDE: self._hide,
+        self._moves: dict[MixOp, Callable[[], object]] = {
+            MixOp.ASK: self._ask,
+            MixOp.MEET: self._meet,
+            MixOp.START: self._start,
+            MixOp.FINISH: self._finish,
+            MixOp.ADOPT: self._adopt,
+            MixOp.CORRECT: self._correct,
+            MixOp.SHOW: self._show,
+            MixOp.HIDE: self._hide,
         }
         for stream in sync.serves:
             contacts.wires.serve(stream, lambda peer, payload, stream=stream: self._answer(peer, payload, stream))  # type: ignore[misc]
@@ -103,7 +103,7 @@ class Mixer:
     def pace(self, microbatch: int) -> None:
         if self._sync.renews(microbatch):
             started = self._now()
-            self._carry_out(Moment.DRAIN)
+            self._carry_out(MixPoint.DRAIN)
             if self._sync.renews(microbatch):  # else what was under way is enough
                 self._at_once(lambda x: self._sync.renew(x, self.step))
             self._contacts.stats.spent(waiting_s=self._now() - started)
@@ -112,7 +112,7 @@ class Mixer:
         """Before an update at this rate."""
         self._rate = rate
         self._momentum.before()
-        self._carry_out(Moment.JOIN)
+        self._carry_out(MixPoint.JOIN)
         if self._early is not None:
             self._requested = self.step + 1
             self._early.open()
@@ -124,7 +124,7 @@ class Mixer:
         self.step += 1
 
     def wait(self) -> None:
-        self._carry_out(Moment.WAIT)
+        self._carry_out(MixPoint.WAIT)
         if self._early is not None:
             started = self._now()
             self._early.wait()
@@ -132,20 +132,20 @@ class Mixer:
 
     def mix(self) -> None:
         started = self._now()
-        self._carry_out(Moment.MIX)
+        self._carry_out(MixPoint.MIX)
         self._contacts.stats.spent(mixing_s=self._now() - started)
 
     def drain(self) -> None:
         """Returns when nothing is under way any more, and the weights have all corrections."""
         started = self._now()
-        self._carry_out(Moment.DRAIN)
+        self._carry_out(MixPoint.DRAIN)
         self._at_once(lambda x: self._sync.wind_up(x, self.step, learning_rate=self._rate))
         self._contacts.stats.spent(waiting_s=self._now() - started)
 
     def close(self) -> None:
         self._background.close()
 
-    def _carry_out(self, moment: Moment) -> None:
+    def _carry_out(self, moment: MixPoint) -> None:
         for move in self._policy(moment, self._talk is not None and not self._talk.done()):
             self._moves[move]()
 

@@ -18,7 +18,7 @@ from typing import Literal
 Timing = Literal["blocking", "background", "alongside"]
 
 
-class Moment(Enum):
+class MixPoint(Enum):
     """Where a replica stands: at an action of its program, or at the end of the program."""
 
     JOIN = "J"
@@ -29,7 +29,7 @@ class Moment(Enum):
     __hash__ = object.__hash__  # the enum's own is a Python-level call
 
 
-class Move(Enum):
+class MixOp(Enum):
     """What a mixer does then."""
 
     ASK = "for a group"
@@ -44,36 +44,36 @@ class Move(Enum):
     __hash__ = object.__hash__
 
 
-TimingPolicy = Callable[[Moment, bool], "tuple[Move, ...]"]  # (where, whether a dialogue is under way) -> what to do
+TimingPolicy = Callable[[MixPoint, bool], "tuple[Move, ...]"]  # (where, whether a dialogue is under way) -> what to do
 
 
-_BLOCKING: Mapping[Moment, tuple[Move, ...]] = MappingProxyType(
+_BLOCKING: Mapping[MixPoint, tuple[MixOp, ...]] = MappingProxyType(
     {
-        Moment.JOIN: (Move.ASK,),
-        Moment.WAIT: (Move.MEET,),
-        Moment.MIX: (Move.START, Move.FINISH, Move.ADOPT),
-        Moment.DRAIN: (),
+        MixPoint.JOIN: (MixOp.ASK,),
+        MixPoint.WAIT: (MixOp.MEET,),
+        MixPoint.MIX: (MixOp.START, MixOp.FINISH, MixOp.ADOPT),
+        MixPoint.DRAIN: (),
     }
 )
 
 
-def blocking(moment: Moment, under_way: bool) -> tuple[Move, ...]:
+def blocking(moment: MixPoint, under_way: bool) -> tuple[MixOp, ...]:
     """The next update waits for the mixing."""
     return _BLOCKING[moment]
 
 
-def in_background(moment: Moment, under_way: bool) -> tuple[Move, ...]:
+def in_background(moment: MixPoint, under_way: bool) -> tuple[MixOp, ...]:
     """Updates go on, beside one dialogue at a time."""
-    if moment is Moment.MIX:
-        return (Move.CORRECT, Move.SHOW) if under_way else (Move.CORRECT, Move.SHOW, Move.START)
-    return (Move.FINISH, Move.HIDE, Move.CORRECT) if moment is Moment.DRAIN else ()
+    if moment is MixPoint.MIX:
+        return (MixOp.CORRECT, MixOp.SHOW) if under_way else (MixOp.CORRECT, MixOp.SHOW, MixOp.START)
+    return (MixOp.FINISH, MixOp.HIDE, MixOp.CORRECT) if moment is MixPoint.DRAIN else ()
 
 
-def alongside(moment: Moment, under_way: bool) -> tuple[Move, ...]:
+def alongside(moment: MixPoint, under_way: bool) -> tuple[MixOp, ...]:
     """The next update goes on beside the mixing of this one, and then waits for it."""
-    if moment is Moment.MIX:
-        return (Move.FINISH, Move.CORRECT, Move.START)
-    return (Move.FINISH, Move.CORRECT) if moment is Moment.DRAIN else ()
+    if moment is MixPoint.MIX:
+        return (MixOp.FINISH, MixOp.CORRECT, MixOp.START)
+    return (MixOp.FINISH, MixOp.CORRECT) if moment is MixPoint.DRAIN else ()
 
 
 TIMINGS: Mapping[Timing, TimingPolicy] = MappingProxyType(
