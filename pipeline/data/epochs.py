@@ -146,18 +146,18 @@ class Segments:
     first_batch_index: int = 0
 
     @cached_property
-    def stops(self) -> tuple[int, ...]:
+    def sync_points(self) -> tuple[int, ...]:
         """The batches (per pipeline, of the calendar) at which segments end."""
-        stops, at = [], self.calendar.start
+        sync_points, at = [], self.calendar.start
         while at < self.calendar.total_batches:
             at = self.calendar.next_sync_point(at)
-            stops.append(at)
-        return tuple(stops)
+            sync_points.append(at)
+        return tuple(sync_points)
 
     def batch_indices(self, segment: int) -> tuple[int, int]:
         """The tickets of a segment: first, and the one after the last."""
-        stops = (self.calendar.start, *self.stops)
-        return self.batch_index(stops[segment]), self.batch_index(stops[segment + 1])
+        sync_points = (self.calendar.start, *self.sync_points)
+        return self.batch_index(sync_points[segment]), self.batch_index(sync_points[segment + 1])
 
     def batch_index(self, batch: int) -> int:
         """The first ticket of a batch of the calendar."""

@@ -154,7 +154,7 @@ class ElasticReplicas:
         self._assembly.tell_mesh()
         self._probe.begin_anew()
         self._book.life = welcome.generation
-        if copied < welcome.segment < len(self._segments.stops):
+        if copied < welcome.segment < len(self._segments.sync_points):
             # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
             # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.
             with suppress(JobOver, *HARMLESS):
@@ -265,8 +265,8 @@ class ElasticReplicas:
 
         That is of the whole run, whoever began it: schedules go on where they were, and chance draws other numbers.
         """
-        calendar, stops = self._segments.calendar, self._segments.stops
-        return calendar.updates_after(stops[segment - 1] if segment else calendar.start)
+        calendar, sync_points = self._segments.calendar, self._segments.sync_points
+        return calendar.updates_after(sync_points[segment - 1] if segment else calendar.start)
 
     def _average(self, mine: Tensor) -> tuple[Tensor, Sequence[int]]:
         """The mean, and over whom."""
@@ -280,7 +280,7 @@ class ElasticReplicas:
             # of all stages: nobody begins the next segment while others still average
             whole = client.gather(f"final/{segment}/{attempt}", read, "all", "alike").result()
             if mean is not None and whole:
-                if lost and segment + 1 < len(self._segments.stops):
+                if lost and segment + 1 < len(self._segments.sync_points):
                     self._fill_servers(group.members)
                 return mean, group.members
         raise AssertionError("count() has no end")
@@ -293,17 +293,17 @@ class ElasticReplicas:
 
     def go_on(self) -> None:
         own, self._own = self._own, None
-        if self.segment + 1 < len(self._segments.stops):
+        if self.segment + 1 < len(self._segments.sync_points):
             if own is not None:
                 self._held.write(own)
                 self._held.replaced(self.k * self._plan.microbatches)
-            if self._segments.calendar.checkpoints(self._segments.stops[self.segment]):
+            if self._segments.calendar.checkpoints(self._segments.sync_points[self.segment]):
                 self._begin()  # as whoever goes on from there will
         self.segment += 1
 
     def end(self) -> None:
         self.mixer.close()
-        self._assembly.begin_segment(len(self._segments.stops))
+        self._assembly.begin_segment(len(self._segments.sync_points))
 
     # --- who does what for all
 

@@ -249,13 +249,13 @@ class Trainer:
 
     def run(self) -> None:
         """Trains from where it stands to the end of the calendar."""
-        stops = len(self.segments.stops)
+        sync_points = len(self.segments.sync_points)
         if self.log is not None:
-            first = self.segments.batch_indices(0)[0] if stops and not self.collectives.late else None
+            first = self.segments.batch_indices(0)[0] if sync_points and not self.collectives.late else None
             self.log.begin(self.batches, first)
         holder = StageHolder(self.stage, self.states, self.executor, self.guard, self._recall)
         try:
-            go_through(self.replicas, self, holder, segments=stops)
+            go_through(self.replicas, self, holder, segments=sync_points)
         except JobOver:
             self.over = True
         except (CoordinatorLost, TooFewReplicas):
@@ -331,7 +331,7 @@ class Trainer:
         """Everybody has the same weights: closes the books of the segment, validates, saves."""
         started = perf_counter()
         self.stretches.append((self._began, started))
-        self.batches = self.segments.stops[segment]
+        self.batches = self.segments.sync_points[segment]
         if self.log is not None:
             self.log.stopped(
                 self.batches,

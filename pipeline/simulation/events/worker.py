@@ -164,7 +164,7 @@ class VirtualWorker:
             if self.job.server_replicas > 1:
                 self._watch_servers()
             self._build(late=welcome.late)
-            go_through(self.replicas, self, self, segments=len(self.run.segments.stops))
+            go_through(self.replicas, self, self, segments=len(self.run.segments.sync_points))
             self.ended = "finished"
         except JobOver:
             self.ended = "the job was over"

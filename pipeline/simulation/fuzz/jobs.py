@@ -234,7 +234,7 @@ def _complaints(case: Case, run: JobRun) -> Iterator[str]:
     for worker in workers:
         if worker.machine.alive and worker.ended not in ("finished", "the job was over"):
             yield f"{worker.machine.name} ended with {worker.ended}"
-    batch_indices = run.segments.batch_indices(len(run.segments.stops) - 1)[1]
+    batch_indices = run.segments.batch_indices(len(run.segments.sync_points) - 1)[1]
     missing = [batch_index for batch_index in range(batch_indices) if not run.done[batch_index]]
     if missing and not losses:
         yield f"nobody trained tickets {missing}"

@@ -132,7 +132,7 @@ class SharingWorker(TimedWorker):
         self.mixer = NullMixer()
         self.replicas = SharingReplicas(NoReducer() if alone else self.reducer, plan, segments)
         self._make_executor(job.shape(replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch))
-        go_through(self.replicas, self, self, segments=len(segments.stops))
+        go_through(self.replicas, self, self, segments=len(segments.sync_points))
         self.position = self.ended = "finished"
         run.ended()
 

@@ -13,14 +13,14 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 def test_a_segment_per_epoch_holds_all_its_batches() -> None:
     calendar = StepSchedule(batches_per_epoch=4, epochs=2)
     segments = Segments(calendar=calendar, pipelines=3, global_batches_per_epoch=10)
-    assert segments.stops == (4, 8)
+    assert segments.sync_points == (4, 8)
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 10), (10, 20)]
 
 
 def test_checkpoints_cut_an_epoch_where_all_reduce_would_write_them() -> None:
     calendar = StepSchedule(batches_per_epoch=4, epochs=1, checkpoint_every=3)
     segments = Segments(calendar=calendar, pipelines=2, global_batches_per_epoch=8)
-    assert segments.stops == (3, 4)
+    assert segments.sync_points == (3, 4)
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 6), (6, 8)]
 
 
@@ -40,7 +40,9 @@ def test_segments_cover_every_ticket_once_and_updates_never_fall(
     calendar = StepSchedule(batches_per_epoch=batches, epochs=epochs, accumulate=accumulate, checkpoint_every=every)
     global_batches_per_epoch = max(1, pipelines * batches - extra % pipelines)
     segments = Segments(calendar=calendar, pipelines=pipelines, global_batches_per_epoch=global_batches_per_epoch)
-    covered = [batch_index for n in range(len(segments.stops)) for batch_index in range(*segments.batch_indices(n))]
+    covered = [
+        batch_index for n in range(len(segments.sync_points)) for batch_index in range(*segments.batch_indices(n))
+    ]
     assert covered == list(range(epochs * global_batches_per_epoch))
     updates = [segments.update(batch_index) for batch_index in covered]
     assert updates == sorted(updates)
@@ -112,7 +114,7 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
             first_batch_index=common.first_batch,
         )
         batch_indices = [
-            batch_index for n in range(len(segments.stops)) for batch_index in range(*segments.batch_indices(n))
+            batch_index for n in range(len(segments.sync_points)) for batch_index in range(*segments.batch_indices(n))
         ]
         assert batch_indices == list(range(batch_indices[0], 4 * common.batches_per_epoch))
         through = [i for t in batch_indices if common.epoch(t) == epoch for i in common.indices(t)]
