@@ -33,7 +33,7 @@ from pipeline.simulation.perf.job import FOR_EVER_S, TimedJob
 from pipeline.simulation.perf.network import LinkPace
 from pipeline.simulation.perf.prediction import Forecast, forecast, in_words
 from pipeline.simulation.perf.run import TimedRun
-from pipeline.stage.memory_estimate import WorkerMemory, memory_of
+from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import SERVED
 from pipeline.train.lr.large_batch import with_macrobatch
@@ -240,7 +240,7 @@ def worker_memories(settings: Settings, job: TimedJob, costs: StageCosts) -> tup
     moments = num_moments(settings)
     footprint = footprint_of(settings, job.pipelines, moments=moments)
     return tuple(
-        memory_of(
+        estimate_memory(
             costs.blocks, costs.counts, schedule_of(job.schedule), job.shape(), worker,
             moments=moments, footprint=footprint, tied=costs.tied,
             input_bytes=costs.input_bytes, recompute=settings.recompute,

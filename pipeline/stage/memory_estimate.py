@@ -70,7 +70,7 @@ class _HeldStage:
             kept -= block.activation_bytes or 0
 
 
-def memory_of(
+def estimate_memory(
     costs: Sequence[BlockCost],
     counts: Sequence[int],
     schedule: Schedule,

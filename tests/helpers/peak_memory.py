@@ -22,7 +22,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks
-from pipeline.stage.memory_estimate import memory_of
+from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.optim.factory import make_optimizer
 
 
@@ -61,7 +61,7 @@ def main() -> None:
         loss=lambda outputs: criterion(outputs, labels, criterion.count(labels))[0],
     )  # fmt: skip
     inputs = model.sample(batch)
-    told = memory_of(
+    told = estimate_memory(
         costs, counts, schedule, shape, worker,
         moments=1, input_bytes=sum(tensor.nbytes for tensor in inputs),
     )  # fmt: skip

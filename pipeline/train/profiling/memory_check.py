@@ -26,7 +26,7 @@ from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import block_sizes, blocks_and_sizes, guessed_sizes, tied_size
 from pipeline.placement import Place
 from pipeline.settings import Settings
-from pipeline.stage.memory_estimate import WorkerMemory, memory_of
+from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.stage.optim.state import STEP, state_keys
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -154,7 +154,7 @@ def memories(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[Work
     footprint, tied = footprint_of(settings, plan.pipelines, moments=moments), tied_size(task.model)
     input_bytes = samples_at_once(settings) * sum(tensor.nbytes for tensor in inputs)
     return [
-        memory_of(
+        estimate_memory(
             costs, plan.counts, plan.schedule, plan.shape, worker,
             moments=moments, footprint=footprint, tied=tied, input_bytes=input_bytes, recompute=settings.recompute,
         )

@@ -41,7 +41,7 @@ from pipeline.models.profiler import block_sizes, guessed_sizes, profile_blocks,
 from pipeline.replicas.collectives import FixedCollectives
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.stage.memory_estimate import WorkerMemory, memory_of
+from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.train.plan import plan_run
 from pipeline.train.profiling import memory_check
 from pipeline.train.profiling.measure import device_costs, link_cost, measure, of_all, rounds
@@ -371,7 +371,7 @@ def memories(schedule: str, stages: int, block: BlockCost = BLOCK, **known: Any)
     shape = PipelineSpec(stages=stages, **known)
     costs, counts = [block] * 2 * stages, [2] * stages
     workers = range(shape.workers)
-    return [memory_of(costs, counts, SCHEDULES[schedule], shape, worker, input_bytes=10) for worker in workers]
+    return [estimate_memory(costs, counts, SCHEDULES[schedule], shape, worker, input_bytes=10) for worker in workers]
 
 
 def test_older_versions_are_kept_by_pipedream_alone_and_by_early_stages_more() -> None:
@@ -389,7 +389,7 @@ def test_gpipe_keeps_all_micro_batches_and_1f1b_as_many_as_there_are_stages_behi
 @pytest.mark.parametrize(("activations", "copies"), [(100_000, 3), (30, 9)])
 def test_what_a_stop_needs_does_not_lie_beside_activations(activations: int, copies: int) -> None:
     block = replace(BLOCK, activation_bytes=activations)
-    found = memory_of([block], [1], SCHEDULES["gpipe"], PipelineSpec(stages=1), 0, footprint=Footprint(3, 4, 9))
+    found = estimate_memory([block], [1], SCHEDULES["gpipe"], PipelineSpec(stages=1), 0, footprint=Footprint(3, 4, 9))
     assert found.communication == copies * found.weights and bool(found.activations) == (copies == 3)
 
 
@@ -400,7 +400,7 @@ def test_a_tied_parameter_is_trained_once_and_sent_between_two_workers() -> None
     costs, embeddings = guessed_sizes(model, batch=1), 200 * 8 * 4
     assert costs[0].largest_bytes >= embeddings, "a guess, too, knows what a summed gradient takes"
     weights = sum(cost.parameter_bytes for cost in costs) - embeddings
-    told = partial(memory_of, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
+    told = partial(estimate_memory, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
     alone = told([3], shape=PipelineSpec(stages=1), worker=0)
     assert (alone.weights, alone.optimiser, alone.communication) == (weights, 2 * weights, 0)
     owner, borrower = (told([2, 1], shape=PipelineSpec(stages=2), worker=worker) for worker in (0, 1))
@@ -418,7 +418,7 @@ def test_a_gradient_that_is_added_to_an_earlier_one_lies_beside_it(microbatches:
 
 def test_an_uneven_cut_needs_memory_where_the_blocks_are() -> None:
     shape = PipelineSpec(stages=2, microbatches=2)
-    small, large = (memory_of([BLOCK] * 8, [1, 7], SCHEDULES["gpipe"], shape, worker) for worker in (0, 1))
+    small, large = (estimate_memory([BLOCK] * 8, [1, 7], SCHEDULES["gpipe"], shape, worker) for worker in (0, 1))
     assert (small.weights, large.weights) == (1000, 7000) and large.total > 6 * small.total
 
 
@@ -428,7 +428,7 @@ def test_recomputation_needs_no_more_memory_for_activations(schedule: str) -> No
     shape = PipelineSpec(stages=4, stages_per_worker=per_worker, microbatches=1 if schedule == "pipedream" else 4)
     for worker in range(shape.workers):
         plain, again = (
-            memory_of([BLOCK] * 12, [3] * 4, SCHEDULES[schedule], shape, worker, recompute=recompute)
+            estimate_memory([BLOCK] * 12, [3] * 4, SCHEDULES[schedule], shape, worker, recompute=recompute)
             for recompute in (False, True)
         )
         assert again.activations <= plain.activations

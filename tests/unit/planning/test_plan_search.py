@@ -35,7 +35,7 @@ from pipeline.planning.search import best_cut, search
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.perf.network import LinkPace
-from pipeline.stage.memory_estimate import memory_of
+from pipeline.stage.memory_estimate import estimate_memory
 
 FAIR = Manner("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
 FREE = Manner("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
@@ -182,7 +182,7 @@ def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner, recom
     needs = WayTables(asked, way).needs(3, replicas=2)
     shape = PipelineSpec(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
     for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
-        exact = memory_of(
+        exact = estimate_memory(
             blocks, counts, SCHEDULES[way.schedule], shape, worker, footprint=way.footprint, recompute=recompute
         ).total
         assert exact <= needs[worker, start, end] <= 1.3 * exact

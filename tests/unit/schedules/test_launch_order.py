@@ -16,7 +16,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only, program, programs
 from pipeline.schedules.validator import simulate, validate
-from pipeline.stage.memory_estimate import memory_of
+from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
 from tests.conftest import ROOT
@@ -135,7 +135,7 @@ def test_the_memory_estimate_counts_tied_gradients_that_are_received_ahead():
     costs, tied = [BlockCost(f"b{n}", 0.0, 0.0, 0, 1000) for n in range(4)], [TiedSize("b0", "b3", 1000)]
     shape = shape_of("pipedream", 4, "ends")
     ordered, unordered = (
-        memory_of(costs, (1,) * 4, SCHEDULES["pipedream"], each, 0, tied=tied).communication
+        estimate_memory(costs, (1,) * 4, SCHEDULES["pipedream"], each, 0, tied=tied).communication
         for each in (shape, replace(shape, ordered=False))
     )
     waiting, most = 0, 0
