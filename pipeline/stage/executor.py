@@ -176,7 +176,7 @@ class Executor:
         self._look_ahead = look_ahead
         self._ordered = shape.ordered
         self._mail = make_buffers(position, shape)
-        self.logbook = FlightRecorder(position, shape)
+        self.flight_recorder = FlightRecorder(position, shape)
         self._apply = True
         self._clock = clock
         self._busy_s = 0.0
@@ -239,7 +239,7 @@ class Executor:
     def _run(self, program: Program, handlers: Handlers) -> None:
         record, updated = self.hooks.record, self.hooks.updated
         update = Op.UPDATE  # a look at an enum is a call in older versions of Python
-        begin = self.logbook.begun.append
+        begin = self.flight_recorder.begun.append
         for action in self._exchanged(program) if self._ordered else self._announced(program):
             op = action.op
             start = perf_counter()
@@ -277,7 +277,7 @@ class Executor:
         for action in program:
             traits = action.op.traits
             if traits.is_exchange:
-                self.logbook.begun.append((action, perf_counter()))
+                self.flight_recorder.begun.append((action, perf_counter()))
                 self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
             else:
                 yield action

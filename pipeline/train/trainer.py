@@ -465,7 +465,7 @@ class Trainer:
         pace, company = self.pulse.pace(), self.replicas.company()
         return {
             "rank": self.world.rank,
-            "standing": self.executor.logbook.standing(perf_counter()),
+            "standing": self.executor.flight_recorder.standing(perf_counter()),
             "pipeline": self.world.pipeline,
             "stage": self.position,
             "device": str(self.world.device),

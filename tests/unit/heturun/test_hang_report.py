@@ -19,7 +19,7 @@ from tests.helpers.heturun_jobs import job
 from tests.helpers.tiny_task import even_cut
 
 
-def logbook(text: str, worker: int = 0) -> FlightRecorder:
+def flight_recorder(text: str, worker: int = 0) -> FlightRecorder:
     """Of the first of two workers that has begun these actions, one a second."""
     book = FlightRecorder(worker, PipelineSpec(stages=2))
     book.begun.extend((action, float(second)) for second, action in enumerate(parse(text)))
@@ -27,14 +27,16 @@ def logbook(text: str, worker: int = 0) -> FlightRecorder:
 
 
 def test_a_worker_stands_in_the_last_action_that_it_began_and_knows_ten_before() -> None:
-    assert logbook("F0 SA0 RG0").standing(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
+    assert flight_recorder("F0 SA0 RG0").standing(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
     many = " ".join(f"F{i}" for i in range(40))
-    assert logbook(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - LAST, 39))
+    assert flight_recorder(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - LAST, 39))
     assert FlightRecorder(0, PipelineSpec(stages=2)).standing(5.0).doing == "getting ready"
 
 
 def test_whom_an_action_waits_for_follows_from_the_shape() -> None:
-    whom = {text: logbook(text, worker=1).standing(0.0).waits_for for text in ("RA3", "SG3", "F3", "N3", "R3", "W3")}
+    whom = {
+        text: flight_recorder(text, worker=1).standing(0.0).waits_for for text in ("RA3", "SG3", "F3", "N3", "R3", "W3")
+    }
     assert whom == {
         "RA3": "stage 0", "SG3": "stage 0", "F3": "", "N3": "the other stages", "R3": "other pipelines",
         "W3": "other pipelines",
