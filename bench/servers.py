@@ -203,11 +203,11 @@ def timed(go: Callable[[], object]) -> float:
 def served(way: Way, x: Any, mesh: Any, stage: int) -> Callable[[], object]:
     """Pushes x, which the servers add to what they have, and may pull the sum."""
     from pipeline.replicas.parameter_server import sharding
-    from pipeline.replicas.sync_driver import Contacts, MixStats, converse
+    from pipeline.replicas.sync_driver import CommContext, MixStats, converse
     from pipeline.sync.compression import make_compressor
     from pipeline.sync.parameter_server.client import ParameterServerClient
 
-    contacts = Contacts(Alone(), mesh, MixStats(), stage, 0, shares=sharding.even(way.servers))
+    contacts = CommContext(Alone(), mesh, MixStats(), stage, 0, shares=sharding.even(way.servers))
     compressor = None if way.compressor is None else make_compressor(way.compressor, None)
     weights = ParameterServerClient(compressor=compressor, rules={"compressor": way.compressor})
     weights.begin(())
@@ -224,28 +224,28 @@ def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], obj
     import torch
 
     from bench.emulated_vgg import layers
-    from pipeline.replicas.background import OwnThread
+    from pipeline.replicas.background import ThreadRunner
     from pipeline.replicas.comm_overlap import EarlyGradients
     from pipeline.replicas.flat_params import StageVector
     from pipeline.replicas.mixers import Mixer, ReceivingMixer
-    from pipeline.replicas.reducer import DialogueReducer
-    from pipeline.replicas.sync_driver import Contacts, MixStats
+    from pipeline.replicas.reducer import SynchroniserReducer
+    from pipeline.replicas.sync_driver import CommContext, MixStats
     from pipeline.settings import Settings
     from pipeline.stage.executor import NoMixer, NoReducer
     from pipeline.stage.stage import BlockModule, Chunk, Stage
     from pipeline.sync import make_synchroniser
-    from pipeline.train.lr.schedules import optimizer_of
+    from pipeline.train.lr.schedules import make_optimizer_factory
 
     seconds, settings = x.nbytes * 8 / SLOW_BITS_S, Settings(kvstore=way.trains)
     blocks = [BlockModule(at, f"{at}.", layer) for at, layer in enumerate(layers(x.numel(), seconds))]
     stage, sync = (
-        Stage([Chunk(blocks)], optimizer_of(settings), device=torch.device("cpu")),
+        Stage([Chunk(blocks)], make_optimizer_factory(settings), device=torch.device("cpu")),
         make_synchroniser(settings),
     )
     vector = StageVector(stage, gradients=sync.updates_elsewhere)
     sync.begin(vector.read(), vector.parts)
-    contacts = Contacts(Alone(), mesh, MixStats(), stage_number, 0, shares=(1.0,))
-    beside = OwnThread("exchanging gradients", longest_s=TIMEOUT_S)
+    contacts = CommContext(Alone(), mesh, MixStats(), stage_number, 0, shares=(1.0,))
+    beside = ThreadRunner("exchanging gradients", longest_s=TIMEOUT_S)
     watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=beside)
     early = (lambda send: watching(send=send)) if way.overlaps else None
     mixer, reducer = NoMixer(), NoReducer()
@@ -253,7 +253,9 @@ def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], obj
         kind = ReceivingMixer if way.overlaps else Mixer
         mixer = kind(vector, sync, contacts, guard=nullcontext(), background=beside, early=early)
     else:
-        reducer = DialogueReducer(stage.weights, vector, sync, contacts, mixer, early, beside if way.overlaps else None)
+        reducer = SynchroniserReducer(
+            stage.weights, vector, sync, contacts, mixer, early, beside if way.overlaps else None
+        )
 
     def go() -> None:
         for iteration in range(ITERATIONS):

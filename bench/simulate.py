@@ -45,7 +45,7 @@ from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
 from pipeline.placement import Placement, load_placement  # noqa: E402
 from pipeline.timelines.report import read_account  # noqa: E402
 from pipeline.timelines.wait_analysis import as_done  # noqa: E402
-from pipeline.train.plan import samples_at_once  # noqa: E402
+from pipeline.train.plan import microbatch_size  # noqa: E402
 from tests.helpers.netns import NAMES, two_hosts, why_not  # noqa: E402
 
 HETURUN = [sys.executable, "-m", "heturun"]
@@ -236,7 +236,7 @@ def computing(turns: Sequence[str], steps: int) -> str:
         profile = Path(folder, "profile.json")
         for setting in turns:
             words = words_of(setting, steps)
-            wanted = words[0], samples_at_once(settings_of(words[0], words[1:]))
+            wanted = words[0], microbatch_size(settings_of(words[0], words[1:]))
             if wanted != profiled or setting in served:
                 profile_to(profile, words)
                 profiled, served = wanted, set()

@@ -31,7 +31,7 @@ from pipeline.core.memory_footprint import Footprint
 from pipeline.report.summary import peak_memory_bytes
 from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.profiling.memory_check import num_moments
-from pipeline.train.profiling.sync_memory import footprint_of
+from pipeline.train.profiling.sync_memory import sync_footprint
 
 WIDTH, DEPTH = 1024, 12
 WEIGHT_BYTES = 4 * DEPTH * WIDTH**2
@@ -107,7 +107,7 @@ def main() -> None:
     for sync in options.sync:
         words = [*words_of(sync, options.replicas), *shlex.split(options.more)]
         settings = parse_resnet(words)
-        both = measured(words), footprint_of(settings, options.replicas, moments=num_moments(settings))
+        both = measured(words), sync_footprint(settings, options.replicas, moments=num_moments(settings))
         print(f"| `{sync}` | {' | '.join(', '.join(f'{n:.1f}' for n in each) for each in both)} |", flush=True)
 
 

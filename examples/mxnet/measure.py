@@ -26,8 +26,8 @@ from pipeline.compat.mxnet.log_format import PREFIX
 from pipeline.compat.mxnet.translate import in_their_words, model_of, pictures_of
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.replicas.collectives import FixedCollectives
-from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.collectives import StaticCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.settings import Settings
 from pipeline.sync.registry import ALLREDUCE, SERVED
 from pipeline.train.run import deadline, say_on_rank_zero, use_threads
@@ -86,7 +86,7 @@ def work(asked: argparse.Namespace, settings: Settings, world: World, shapes: li
     say(f"{PREFIX}{asked}")
     say(f"{PREFIX}num of arrays = {len(shapes)}, total size = {size_mb:f} MB")
     plain, served = settings.synchroniser == ALLREDUCE, settings.synchroniser in SERVED
-    others = FixedCollectives(world) if plain else CoordinatedCollectives(world, settings)
+    others = StaticCollectives(world) if plain else ElasticCollectives(world, settings)
     others.connect()
     measured = measure(
         open_store(shapes, settings, others),

@@ -29,7 +29,7 @@ from pipeline.settings import DEFAULT_MICROBATCHES, Settings
 from pipeline.simulation.perf.network import LinkPace
 from pipeline.simulation.perf.prediction import forecast
 from pipeline.train.profiling.memory_check import memory_table, num_moments
-from pipeline.train.profiling.sync_memory import footprint_of
+from pipeline.train.profiling.sync_memory import sync_footprint
 
 SIMULATE_S = 15.0  # for all proposals together
 SHOWN = 5
@@ -134,7 +134,7 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devic
         for sync in syncs
     )
     going = tuple(
-        replace(way, footprint=footprint_of(_as(settings, way), devices, moments=num_moments(settings)))
+        replace(way, footprint=sync_footprint(_as(settings, way), devices, moments=num_moments(settings)))
         for way in ways
         if _goes(settings, way)
     )

@@ -24,7 +24,7 @@ from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.models.profile_file import Profile, read_costs
 from pipeline.placement import Place, Placement
-from pipeline.replicas.elastic_collectives import rules_of
+from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_growth
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
@@ -37,10 +37,10 @@ from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import SERVED
 from pipeline.train.lr.large_batch import with_macrobatch
-from pipeline.train.output_paths import Output, try_outputs
+from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import EVEN
 from pipeline.train.profiling.memory_check import num_moments
-from pipeline.train.profiling.sync_memory import footprint_of
+from pipeline.train.profiling.sync_memory import sync_footprint
 
 STEPS = 100  # updates, unless --max-steps says
 INSIDE = LinkPace(1e-4, 2e9)  # a host, where the profile says nothing
@@ -80,7 +80,7 @@ def simulate(
 
 def _draw(settings: Settings, placement: Placement, path: Path, predicted: Callable[..., Forecast]) -> str:
     """Writes the picture; what is to be said of it."""
-    try_outputs([Output("plot", path, "whole file")])
+    check_outputs_writable([Output("plot", path, "whole file")])
     said: list[str] = []
 
     def speed(settings: Settings, placement: Placement) -> float:
@@ -177,7 +177,7 @@ def job_of(
     elastic = settings.elastic and (pipelines > 1 or settings.synchroniser in SERVED)
     hetero, sync = _hetero(settings, placement, elastic=elastic), make_synchroniser(settings)
     server_hosts = tuple(servers) or (hosts[0][0],)
-    rules = vars(rules_of(settings, hosts, servers=len(server_hosts))) | {"heartbeat_timeout_s": FOR_EVER_S}
+    rules = vars(make_job_rules(settings, hosts, servers=len(server_hosts))) | {"heartbeat_timeout_s": FOR_EVER_S}
     if settings.host_steps is None:
         rules["hosts"] = None  # every worker tells them, and nobody asks
     return TimedJob(
@@ -238,7 +238,7 @@ def _of_workers(of_stages: Sequence[int], workers: int) -> tuple[int, ...]:
 def worker_memories(settings: Settings, job: TimedJob, costs: StageCosts) -> tuple[WorkerMemory, ...]:
     """What each worker of a pipeline needs, above what an idle process does."""
     moments = num_moments(settings)
-    footprint = footprint_of(settings, job.pipelines, moments=moments)
+    footprint = sync_footprint(settings, job.pipelines, moments=moments)
     return tuple(
         estimate_memory(
             costs.blocks, costs.counts, schedule_of(job.schedule), job.shape(), worker,

@@ -24,7 +24,7 @@ from pipeline.placement import Placement
 from pipeline.schedules.pipeline_spec import TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
-from pipeline.train.plan import samples_at_once
+from pipeline.train.plan import microbatch_size
 
 EMULATED_BYTES = 8  # of a sample between two emulated stages
 FURTHER = "+"  # w0+1 is a machine like w0
@@ -191,7 +191,7 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
 
 
 def _check_batch(settings: Settings, measured: int) -> None:
-    batch = samples_at_once(settings)
+    batch = microbatch_size(settings)
     if measured != batch:
         raise UserError(
             f"the profile was measured with {measured} samples in a micro-batch, and this run has {batch}; measure "

@@ -14,7 +14,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.neighbor_estimates import contraction_factor, default_stepsize
 from pipeline.sync.decentralized.stepsize_tuning import GRID, best_stepsize, distances_by_stepsize, proven_stepsize
-from pipeline.train.output_paths import Output, try_outputs
+from pipeline.train.output_paths import Output, check_outputs_writable
 
 
 def tune_consensus(
@@ -27,7 +27,7 @@ def tune_consensus(
     """
     if replicas < 2 or rounds < 1:
         raise UserError(f"{replicas} replicas, {rounds} rounds: give at least -n 2 and --rounds 1")
-    try_outputs([Output("out", picture, "whole file")])
+    check_outputs_writable([Output("out", picture, "whole file")])
     settings = Settings(sync="parallel_choco", topology=topology, compressor=compressor)
     tried = {gamma: replace(settings, consensus_stepsize=gamma) for gamma in stepsizes or GRID}
     make_synchroniser(settings).says(1, replicas)

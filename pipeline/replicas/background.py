@@ -15,7 +15,7 @@ from typing import Protocol
 from pipeline.coordination.rpc.future import Answer
 
 
-class Background(Protocol):
+class BackgroundRunner(Protocol):
     """Does what it is given, one thing after another."""
 
     def start(self, work: Callable[[], None]) -> Future[None]:
@@ -42,7 +42,7 @@ class _GoneWell(Future[None]):
         return None
 
 
-class AtOnce:
+class InlineRunner:
     """Does it in `start`: for those who would wait for the end anyway."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class AtOnce:
         return None
 
 
-class OwnThread:
+class ThreadRunner:
     """A thread that ends with the process.
 
     Args:

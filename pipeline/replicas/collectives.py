@@ -82,7 +82,7 @@ class Collectives(Protocol):
     def listeners(self) -> Listeners:
         """The ways between the last stages."""
 
-    def agreed_name(self, own: str) -> str:
+    def agree_on_run_name(self, own: str) -> str:
         """What the run is called, of what every last stage would call it."""
 
     # who writes for all; these wait for nobody
@@ -97,7 +97,7 @@ class Collectives(Protocol):
         """The generation of this pipeline, and those of all."""
 
 
-class FixedCollectives:
+class StaticCollectives:
     """Of a job all of whose processes must live."""
 
     late = outlives_this = False
@@ -187,7 +187,7 @@ class FixedCollectives:
     def listeners(self) -> Listeners:
         return InStep(self.sum_over_pipelines)
 
-    def agreed_name(self, own: str) -> str:
+    def agree_on_run_name(self, own: str) -> str:
         """Only the one that speaks uses it."""
         return own
 

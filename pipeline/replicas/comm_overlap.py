@@ -18,7 +18,7 @@ from threading import Condition
 import torch
 from torch import Tensor, nn
 
-from pipeline.replicas.background import Background
+from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.weights import Weights
 
@@ -40,7 +40,7 @@ class EarlyGradients:
         *,
         late: frozenset[str],
         send: Callable[[Tensor, int], None],
-        background: Background,
+        background: BackgroundRunner,
     ) -> None:
         self._weights, self._vector, self._late, self._send = weights, vector, late, send
         self._background = background
@@ -101,10 +101,10 @@ class EarlyGradients:
             sent.result()
 
 
-MakeEarly = Callable[[Callable[[Tensor, int], None]], EarlyGradients]  # of its `send`
+EarlyGradientsFactory = Callable[[Callable[[Tensor, int], None]], EarlyGradients]  # of its `send`
 
 
-class Arriving:
+class IncomingVector:
     """x, (n,), for one thread that fills it and others that read; what never comes stays as it was."""
 
     def __init__(self, x: Tensor) -> None:
@@ -115,7 +115,7 @@ class Arriving:
         self._changed = Condition()
         self._work: Future[None]
 
-    def bring(self, work: Callable[[], object], background: Background) -> None:
+    def bring(self, work: Callable[[], object], background: BackgroundRunner) -> None:
         """Has it filled by `work`, whose waits have deadlines, before anybody waits for it."""
 
         def carry_out() -> None:

@@ -29,10 +29,10 @@ from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
 from pipeline.replicas.consensus_distance import ConsensusProbe
-from pipeline.replicas.elastic_group import Assembly
-from pipeline.replicas.loop import Company, Held
+from pipeline.replicas.elastic_group import ElasticGroup
+from pipeline.replicas.loop import Participants, ReplicaState
 from pipeline.replicas.mixers import Mixer, NullMixer
-from pipeline.replicas.sync_driver import HARMLESS, converse, mean_of
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS, converse, mean_of
 from pipeline.stage.executor import Reducer
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.protocol import Synchroniser
@@ -43,7 +43,7 @@ class ElasticReplicas:
 
     Args:
         late: whether the others were training already when this worker came.
-        momenta_differ: whether each replica's optimiser remembers a way of its own.
+        per_replica_momentum: whether each replica's optimiser remembers a way of its own.
         follows: whether it comes back as a copy of the first of its team, which waits for it.
         plan: the order of all samples as one pipeline would read them: batch n of it is ticket n.
         begin: tells the synchroniser from which weights all begin. returned: is called after every return.
@@ -52,7 +52,7 @@ class ElasticReplicas:
 
     def __init__(
         self,
-        assembly: Assembly,
+        assembly: ElasticGroup,
         *,
         late: bool,
         segments: Segments,
@@ -65,7 +65,7 @@ class ElasticReplicas:
         begin: Callable[[], object],
         returned: Callable[[], object],
         timeout_s: float,
-        momenta_differ: bool = False,
+        per_replica_momentum: bool = False,
         follows: bool = False,
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
@@ -76,9 +76,14 @@ class ElasticReplicas:
         self.distance = 0.0  # between this replica and the mean, at the last stop
         self._assembly, self._late = assembly, late
         self._segments, self._plan, self._book, self._probe = segments, plan, book, probe
-        self._begin, self._returned, self._momenta_differ, self._follows = begin, returned, momenta_differ, follows
+        self._begin, self._returned, self._momenta_differ, self._follows = (
+            begin,
+            returned,
+            per_replica_momentum,
+            follows,
+        )
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
-        self._held: Held
+        self._held: ReplicaState
         self._ticket = 0  # the last one that was begun here
         self._live: Sequence[int] = ()
         self._own: Tensor | None = None  # weights that are kept while the mean is looked at
@@ -86,7 +91,7 @@ class ElasticReplicas:
 
     # --- the beginning, and the way back
 
-    def meet(self, held: Held) -> None:
+    def meet(self, held: ReplicaState) -> None:
         """Everybody takes the first pipeline's weights, or, when late, those of a live replica.
 
         When the first pipeline is lost meanwhile, everybody takes those of the next one.
@@ -128,7 +133,7 @@ class ElasticReplicas:
         return Patience("copying a replica's state", limit_s=self._timeout_s, began=self._now())
 
     @contextmanager
-    def coming_back(self) -> Iterator[None]:
+    def rejoin_if_fenced(self) -> Iterator[None]:
         """Whoever finds itself declared lost joins again, as often as it takes."""
         try:
             yield
@@ -151,13 +156,13 @@ class ElasticReplicas:
         if not self._follows:
             copied = self._copy_a_replica()
         welcome = self._assembly.client.refreshed().result()
-        self._assembly.tell_mesh()
+        self._assembly.update_peers()
         self._probe.begin_anew()
         self._book.life = welcome.generation
         if copied < welcome.segment < len(self._segments.sync_points):
             # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
             # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.
-            with suppress(JobOver, *HARMLESS):
+            with suppress(JobOver, *DEFERRED_ERRORS):
                 self._copy_a_replica(of_segment=welcome.segment)
         self.segment, self.k = welcome.segment, welcome.k
         self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # what comes next is due for all others
@@ -256,7 +261,7 @@ class ElasticReplicas:
         )
         try:
             self._live = self._assembly.live_pipelines()
-        except HARMLESS:  # the other stages may be past this point: all meet the error at the next final average
+        except DEFERRED_ERRORS:  # the other stages may be past this point: all meet the error at the next final average
             self._live = members
         self.saver = min(self._live, default=self.saver)
 
@@ -288,7 +293,7 @@ class ElasticReplicas:
     def _fill_servers(self, members: Sequence[int]) -> None:
         """Lets lost servers that are there again have what others keep; nobody goes on, and changes it, before."""
         if min(members) == self._assembly.pipeline:
-            self._assembly.fill_servers(self.sync.slices)
+            self._assembly.restore_servers(self.sync.slices)
         self._assembly.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
 
     def go_on(self) -> None:
@@ -329,7 +334,7 @@ class ElasticReplicas:
             raise Fenced("the others agreed on going on without this pipeline")
         return len(self._live), list(self._live).index(self._assembly.pipeline)
 
-    def by_saver(self, write: Callable[[], None], *, last: bool) -> None:
+    def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
         mine = self.saver == self._assembly.pipeline
         if self._deserted or not last:
             if mine:
@@ -351,7 +356,7 @@ class ElasticReplicas:
         if self._assembly.client.fenced:  # it knows already, and asked in its new life
             raise Fenced(f"pipeline {self._assembly.pipeline} was declared lost before its checkpoint was written")
 
-    def left_alone(self) -> int | None:
+    def emergency_checkpoint_step(self) -> int | None:
         """The coordinator is gone: the calendar's batch that the run has come to, if this pipeline is to save it."""
         client = self._assembly.client
         if client.fenced or self._assembly.pipeline != min(client.live, default=0):
@@ -369,7 +374,7 @@ class ElasticReplicas:
             "partner": mean_of(stats.sizes),
             "waited_s": stats.waited_s,
             "mixed_s": stats.mixed_s,
-            "replicas_s": stats.for_replicas_s,
+            "replicas_s": stats.blocked_s,
             "staleness": mean_of(stats.staleness),
             "distance": self.distance,
             "mixed_bytes": self._assembly.mesh.sent.frames,
@@ -380,8 +385,8 @@ class ElasticReplicas:
             **{f"groups_of_{size}": times for size, times in sorted(stats.sizes.items())},
         }
 
-    def company(self) -> Company:
-        return Company(tuple(self._assembly.client.live), self._assembly.stats.company)
+    def company(self) -> Participants:
+        return Participants(tuple(self._assembly.client.live), self._assembly.stats.company)
 
 
 def _distance(x: Tensor, y: Tensor) -> float:

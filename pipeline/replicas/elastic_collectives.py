@@ -32,7 +32,7 @@ from pipeline.coordination.state.gather import add_up
 from pipeline.core.peers import server
 from pipeline.core.server_ring import check_server_replicas
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage
-from pipeline.replicas.elastic_group import Assembly
+from pipeline.replicas.elastic_group import ElasticGroup
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.nccl.pair import TorchPair, nccl_backend
 from pipeline.replicas.p2p.tcp import TcpCommunicator
@@ -40,7 +40,7 @@ from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.discovery import find_servers, lookup_server
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
-from pipeline.replicas.sync_driver import HARMLESS
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.report.event_log import Diary
 from pipeline.report.training_log import AtWill, Listeners
 from pipeline.sync import make_synchroniser
@@ -59,10 +59,10 @@ def share_bytes(workers: int) -> int:
     return min(MESSAGE_BYTES, RECEIVED_BYTES // workers)
 
 
-MOST_WRITERS = 3  # pipelines that are ready to write for all: the lowest does, the others should it be lost
+MAX_WRITERS = 3  # pipelines that are ready to write for all: the lowest does, the others should it be lost
 
 
-def rules_of(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers: int) -> JobRules:
+def make_job_rules(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers: int) -> JobRules:
     """What the coordinator is told of a job on hosts[stage][pipeline], with so many servers that were started."""
     sync = make_synchroniser(settings)
     servers = max(1, servers) if sync.uses_servers else 0
@@ -100,14 +100,14 @@ def _why_no_nccl(world: World) -> str:
     return f"the PyTorch of pipeline {world.pipeline} was built without NCCL"
 
 
-class CoordinatedCollectives:
+class ElasticCollectives:
     """`Collectives` through the coordinator, and the other ways to the replicas.
 
     Attributes (after `connect`):
         assembly: the live workers of the job. welcome: what the coordinator said at the start.
     """
 
-    assembly: Assembly
+    assembly: ElasticGroup
     outlives_this = True
 
     def __init__(self, world: World, settings: Settings) -> None:
@@ -132,7 +132,9 @@ class CoordinatedCollectives:
         self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
         diary = Diary.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
         mesh = TcpCommunicator(world.pipeline, key, address=world.address, timeout_s=world.timeout_s)
-        self.assembly = Assembly(mesh, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary)
+        self.assembly = ElasticGroup(
+            mesh, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary
+        )
         self.assembly.client = client = self._client = Client(
             address,
             key,
@@ -155,7 +157,7 @@ class CoordinatedCollectives:
         if make_synchroniser(self.settings).uses_servers:
             self._find_servers(key)
         self._leader = world.rank_of(min(client.live, default=0), 0)  # pipeline 0 may have been lost before
-        self.assembly.tell_mesh()
+        self.assembly.update_peers()
         if self.assembly.copies > 1:
             self._watch_servers()
         if world.control is not None:
@@ -168,7 +170,7 @@ class CoordinatedCollectives:
     def _rules(self) -> JobRules:
         world, hosts = self.world, [place.host for place in self.world.places]
         by_stage = tuple(tuple(hosts[stage :: world.num_stages]) for stage in range(world.num_stages))
-        return rules_of(self.settings, by_stage, servers=len(world.identity.servers))
+        return make_job_rules(self.settings, by_stage, servers=len(world.identity.servers))
 
     def _find_servers(self, key: bytes) -> None:
         """Those that keep this stage's weights."""
@@ -190,7 +192,7 @@ class CoordinatedCollectives:
         """For those whose weights others have as well: their loss, and their return, is to be found out."""
         world, limit_s = self.world, self.settings.heartbeat_timeout
         returns = ServerRecovery(self.assembly, lambda number: lookup_server(world, world.identity.servers[number][0]))
-        self.assembly.fill_servers = returns.fill
+        self.assembly.restore_servers = returns.fill
         for number in range(len(self.assembly.servers)):
             values = (self.assembly.mesh, returns, number)
             more = {"limit_s": limit_s, "pause": self._closing.wait}
@@ -239,7 +241,7 @@ class CoordinatedCollectives:
     def report_tcp_fallback(self, reason: str) -> None:
         """Print one line for the whole job: that of the first worker that falls back."""
         mine = [self.world.rank, self.world.incarnation]
-        with suppress(*HARMLESS):
+        with suppress(*DEFERRED_ERRORS):
             if self.assembly.client.first("tcp fallback", mine).result() == mine:
                 print(f"--replica-transport nccl: falling back to TCP, because {reason}", flush=True)
 
@@ -249,14 +251,14 @@ class CoordinatedCollectives:
         return not self.late and self.speaks()
 
     def may_write(self) -> bool:
-        return self.world.pipeline in sorted(self.assembly.client.live)[:MOST_WRITERS]
+        return self.world.pipeline in sorted(self.assembly.client.live)[:MAX_WRITERS]
 
     def lives(self) -> tuple[int, Mapping[int, int]]:
         return self.assembly.client.generation, self.assembly.client.generations
 
     # --- values from and to others
 
-    def agreed_name(self, own: str) -> str:
+    def agree_on_run_name(self, own: str) -> str:
         """The run's name that was proposed first, so that whoever speaks later writes to the same folder."""
         with suppress(Fenced):  # whoever was declared lost so early meets it again in the training loop
             return self.assembly.agree("run name", own)
@@ -296,7 +298,7 @@ class CoordinatedCollectives:
             return dict(sums)
         return added
 
-    def sum_to_speaker(self, sums: dict[str, float]) -> dict[str, float]:
+    def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
         """The same for the one that speaks, {} for the others: for sums whose names are many."""
         try:
             rows = self.assembly.gather("sums to speaker", sums, scope="last", fold="rows to speaker")

@@ -17,14 +17,14 @@ from typing import Any, TypeVar
 from pipeline.coordination.rpc.client_api import Questions
 from pipeline.core.peers import Peer, returning, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
-from pipeline.replicas.sync_driver import Contacts, MixStats
+from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.report.event_log import Diary
 from pipeline.sync.parameter_server.client import Slice
 
 T = TypeVar("T")
 
 
-class Assembly:
+class ElasticGroup:
     """One worker's place among the others; `client` is to be set before anything is asked.
 
     Attributes:
@@ -32,7 +32,7 @@ class Assembly:
         servers: the addresses of those that keep weights. shares: the part of this stage that each of them keeps.
         copies: of everything that they keep.
         sought: where lost ones may be again, by number.
-        fill_servers: gives those that are there, at a stop, these slices as others keep them (`servers.returning`).
+        restore_servers: gives those that are there, at a stop, these slices as others keep them (`servers.returning`).
     """
 
     client: Questions
@@ -43,7 +43,7 @@ class Assembly:
         self.shares: tuple[float, ...] = ()
         self.copies = 1
         self.sought: dict[int, str] = {}
-        self.fill_servers: Callable[[Sequence[Slice]], object] = lambda slices: None
+        self.restore_servers: Callable[[Sequence[Slice]], object] = lambda slices: None
         self._telling = threading.RLock()  # so that the mesh hears the newest last
         self._stages = stages
         self.stats = MixStats()
@@ -52,8 +52,8 @@ class Assembly:
         self._calls: Counter[str] = Counter()
 
     @property
-    def contacts(self) -> Contacts:
-        return Contacts(
+    def contacts(self) -> CommContext:
+        return CommContext(
             self.client,
             self.mesh,
             self.stats,
@@ -69,17 +69,17 @@ class Assembly:
     def on_lost(self, pipeline: int, generation: int) -> None:
         """The coordinator's word."""
         self.lost.append(pipeline)
-        self.tell_mesh()
+        self.update_peers()
         self.mesh.lost(pipeline, generation)
 
     def on_joined(self, pipeline: int, generation: int) -> None:
-        self.tell_mesh()
+        self.update_peers()
 
     def on_server(self, number: int) -> None:
         """It was lost, or counts again."""
         lost = number in self.client.lost_servers
         self.diary.note("server lost" if lost else "server returned", server=number)
-        self.tell_mesh()
+        self.update_peers()
         if lost:
             self.mesh.lost(server(number))
 
@@ -91,7 +91,7 @@ class Assembly:
                 self.mesh.lost(returning(number))
             elif self.sought.get(number) != address:
                 self.sought[number] = address
-                self.tell_mesh()
+                self.update_peers()
 
     @property
     def keepers(self) -> Mapping[Peer, str]:
@@ -100,7 +100,7 @@ class Assembly:
         lost = {server(number) for number in self.client.lost_servers}
         return {peer: address for peer, address in {**self.servers, **returned}.items() if peer not in lost}
 
-    def tell_mesh(self) -> None:
+    def update_peers(self) -> None:
         with self._telling:
             client, servers = self.client, self.keepers
             sought = {

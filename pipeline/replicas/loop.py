@@ -18,7 +18,7 @@ from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.stage.executor import Reducer, WeightMixer
 
 
-class Held(Protocol):
+class ReplicaState(Protocol):
     """What a worker has that its replicas may ask for, or replace between two programs."""
 
     def read(self) -> Tensor:
@@ -40,7 +40,7 @@ class Held(Protocol):
         """Its weights are others now; the next micro-batch is this one. Called by all stages of a pipeline."""
 
 
-class Company(NamedTuple):
+class Participants(NamedTuple):
     """The pipelines that train now, and those that shared last what they had learnt, this one among them."""
 
     live: tuple[int, ...]
@@ -68,10 +68,10 @@ class Replicas(Protocol):
     @property
     def mixer(self) -> WeightMixer: ...
 
-    def meet(self, held: Held) -> None:
+    def meet(self, held: ReplicaState) -> None:
         """All begin with the same weights; called by all."""
 
-    def coming_back(self) -> AbstractContextManager[None]:
+    def rejoin_if_fenced(self) -> AbstractContextManager[None]:
         """What is done inside ends early when this pipeline is declared lost; then it has joined again."""
 
     def work(self) -> BatchAssignment:
@@ -99,7 +99,7 @@ class Replicas(Protocol):
             Fenced: it is none of them.
         """
 
-    def by_saver(self, write: Callable[[], None], *, last: bool) -> None:
+    def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
         """`write` on all stages of the pipeline that writes; called by all pipelines.
 
         `last`: there will be no other chance, so another one writes should that one be lost.
@@ -108,14 +108,14 @@ class Replicas(Protocol):
     def may_write(self) -> None:
         """Raises `Fenced` where this pipeline may not write for the others any more; all its stages call this."""
 
-    def left_alone(self) -> int | None:
+    def emergency_checkpoint_step(self) -> int | None:
         """When the others cannot be reached any more: the batch of the calendar that the run has come to, if this
         pipeline is the one to save it."""
 
     def mixing(self) -> dict[str, float]:
         """What mixing did and cost so far; {} where replicas do not mix."""
 
-    def company(self) -> Company:
+    def company(self) -> Participants:
         """As far as is known here at this moment; for any thread."""
 
 
@@ -129,12 +129,12 @@ class Trainee(Protocol):
         """Does what is due at the end of a segment."""
 
 
-def go_through(replicas: Replicas, trainee: Trainee, held: Held, *, segments: int) -> None:
+def go_through(replicas: Replicas, trainee: Trainee, held: ReplicaState, *, segments: int) -> None:
     """From the start, or wherever the replicas stand, to the end of the last segment."""
-    with replicas.coming_back():
+    with replicas.rejoin_if_fenced():
         replicas.meet(held)
     while replicas.segment < segments:
-        with replicas.coming_back():
+        with replicas.rejoin_if_fenced():
             trainee.execute(replicas.work())
             replicas.agree()
             trainee.stop(replicas.segment)

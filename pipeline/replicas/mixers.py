@@ -19,11 +19,11 @@ import torch
 from torch import Tensor
 
 from pipeline.core.peers import Group, Peer
-from pipeline.replicas.background import Background
-from pipeline.replicas.comm_overlap import Arriving, MakeEarly
+from pipeline.replicas.background import BackgroundRunner
+from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
-from pipeline.replicas.sync_driver import HARMLESS, Contacts, converse
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, converse
 from pipeline.stage.executor import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import Synchroniser
@@ -58,12 +58,12 @@ class Mixer:
         self,
         weights: FlatWeights,
         sync: Synchroniser,
-        contacts: Contacts,
+        contacts: CommContext,
         *,
         guard: AbstractContextManager[Any],
-        background: Background,
+        background: BackgroundRunner,
         momentum: MomentumPolicy | None = None,
-        early: MakeEarly | None = None,
+        early: EarlyGradientsFactory | None = None,
         now: Callable[[], float] = perf_counter,
         settle: Callable[[], object] = lambda: None,
     ) -> None:
@@ -198,7 +198,7 @@ class Mixer:
         if self._sync.partners != "none":
             try:
                 group = self._contacts.met(asked or self._contacts.groups.ready(step, scope))
-            except HARMLESS:
+            except DEFERRED_ERRORS:
                 return
         result = converse(self._sync.mix(x, step, group, learning_rate=rate), self._contacts)
         if result is None or result is x:
@@ -282,7 +282,7 @@ class ReceivingMixer(Mixer):
     def mix(self) -> None:
         started, step, rate = self._now(), self.step, self._rate
         x = self._begin_with()  # which waits for all that was still to come
-        arriving, talk = Arriving(x[: self._weights.weights]), self._sync.mix(x, step, None, learning_rate=rate)
+        arriving, talk = IncomingVector(x[: self._weights.weights]), self._sync.mix(x, step, None, learning_rate=rate)
         arriving.bring(lambda: arriving.complete(converse(talk, self._contacts, arriving)), self._background)
         arriving.wait(1)
         with self._guard:

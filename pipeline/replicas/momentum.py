@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.reducer import DialogueReducer
+from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.stage.stage import Stage
 
 BUFFER = "momentum_buffer"  # SGD's, which becomes b m + gradient in an update
@@ -79,7 +79,7 @@ class QuasiGlobalMomentum:
 class DecayFirstReducer:
     """Adds L2 weight decay to this replica's gradients before `reducer` combines them; otherwise it is `reducer`."""
 
-    def __init__(self, reducer: DialogueReducer, stage: Stage, *, weight_decay: float) -> None:
+    def __init__(self, reducer: SynchroniserReducer, stage: Stage, *, weight_decay: float) -> None:
         self._reducer, self._stage, self._weight_decay = reducer, stage, weight_decay
 
     def __getattr__(self, name: str) -> Any:

@@ -22,10 +22,10 @@ from torch import Tensor, nn
 
 from pipeline.core.peers import COUNTS, Group
 from pipeline.errors import GroupBroken, PeerLost, PeerOverdue
-from pipeline.replicas.background import Background
-from pipeline.replicas.comm_overlap import Arriving, MakeEarly
+from pipeline.replicas.background import BackgroundRunner
+from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.sync_driver import HARMLESS, Contacts, converse
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, converse
 from pipeline.replicas.unused import UnusedParameters
 from pipeline.stage.executor import WeightMixer
 from pipeline.stage.weights import Slot, Weights
@@ -210,7 +210,7 @@ def averages_gradients(sync: Synchroniser) -> bool:
     return sync.acts_on == {"gradients"} and not getattr(sync, "one_vote_each", False)
 
 
-class DialogueReducer:
+class SynchroniserReducer:
     """Makes the gradients of an update by a synchroniser's dialogue (`Synchroniser.combine`), through the mesh.
 
     last stage   L0: join a group, mean of the normalisers ── F0 B0 ── combine in the same group ── U0
@@ -234,10 +234,10 @@ class DialogueReducer:
         weights: Weights,
         vector: StageVector,
         sync: Synchroniser,
-        contacts: Contacts,
+        contacts: CommContext,
         mixer: WeightMixer,
-        early: MakeEarly | None = None,
-        beside: Background | None = None,
+        early: EarlyGradientsFactory | None = None,
+        beside: BackgroundRunner | None = None,
         now: Callable[[], float] = perf_counter,
         *,
         find_unused_parameters: bool = False,
@@ -300,7 +300,7 @@ class DialogueReducer:
         started = self._now()
         try:
             return self._contacts.groups.ready(self._step, COUNTS).result()
-        except HARMLESS:
+        except DEFERRED_ERRORS:
             return None
         finally:
             self._contacts.stats.spent(waiting_s=self._now() - started)
@@ -350,9 +350,9 @@ class DialogueReducer:
             found.keep_zeros_of(combined)
         return combined, found.parts
 
-    def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, beside: Background) -> Tensor:
+    def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, beside: BackgroundRunner) -> Tensor:
         """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""
-        arriving = Arriving(flat)
+        arriving = IncomingVector(flat)
         arriving.bring(lambda: converse(talk, self._contacts, arriving), beside)
         arriving.wait(1)
         self._weights.coming = self._contacts.stats.counted(arriving.wait, self._now)
@@ -365,7 +365,7 @@ class DialogueReducer:
             return None
         try:
             group = self._contacts.met(self._contacts.groups.ready(step, scope))
-        except HARMLESS as error:  # the other stages of this pipeline count on its going on
+        except DEFERRED_ERRORS as error:  # the other stages of this pipeline count on its going on
             group = Group(-1, (self._contacts.pipeline,), str(error))
         self._contacts.stats.spent(waiting_s=self._now() - started)
         return group

@@ -15,14 +15,14 @@ import torch.distributed as dist
 from pipeline.data.batch_assignment import BatchAssignment, StaticBatchIndices
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
-from pipeline.replicas.collectives import FixedCollectives
-from pipeline.replicas.loop import Company, Held
+from pipeline.replicas.collectives import StaticCollectives
+from pipeline.replicas.loop import Participants, ReplicaState
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.executor import NoMixer, NoReducer, Reducer
 from pipeline.stage.stage import Stage
 
 
-class FixedReplicas:
+class StaticReplicas:
     """`Replicas` over torch.distributed.
 
     Args:
@@ -34,7 +34,7 @@ class FixedReplicas:
 
     def __init__(
         self,
-        collectives: FixedCollectives,
+        collectives: StaticCollectives,
         stage: Stage,
         plan: TrainSampler,
         segments: Segments,
@@ -69,10 +69,10 @@ class FixedReplicas:
             description=f"stage {world.stage} of the other pipelines",
         )
 
-    def meet(self, held: Held) -> None:
+    def meet(self, held: ReplicaState) -> None:
         """The same seed has given all the same weights."""
 
-    def coming_back(self) -> AbstractContextManager[None]:
+    def rejoin_if_fenced(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def work(self) -> BatchAssignment:
@@ -111,19 +111,19 @@ class FixedReplicas:
     def shares(self) -> tuple[int, int]:
         return self._pipelines, self._collectives.world.pipeline
 
-    def by_saver(self, write: Callable[[], None], *, last: bool) -> None:
+    def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
         if self._collectives.world.pipeline == self.saver:
             write()
 
     def may_write(self) -> None:
         return None
 
-    def left_alone(self) -> int | None:
+    def emergency_checkpoint_step(self) -> int | None:
         return None
 
     def mixing(self) -> dict[str, float]:
         return {}
 
-    def company(self) -> Company:
+    def company(self) -> Participants:
         everybody = tuple(range(self._pipelines))
-        return Company(everybody, everybody)
+        return Participants(everybody, everybody)

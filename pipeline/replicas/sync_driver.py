@@ -23,7 +23,7 @@ from pipeline.core.peers import Group, Peer, is_server, named
 from pipeline.core.server_ring import ServerRing
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.carrier import Carrier
-from pipeline.replicas.comm_overlap import Arriving
+from pipeline.replicas.comm_overlap import IncomingVector
 from pipeline.replicas.p2p.communicator import Communicator
 from pipeline.sync.comm_ops import (
     AskServers,
@@ -41,7 +41,11 @@ from pipeline.sync.comm_ops import (
 from pipeline.sync.parameter_server.client import fan_out
 
 T = TypeVar("T")
-HARMLESS = (Fenced, CoordinatorLost, TooFewReplicas)  # the training loop meets them again where it can act on them
+DEFERRED_ERRORS = (
+    Fenced,
+    CoordinatorLost,
+    TooFewReplicas,
+)  # the training loop meets them again where it can act on them
 
 
 class Mixed(NamedTuple):
@@ -54,7 +58,7 @@ class Mixed(NamedTuple):
     broken: int
 
     @property
-    def for_replicas_s(self) -> float:
+    def blocked_s(self) -> float:
         """How long training stood still for them: until there were partners, and until all had mixed."""
         return self.waited_s + self.mixed_s
 
@@ -132,7 +136,7 @@ class Groups(Protocol):
 
 
 @dataclass(frozen=True)
-class Contacts:
+class CommContext:
     """How a stage reaches its replicas: whoever forms groups, and the wires to their members.
 
     stages: workers of a pipeline. shares: the part of this stage that each server keeps. copies: of everything there.
@@ -161,7 +165,7 @@ class Contacts:
         """Which servers have what, and count."""
         return ServerRing(len(self.shares), self.copies, self.groups.lost_servers)
 
-    def answer(self, request: Request, arriving: Arriving | None = None) -> Any:
+    def answer(self, request: Request, arriving: IncomingVector | None = None) -> Any:
         """What a request of a dialogue brings; waits for it. `arriving`: where a vector from servers goes.
 
         Raises:
@@ -182,7 +186,9 @@ class Contacts:
             case WaveDone(wave):
                 return self.groups.pushed(wave).result()
             case AskServers(like=Tensor() as like):
-                arriving = arriving or Arriving(self.wires.memory.like(like) if like.is_cpu else torch.empty_like(like))
+                arriving = arriving or IncomingVector(
+                    self.wires.memory.like(like) if like.is_cpu else torch.empty_like(like)
+                )
                 self._ask_servers(request, arriving)
                 return arriving.x
             case AskServers():
@@ -205,7 +211,7 @@ class Contacts:
         if self.groups.fenced:
             raise Fenced("this pipeline was declared lost")
 
-    def _ask_servers(self, request: AskServers, arriving: Arriving | None) -> list[Payload]:
+    def _ask_servers(self, request: AskServers, arriving: IncomingVector | None) -> list[Payload]:
         """Asks until there are answers: a connection may have broken, a link be down for a while, or a server lost."""
 
         def keep(answer: Payload) -> Payload:
@@ -241,7 +247,7 @@ class Contacts:
         return group
 
 
-def converse(dialogue: CommGenerator[T], contacts: Contacts, arriving: Arriving | None = None) -> T | None:
+def converse(dialogue: CommGenerator[T], contacts: CommContext, arriving: IncomingVector | None = None) -> T | None:
     """Carries a dialogue out to its end: the new x, or None where it came to nothing, and weights stay as they are.
 
     arriving: where the vector goes that it asks servers for, of one that comes to that (`Synchroniser.gives_early`).
@@ -253,11 +259,11 @@ def converse(dialogue: CommGenerator[T], contacts: Contacts, arriving: Arriving 
         except StopIteration as end:
             result: T = end.value
             return result
-        except (GroupBroken, *HARMLESS):  # the dialogue has no answer to it
+        except (GroupBroken, *DEFERRED_ERRORS):  # the dialogue has no answer to it
             return None
         try:
             answer = contacts.answer(request, arriving)
-        except (GroupBroken, *HARMLESS) as error:
+        except (GroupBroken, *DEFERRED_ERRORS) as error:
             if isinstance(error, GroupBroken):
                 contacts.stats.broke()
             reply = partial(dialogue.throw, error)

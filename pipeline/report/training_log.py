@@ -102,7 +102,7 @@ class Reporter(Protocol):
         """What has come since the last call, if this is the one."""
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]: ...
-    def sum_to_speaker(self, sums: dict[str, float]) -> dict[str, float]: ...
+    def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]: ...
 
 
 class AtWill:
@@ -112,7 +112,7 @@ class AtWill:
 
     def __init__(self, post: Reporter, speaks: Callable[[], bool]) -> None:
         self._post, self._speaks = post, speaks
-        self.total, self.at_speaker = post.sum_over_pipelines, post.sum_to_speaker
+        self.total, self.at_speaker = post.sum_over_pipelines, post.sum_to_logging_rank
 
     def share(self, own: list[Row]) -> list[Row]:
         if not self._speaks():

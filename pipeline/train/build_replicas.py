@@ -12,13 +12,13 @@ from pipeline.data.batch_dispatch import BatchDispatcher
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from pipeline.errors import UserError
-from pipeline.replicas.background import AtOnce, Background, OwnThread
+from pipeline.replicas.background import BackgroundRunner, InlineRunner, ThreadRunner
 from pipeline.replicas.carrier import mixes_on_device
-from pipeline.replicas.collectives import Collectives, FixedCollectives
-from pipeline.replicas.comm_overlap import EarlyGradients, MakeEarly
+from pipeline.replicas.collectives import Collectives, StaticCollectives
+from pipeline.replicas.comm_overlap import EarlyGradients, EarlyGradientsFactory
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
-from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.loop import Replicas
 from pipeline.replicas.mixers import Mixer, NullMixer, ReceivingMixer
@@ -29,8 +29,8 @@ from pipeline.replicas.momentum import (
     QuasiGlobalMomentum,
     ResetMomentum,
 )
-from pipeline.replicas.reducer import DialogueReducer, averages_gradients
-from pipeline.replicas.static import FixedReplicas
+from pipeline.replicas.reducer import SynchroniserReducer, averages_gradients
+from pipeline.replicas.static import StaticReplicas
 from pipeline.settings import Settings
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optim.state import state_keys
@@ -39,7 +39,7 @@ from pipeline.sync import Synchroniser, make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
 from pipeline.sync.protocol import begin_anew, pushes_early
-from pipeline.train.plan import RunPlan, Task, data_plan, own_shares, samples_read
+from pipeline.train.plan import RunPlan, Task, data_plan, partitioned_order, samples_read
 from pipeline.train.stateful import Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
 
@@ -47,7 +47,7 @@ MANY = 3  # waits of a dialogue, one after another, each of which has its own de
 
 
 @dataclass(frozen=True)
-class Companions:
+class SyncComponents:
     """The replicas of a rank, and what they remember."""
 
     replicas: Replicas
@@ -57,7 +57,7 @@ class Companions:
 def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
     """The run cut at its stops, and what each ticket holds: a batch of this pipeline, or of whoever gets it."""
     pipelines, calendar = collectives.world.num_pipelines, plan.calendar
-    handed_out = isinstance(collectives, CoordinatedCollectives)
+    handed_out = isinstance(collectives, ElasticCollectives)
     share = plan.settings.team if handed_out else pipelines  # pipelines that do a ticket together
     sync = make_synchroniser(plan.settings)
     rows = handed_out and sync.even and averages_gradients(sync)  # all take part in the last update of an epoch
@@ -69,7 +69,8 @@ def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Seg
         pipeline=collectives.world.pipeline % cut,
         least=plan.least,
         begun=plan.position,
-        order=task.order or own_shares(plan.settings, task.train, pipelines=pipelines, team=share if handed_out else 1),
+        order=task.order
+        or partitioned_order(plan.settings, task.train, pipelines=pipelines, team=share if handed_out else 1),
     )
     if rows:
         own = interleaved_sampler(
@@ -84,7 +85,7 @@ def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Seg
     return segments, own
 
 
-def make_companions(
+def make_sync_components(
     plan: RunPlan,
     collectives: Collectives,
     stage: Stage,
@@ -93,18 +94,18 @@ def make_companions(
     segments: Segments,
     batches: TrainSampler,
     guard: AbstractContextManager[Any],
-    tell_distance: Callable[[int, float], object],
+    on_consensus_distance: Callable[[int, float], object],
     returned: Callable[[], object],
     uneven: bool = True,
-) -> Companions:
+) -> SyncComponents:
     """The replicas of this rank's stage.
 
     Args:
-        guard: held while weights change. tell_distance: is called with (update, distance between replicas).
+        guard: held while weights change. on_consensus_distance: is called with (update, distance between replicas).
         returned: is called when this pipeline was lost, or late, and has joined the others.
         uneven: as `Criterion.uneven`.
     """
-    if isinstance(collectives, CoordinatedCollectives):
+    if isinstance(collectives, ElasticCollectives):
         return _elastic(
             plan,
             collectives,
@@ -113,17 +114,17 @@ def make_companions(
             segments=segments,
             batches=batches,
             guard=guard,
-            tell=tell_distance,
+            tell=on_consensus_distance,
             returned=returned,
             uneven=uneven,
         )
-    assert isinstance(collectives, FixedCollectives)
-    return Companions(FixedReplicas(collectives, stage, batches, segments, late=stage.late_gradient_names))
+    assert isinstance(collectives, StaticCollectives)
+    return SyncComponents(StaticReplicas(collectives, stage, batches, segments, late=stage.late_gradient_names))
 
 
 def _elastic(
     plan: RunPlan,
-    collectives: CoordinatedCollectives,
+    collectives: ElasticCollectives,
     stage: Stage,
     transport: Transport,
     *,
@@ -133,7 +134,7 @@ def _elastic(
     tell: Callable[[int, float], object],
     returned: Callable[[], object],
     uneven: bool,
-) -> Companions:
+) -> SyncComponents:
     settings, world, assembly = plan.settings, collectives.world, collectives.assembly
     sync = make_synchroniser(settings)
     vector = _make_vector(settings, sync, stage)
@@ -161,10 +162,10 @@ def _elastic(
         begin=lambda: begin_anew(sync, vector.look().clone(), vector.parts, assembly.contacts.standing),
         returned=returned,
         timeout_s=world.timeout_s,
-        momenta_differ=mixes and state_keys(stage.optimizer) != frozenset(),
+        per_replica_momentum=mixes and state_keys(stage.optimizer) != frozenset(),
         follows=world.pipeline % settings.team > 0,
     )
-    return Companions(replicas, (SynchroniserState(sync, vector),))
+    return SyncComponents(replicas, (SynchroniserState(sync, vector),))
 
 
 def _make_vector(settings: Settings, sync: Synchroniser, stage: Stage) -> StageVector:
@@ -184,7 +185,7 @@ def _make_reducer(
     sync: Synchroniser,
     stage: Stage,
     vector: StageVector,
-    collectives: CoordinatedCollectives,
+    collectives: ElasticCollectives,
     mixer: WeightMixer,
     *,
     uneven: bool,
@@ -193,7 +194,7 @@ def _make_reducer(
         return NoReducer()
     contacts, longest_s = collectives.assembly.contacts, MANY * collectives.world.timeout_s
     make = partial(
-        DialogueReducer,
+        SynchroniserReducer,
         stage.weights,
         vector,
         sync,
@@ -207,13 +208,13 @@ def _make_reducer(
         return cast(Reducer, DecayFirstReducer(make(), stage, weight_decay=plan.settings.weight_decay))
     if not sync.sends_early:
         return make()
-    background = OwnThread("exchanging gradients", longest_s=longest_s)
+    background = ThreadRunner("exchanging gradients", longest_s=longest_s)
     early = _early(stage, vector, background)
     beside = background if _takes_early(stage, sync) else None
     return make(early, beside)
 
 
-def _early(stage: Stage, vector: StageVector, background: Background) -> MakeEarly:
+def _early(stage: Stage, vector: StageVector, background: BackgroundRunner) -> EarlyGradientsFactory:
     return lambda send: EarlyGradients(
         stage.weights, vector, late=stage.late_gradient_names, send=send, background=background
     )
@@ -230,7 +231,7 @@ def _make_mixer(
     sync: Synchroniser,
     stage: Stage,
     vector: StageVector,
-    collectives: CoordinatedCollectives,
+    collectives: ElasticCollectives,
     guard: AbstractContextManager[Any],
     transport: Transport,
 ) -> Mixer:
@@ -243,7 +244,7 @@ def _make_mixer(
     longest_s, receives = MANY * collectives.world.timeout_s, _takes_early(stage, sync)
     pushes = pushes_early(sync, norm=plan.shape.norm)
     waits = sync.timing == "blocking" and not receives and not pushes
-    background = AtOnce() if waits else OwnThread("mixing in the background", longest_s=longest_s)
+    background = InlineRunner() if waits else ThreadRunner("mixing in the background", longest_s=longest_s)
     return (ReceivingMixer if receives else Mixer)(
         vector,
         sync,

@@ -7,15 +7,15 @@ from dataclasses import replace
 from pipeline.cluster.world import World
 from pipeline.errors import UserError
 from pipeline.models.shared import with_all_ties
-from pipeline.replicas.collectives import FixedCollectives
+from pipeline.replicas.collectives import StaticCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.data_check import check_same_data
-from pipeline.train.output_paths import outputs_of, try_outputs
+from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.plan import Task, plan_run, with_launch_order
-from pipeline.train.profiling.profile_cache import GivenProfile
-from pipeline.train.run import choose_cut, export, find_begun_for_all, say_on_rank_zero, start_from
+from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.train.run import broadcast_resume_state, choose_cut, export, say_on_rank_zero, start_from
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, needs_launch_order
 
@@ -32,16 +32,16 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
         raise UserError("to validate takes samples: give data with a part for validation")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     task = replace(task, model=with_all_ties(task.model))
-    others, say = FixedCollectives(world), say_on_rank_zero(world)
-    counts = choose_cut(settings, task, others, say, profile=GivenProfile(settings, task, world.device))
-    begun = find_begun_for_all(settings, others, samples=None)
+    others, say = StaticCollectives(world), say_on_rank_zero(world)
+    counts = choose_cut(settings, task, others, say, profile=ProfileCache(settings, task, world.device))
+    begun = broadcast_resume_state(settings, others, samples=None)
     settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=say, begun=begun)
     others.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     check_same_data(task, others)
-    outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
-    try_outputs([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
+    outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+    check_outputs_writable([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     shape = plan.shape
     transport = choose_transport(settings.backend, world, edges(plan.schedule, shape), laps=shape.stages_per_worker)
     trainer = Trainer(plan, task, others, transport)

@@ -33,7 +33,7 @@ class Output(NamedTuple):
     kind: str  # "folder", "file", "whole file"
 
 
-def outputs_of(settings: Settings, *, pipeline: int, stage: int, stages: int) -> list[Output]:
+def rank_outputs(settings: Settings, *, pipeline: int, stage: int, stages: int) -> list[Output]:
     """What this rank will write once training has begun."""
     kinds = {"trace": "folder"}
     if pipeline == 0:
@@ -46,7 +46,7 @@ def outputs_of(settings: Settings, *, pipeline: int, stage: int, stages: int) ->
     return [Output(name, Path(path), kinds[name]) for name, path in given.items() if path is not None]
 
 
-def try_outputs(outputs: Iterable[Output], *, rank: int | None = None, host: str = "") -> None:
+def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None, host: str = "") -> None:
     """Writes a trial of each, which is taken away again; folders that are made stay.
 
     rank, host: of the process, where there are several.

@@ -35,7 +35,7 @@ from pipeline.stage.build import ties_of
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
-from pipeline.train.checkpointing.resume import Begun
+from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.sgd_defaults import with_sgd_defaults
 
 EVEN = Slowdowns()  # nobody is slowed down
@@ -107,7 +107,7 @@ class RunPlan:
     ties: tuple[Tie, ...]
     pipelines: int
     least: int = 1  # samples in a micro-batch
-    begun: Begun | None = None  # where it goes on from
+    begun: ResumeState | None = None  # where it goes on from
 
     @property
     def position(self) -> DataPosition:
@@ -127,7 +127,7 @@ def plan_run(
     pipelines: int,
     say: Callable[[str], None],
     elastic: bool = False,
-    begun: Begun | None = None,
+    begun: ResumeState | None = None,
 ) -> RunPlan:
     """Settles the run and proves, before anything is started, that its programs fit together.
 
@@ -146,7 +146,7 @@ def plan_run(
             say(warning)
     with GENERATOR_LOCK:  # blocks are built for a look at them
         ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
-        least = least_in_microbatch(settings, task, position, pipelines=pipelines)
+        least = min_microbatch_size(settings, task, position, pipelines=pipelines)
     size = samples_read(settings, task.train.size, pipelines=pipelines)
     if size < (there := task.train.size):
         say(
@@ -160,7 +160,7 @@ def plan_run(
     calendar = _calendar(settings, data, task, begun=begun, syncs_at_epoch_end=elastic)
     if elastic and _runs_across_epochs(settings, calendar, stale=len(counts) > 1 and not schedule.splits_batches):
         calendar = replace(calendar, syncs_at_epoch_end=False)
-    check_parts(settings, task, elastic=elastic)
+    check_data_partition(settings, task, elastic=elastic)
     shape = _shape(settings, counts, data, calendar, ties=ties, pipelines=pipelines, elastic=elastic)
     _prove(schedule, shape, calendar)
     if shape.norm and not schedule.splits_batches and shape.workers > 1:
@@ -191,7 +191,7 @@ def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
     return plan
 
 
-def check_parts(settings: Settings, task: Task, *, elastic: bool) -> None:
+def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> None:
     """UserError where each pipeline has a part of the data for itself, and others would do its batches, too."""
     own = "" if settings.partition_data == "random" else f"--partition-data {settings.partition_data}"
     own = own if task.order is None else f"--dataset {settings.dataset}"
@@ -214,7 +214,7 @@ def _runs_across_epochs(settings: Settings, calendar: StepSchedule, *, stale: bo
 
 
 def _calendar(
-    settings: Settings, data: TrainSampler, task: Task, *, begun: Begun | None, syncs_at_epoch_end: bool
+    settings: Settings, data: TrainSampler, task: Task, *, begun: ResumeState | None, syncs_at_epoch_end: bool
 ) -> StepSchedule:
     """When the run stops, and for what."""
     if settings.lr_schedule == "plateau" and task.val is None:
@@ -261,12 +261,12 @@ def _shape(
     )
 
 
-def samples_at_once(settings: Settings) -> int:
+def microbatch_size(settings: Settings) -> int:
     """The samples of a micro-batch, as blocks are measured with them."""
     return max(1, settings.batch_size // settings.num_microbatches)
 
 
-def least_in_microbatch(settings: Settings, task: Task, position: DataPosition, *, pipelines: int) -> int:
+def min_microbatch_size(settings: Settings, task: Task, position: DataPosition, *, pipelines: int) -> int:
     """The fewest samples of a micro-batch: one, unless it came to that and the model cannot do with one."""
     if position.samples:  # what is left of that epoch is cut anew, and may end in a smaller batch than whole ones
         return task.least_samples
@@ -281,7 +281,7 @@ def samples_read(settings: Settings, size: int, *, pipelines: int) -> int:
     return whole_batches(size, together=settings.batch_size * pipelines)
 
 
-def own_shares(settings: Settings, train: Split, *, pipelines: int, team: int) -> EpochOrder | None:
+def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team: int) -> EpochOrder | None:
     """The order in which each of the teams of pipelines finds its own samples, if they have any."""
     if settings.partition_data == "random":
         return None

@@ -31,8 +31,8 @@ from pipeline.models.partition import choose_partition, needs_profile, partition
 from pipeline.models.profile_file import BlockCost, profile_of, save_profile
 from pipeline.models.shared import with_all_ties
 from pipeline.placement import Place
-from pipeline.replicas.collectives import Collectives, FixedCollectives
-from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.collectives import Collectives, StaticCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
@@ -42,17 +42,17 @@ from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.checkpointing.googlenet_pooling import export_metadata, with_trained_pooling
 from pipeline.train.checkpointing.manager import check_empty
 from pipeline.train.checkpointing.preflight import check_weights
-from pipeline.train.checkpointing.pretrained import open_source, take_initial
-from pipeline.train.checkpointing.resume import Begun, find_begun
+from pipeline.train.checkpointing.pretrained import load_initial_weights, open_source
+from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
 from pipeline.train.data_check import check_same_data
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.lr.schedules import scaled
-from pipeline.train.output_paths import Output, outputs_of, rescue_weights, try_outputs
+from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
 from pipeline.train.plan import EVEN, RunPlan, Task, plan_run, with_launch_order
-from pipeline.train.profiling.measure import costs_to_cut_by, device_costs, measure
-from pipeline.train.profiling.memory_check import check_memory, say_memory
-from pipeline.train.profiling.profile_cache import GivenProfile
+from pipeline.train.profiling.measure import device_costs, measure, quick_block_costs
+from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
+from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.seeded_samples import with_seeded_samples
 from pipeline.train.thread_launcher import run_threads
 from pipeline.train.trainer import Trainer
@@ -98,14 +98,14 @@ def train(settings: Settings, task: Task, world: World) -> None:
         return
     if settings.measure:
         check_weights(settings, task, say_on_rank_zero(world))
-        measure(settings, task, FixedCollectives(world), say_on_rank_zero(world))
+        measure(settings, task, StaticCollectives(world), say_on_rank_zero(world))
         return
     if world.identity.threads:  # who go together or not at all
         run_threads(settings, task, world, train_rank)
         return
     if settings.elastic and not is_elastic(settings.synchroniser):  # it needs them all
         settings = replace(settings, min_replicas=world.num_pipelines)
-    train_rank(settings, task, CoordinatedCollectives(world, settings) if elastic else FixedCollectives(world))
+    train_rank(settings, task, ElasticCollectives(world, settings) if elastic else StaticCollectives(world))
 
 
 def look_ahead(settings: Settings, task: Task, world: World, *, elastic: bool) -> None:
@@ -113,12 +113,12 @@ def look_ahead(settings: Settings, task: Task, world: World, *, elastic: bool) -
     check_weights(settings, task, print_line, elsewhere="HETURUN_ELSEWHERE" in os.environ)
     if settings.profile and not Path(settings.profile).exists():
         settings = replace(settings, profile=None)  # a look leaves nothing behind
-    profile = GivenProfile(settings, task, world.device)
-    counts = cut_alone(settings, task, world) or _balanced(settings, task, world, print_line, profile=profile)
+    profile = ProfileCache(settings, task, world.device)
+    counts = static_partition(settings, task, world) or _balanced(settings, task, world, print_line, profile=profile)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=print_line, elastic=elastic)
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     print_line(describe_run(plan, world))
-    say_memory(plan, task, world, print_line, profile=profile, elsewhere="HETURUN_ELSEWHERE" in os.environ)
+    log_memory_estimate(plan, task, world, print_line, profile=profile, elsewhere="HETURUN_ELSEWHERE" in os.environ)
 
 
 def train_rank(settings: Settings, task: Task, others: Collectives, transport: Transport | None = None) -> None:
@@ -130,9 +130,9 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     hetero = hetero.on(world.places, seed=settings.seed)
     lease = lease_of(hetero, world)
     lease.come_back()
-    profile = GivenProfile(settings, task, world.device)
+    profile = ProfileCache(settings, task, world.device)
     counts = choose_cut(settings, task, others, say, profile=profile)
-    begun = find_begun_for_all(settings, others, samples=task.train.size)
+    begun = broadcast_resume_state(settings, others, samples=task.train.size)
     settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(
         settings, task, counts, pipelines=world.num_pipelines, say=say, elastic=others.outlives_this, begun=begun
@@ -144,8 +144,8 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
     check_same_data(task, others)
     if not others.late:  # else the others are training already, and what they need is there
-        outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
-        try_outputs(outputs, rank=world.rank, host=world.host)
+        outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+        check_outputs_writable(outputs, rank=world.rank, host=world.host)
     transport = transport or choose_transport(
         settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
     )
@@ -161,7 +161,7 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
         began = perf_counter()
         with lease.while_it_stays():
             trainer.run()
-        say_if_idle(hetero, world.places, perf_counter() - began, f"--hetero {settings.hetero}", say)
+        warn_if_slowdown_unused(hetero, world.places, perf_counter() - began, f"--hetero {settings.hetero}", say)
         try:
             if not trainer.over:
                 export(trainer)
@@ -175,7 +175,7 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     trainer.archive.complain()
 
 
-def say_if_idle(profile: Slowdowns, places: Sequence[Place], lasted_s: float, name: str, say: Say) -> None:
+def warn_if_slowdown_unused(profile: Slowdowns, places: Sequence[Place], lasted_s: float, name: str, say: Say) -> None:
     """A line about a profile of which this training was too short to see anything."""
     first_s = profile.first_s(places)
     if lasted_s < first_s < math.inf:
@@ -214,10 +214,10 @@ def check_layout(settings: Settings, world: World) -> None:
 
 
 def choose_cut(
-    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: GivenProfile
+    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: ProfileCache
 ) -> tuple[int, ...]:
     """Blocks per stage: as given, as the reference cuts this model, or balanced by a profile that rank 0 measures."""
-    given = cut_alone(settings, task, others.world)
+    given = static_partition(settings, task, others.world)
     if given is not None:
         return given
     others.connect()
@@ -228,21 +228,21 @@ def choose_cut(
 
 
 def _checked_and_balanced(
-    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: GivenProfile
+    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: ProfileCache
 ) -> tuple[int, ...]:
     """The balanced cut; measuring may take minutes, so what is wrong whatever it finds is said before."""
     world, elastic = others.world, others.outlives_this
     alike = [BlockCost(block.name, 1.0, 1.0, 0, 0) for block in task.model.blocks]
     counts = _cut(settings, task, world, alike)
     plan_run(settings, task, counts, pipelines=world.num_pipelines, say=lambda line: None, elastic=elastic)
-    outputs = outputs_of(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
-    try_outputs(outputs, rank=world.rank, host=world.host)
+    outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+    check_outputs_writable(outputs, rank=world.rank, host=world.host)
     if settings.checkpoint is not None and settings.resume_directory is None:
         check_empty(Path(settings.checkpoint))
     return _balanced(settings, task, world, say, profile=profile)
 
 
-def cut_alone(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
+def static_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
     """The cut where nothing has to be measured for it; else None."""
     rows, several = world.rows_per_stage, settings.num_stages_per_worker
     if needs_profile(task.model, settings.partition, rows, stages_per_worker=several):
@@ -250,7 +250,7 @@ def cut_alone(settings: Settings, task: Task, world: World) -> tuple[int, ...] |
     return choose_partition(task.model, settings.partition, rows, stages_per_worker=several)
 
 
-def find_begun_for_all(settings: Settings, others: Collectives, *, samples: int | None) -> Begun | None:
+def broadcast_resume_state(settings: Settings, others: Collectives, *, samples: int | None) -> ResumeState | None:
     """What is gone on with, as rank 0 finds it: the others, those too who join later, need no look at the folder."""
     directory = settings.resume_directory
     if directory is None:
@@ -258,15 +258,15 @@ def find_begun_for_all(settings: Settings, others: Collectives, *, samples: int 
     others.connect()
     found: Any = None
     if others.decides and not others.late:
-        found = attempt(lambda: find_begun(directory, settings, samples=samples).to_values())
-    return Begun.from_values(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
+        found = attempt(lambda: find_resume_state(directory, settings, samples=samples).to_values())
+    return ResumeState.from_values(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
 
 
-def _balanced(settings: Settings, task: Task, world: World, say: Say, *, profile: GivenProfile) -> tuple[int, ...]:
+def _balanced(settings: Settings, task: Task, world: World, say: Say, *, profile: ProfileCache) -> tuple[int, ...]:
     if profile.path is not None and profile.costs() is None:
-        try_outputs([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
+        check_outputs_writable([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
         save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
-    costs = profile.costs() or costs_to_cut_by(settings, task, world.device)
+    costs = profile.costs() or quick_block_costs(settings, task, world.device)
     counts = _cut(settings, task, world, costs)
     say(partition_table(costs, counts, bandwidth_bytes_per_s=settings.bandwidth or math.inf))
     return counts
@@ -317,7 +317,7 @@ def export(trainer: Trainer) -> None:
     """Writes the whole model to --export, by way of a checkpoint: that is where the stages come together."""
     path = trainer.settings.export
     if path is not None:
-        trainer.by_saver(lambda: _export(trainer, path))
+        trainer.run_on_writer(lambda: _export(trainer, path))
 
 
 def _export(trainer: Trainer, path: str) -> None:
@@ -332,7 +332,7 @@ def _export(trainer: Trainer, path: str) -> None:
             tensors=tensors,
             values={"settings": trainer.settings.to_values(), "ties": dict(trainer.task.model.ties)},
             group=world.pipeline_group(),
-            writer=trainer.archive.passing_writer,
+            writer=trainer.archive.temporary_writer,
             ask=trainer.replicas.may_write,
             finite=tensors.keys(),
         )
@@ -359,7 +359,7 @@ def start_from(trainer: Trainer, path: str) -> str:
     """
     model, stage = trainer.task.model, trainer.stage
     live = stage.model_state() | stage.borrowed_state()
-    return take_initial(live, model, open_source(path, model.config), partial=trainer.settings.init_partial)
+    return load_initial_weights(live, model, open_source(path, model.config), partial=trainer.settings.init_partial)
 
 
 def rescue(trainer: Trainer) -> None:

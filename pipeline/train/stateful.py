@@ -328,11 +328,11 @@ class SynchroniserState:
         self._sync.load_values(values)
 
 
-class StageHolder:
-    """`Held` of a stage.
+class StageReplicaState:
+    """`ReplicaState` of a stage.
 
     Args:
-        guard: held while weights or optimiser state change. recall: as that of `Held`.
+        guard: held while weights or optimiser state change. recall: as that of `ReplicaState`.
     """
 
     def __init__(

@@ -16,7 +16,7 @@ from pipeline.cluster.exit_handler import is_secondary
 from pipeline.cluster.world import World
 from pipeline.errors import Fenced, GroupBroken, TooFewReplicas, UserError
 from pipeline.replicas.collectives import Collectives
-from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.transport.local import local_transports
@@ -53,12 +53,12 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
     def work(rank: int) -> None:
         if worlds[rank].device.type == "cuda":  # every thread has its own current device
             torch.cuda.set_device(worlds[rank].device)
-        train_rank(settings, task, CoordinatedCollectives(worlds[rank], settings), transports[rank])
+        train_rank(settings, task, ElasticCollectives(worlds[rank], settings), transports[rank])
 
-    run_together([partial(work, rank) for rank in range(placement.size)])
+    run_in_threads([partial(work, rank) for rank in range(placement.size)])
 
 
-def run_together(works: Sequence[Callable[[], None]], *, cause_s: float = CAUSE_S) -> None:
+def run_in_threads(works: Sequence[Callable[[], None]], *, cause_s: float = CAUSE_S) -> None:
     """Carries out each in a thread of its own; returns when all have, or raises the error that made the others."""
     errors: list[BaseException] = []
     ended = 0
@@ -80,17 +80,17 @@ def run_together(works: Sequence[Callable[[], None]], *, cause_s: float = CAUSE_
         threading.Thread(target=carry_out, args=(work,), daemon=True).start()
     with changed:
         changed.wait_for(lambda: errors or ended == len(works))
-        changed.wait_for(lambda: ended == len(works) or not all(map(is_consequence, errors)), cause_s)
+        changed.wait_for(lambda: ended == len(works) or not all(map(is_secondary_error, errors)), cause_s)
     if errors:
-        raise first_cause(errors)
+        raise root_cause(errors)
 
 
-def first_cause(errors: Sequence[BaseException]) -> BaseException:
+def root_cause(errors: Sequence[BaseException]) -> BaseException:
     """The first that is no consequence of another's; if all are, the first."""
-    return next((error for error in errors if not is_consequence(error)), errors[0])
+    return next((error for error in errors if not is_secondary_error(error)), errors[0])
 
 
-def is_consequence(error: BaseException) -> bool:
+def is_secondary_error(error: BaseException) -> bool:
     """Whether an error says that somebody else went away."""
     return isinstance(error, Fenced | GroupBroken | TooFewReplicas) or is_secondary(error)
 

@@ -42,17 +42,17 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.stage.stage import Stage, StageOptions
-from pipeline.train.build_replicas import make_companions, tickets_of
-from pipeline.train.checkpointing.manager import Archive
+from pipeline.train.build_replicas import make_sync_components, tickets_of
+from pipeline.train.checkpointing.manager import CheckpointManager
 from pipeline.train.checkpointing.replica_state import recall, save_own
-from pipeline.train.checkpointing.resume import Begun, modern, what_must_stay
-from pipeline.train.lr.scheduler import RunRate
-from pipeline.train.lr.schedules import optimizer_of
+from pipeline.train.checkpointing.resume import ResumeState, modern, resume_invariants
+from pipeline.train.lr.scheduler import LRScheduler
+from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, EVEN, RunPlan, Task
 from pipeline.train.stateful import (
     LossScaleState,
     OptimizerState,
-    StageHolder,
+    StageReplicaState,
     Stateful,
     States,
     UpdatesState,
@@ -98,12 +98,12 @@ class Trainer:
         )
         self.stage = self._make_stage()
         self.batches = plan.calendar.start  # that have gone through
-        self.must_stay = what_must_stay(self.settings)  # now, while the files that it is read from are there
+        self.must_stay = resume_invariants(self.settings)  # now, while the files that it is read from are there
         self.over = False  # whether the job has ended without this rank
-        self.archive = Archive(self.settings, collectives)
+        self.archive = CheckpointManager(self.settings, collectives)
         self.guard = RLock()  # held while weights change, and while somebody copies them
         self.segments, self.batch_indices = tickets_of(plan, task, collectives)
-        companions = make_companions(
+        companions = make_sync_components(
             plan,
             collectives,
             self.stage,
@@ -111,12 +111,12 @@ class Trainer:
             segments=self.segments,
             batches=self.batch_indices,
             guard=self.guard,
-            tell_distance=self._tell_distance,
+            on_consensus_distance=self._tell_distance,
             returned=self._returned,
             uneven=task.criterion.uneven,
         )
         self.replicas = companions.replicas
-        self.rate = RunRate(plan, task, pipelines=self.world.num_pipelines, add_up=collectives.sum_over_all)
+        self.rate = LRScheduler(plan, task, pipelines=self.world.num_pipelines, add_up=collectives.sum_over_all)
         self.clock = self._make_clock()
         self.hooks = Hooks(
             rate_at=lambda microbatch: self.rate(self.work.update(microbatch)),
@@ -201,7 +201,7 @@ class Trainer:
             self.task.model,
             self.plan.counts,
             self.position,
-            optimizer_of(settings),
+            make_optimizer_factory(settings),
             seed=settings.seed,
             criterion=self.task.criterion,
             in_flight=schedules.max_in_flight(self.plan.schedule, shape, self.position),
@@ -232,7 +232,7 @@ class Trainer:
             progress=self.progress,
             busy_s=lambda: self.executor.busy_s,
             device=str(self.world.device),
-            run_name=others.agreed_name(run_name(self.settings.name, now=datetime.now())),
+            run_name=others.agree_on_run_name(run_name(self.settings.name, now=datetime.now())),
             resumed=self.settings.resume is not None or others.late,  # never over what others have written
             own_writer=None if self.task.listen is None else self.task.listen(self.world.pipeline),
         )
@@ -253,7 +253,7 @@ class Trainer:
         if self.log is not None:
             first = self.segments.batch_indices(0)[0] if sync_points and not self.collectives.late else None
             self.log.begin(self.batches, first)
-        holder = StageHolder(self.stage, self.states, self.executor, self.guard, self._recall)
+        holder = StageReplicaState(self.stage, self.states, self.executor, self.guard, self._recall)
         try:
             go_through(self.replicas, self, holder, segments=sync_points)
         except JobOver:
@@ -343,7 +343,7 @@ class Trainer:
         self._tell_traffic()
         keep, epochs = self.task.keep, self.batches // self.calendar.batches_per_epoch
         if keep is not None and self.calendar.ends_epoch(self.batches):
-            self.by_saver(lambda: keep(epochs, self.stage.model_state()))
+            self.run_on_writer(lambda: keep(epochs, self.stage.model_state()))
         pipelines, place = self.replicas.shares()
         if self.calendar.validates(self.batches):
             fallen = self.rate.validated(self.batches, self._validate(pipelines=pipelines, pipeline=place))
@@ -393,17 +393,17 @@ class Trainer:
         """Writes a checkpoint: the stages of one pipeline, whose weights are those of every pipeline."""
         journal = self.log.gather_state() if self.log is not None else None
         if self.settings.checkpoint is not None:
-            self.by_saver(lambda: self._save(journal))
+            self.run_on_writer(lambda: self._save(journal))
             if self.replicas.saver != self.world.pipeline:  # now it is up to another whether the newest is missing
                 self.archive.failure = ""
 
-    def by_saver(self, write: Callable[[], None]) -> None:
+    def run_on_writer(self, write: Callable[[], None]) -> None:
         """`write` on all stages of the pipeline that writes; called by all pipelines."""
-        self.replicas.by_saver(write, last=self.batches >= self.calendar.total_batches)
+        self.replicas.run_on_writer(write, last=self.batches >= self.calendar.total_batches)
 
     def _leave_checkpoint(self) -> None:
         """The coordinator is gone: what this pipeline has learnt is not lost. All its stages come here."""
-        batches = None if self.settings.checkpoint is None else self.replicas.left_alone()
+        batches = None if self.settings.checkpoint is None else self.replicas.emergency_checkpoint_step()
         if batches is not None:
             self.batches = batches
             self.save()
@@ -432,7 +432,7 @@ class Trainer:
         """Where the run has come to in the data."""
         return self.batch_indices.position(self.segments.batch_index(self.batches))
 
-    def resume(self, begun: Begun) -> None:
+    def resume(self, begun: ResumeState) -> None:
         """Goes on from a checkpoint, written with any number of stages and pipelines.
 
         Raises:

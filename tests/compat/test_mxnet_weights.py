@@ -20,7 +20,7 @@ from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.checkpointing.directory import VALUES_FILE, find_latest
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.checkpointing.manifest import from_text, to_text
-from pipeline.train.checkpointing.pretrained import check_initial, open_source
+from pipeline.train.checkpointing.pretrained import check_initial_weights, open_source
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from tests.conftest import thorough
@@ -60,7 +60,7 @@ def test_a_fresh_run_replaces_our_description_of_another_network(tmp_path):
 def test_mxnet_s_weights_of_networks_with_torchvision_s_layers_are_refused(tmp_path, name, partial):
     (tmp_path / "w.params").write_bytes(to_bytes({"arg:conv_conv2d_weight": torch.ones(32, 3, 3, 3)}))
     with pytest.raises(UserError, match=rf"^--init \S+ weights trained by MXNet cannot be loaded into {name}, .*$"):
-        check_initial(make_model(name), open_source(tmp_path / "w.params"), partial=partial)
+        check_initial_weights(make_model(name), open_source(tmp_path / "w.params"), partial=partial)
 
 
 def googlenet(side=64):

@@ -20,7 +20,7 @@ import sys
 from typing import Any
 
 from pipeline.replicas.elastic import ElasticReplicas
-from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.train import run as job
 from pipeline.train.trainer import Trainer
 from tests.helpers import tiny_task as tiny
@@ -42,7 +42,7 @@ class Doomed:
 
     def install(self) -> None:
         trainer: Any = Trainer
-        others: Any = CoordinatedCollectives
+        others: Any = ElasticCollectives
         replicas: Any = ElasticReplicas
         connect, begin = others.connect, trainer.__init__
         average, validate, give = replicas._average, trainer._validate, replicas._give
@@ -52,7 +52,7 @@ class Doomed:
             self._trainer = self_
             begin(self_, *arguments, **more)
 
-        def connecting(self_: CoordinatedCollectives) -> None:
+        def connecting(self_: ElasticCollectives) -> None:
             if self.hits(self_.world, "hello"):
                 die()
             connect(self_)

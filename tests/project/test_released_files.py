@@ -136,7 +136,7 @@ def test_a_trace_is_read_with_its_settings(run, tmp_path):
 @pytest.mark.parametrize("run", runs_with("profile.json"))
 def test_a_profile_decides_the_cut(run, tmp_path, monkeypatch, capsys):
     profile = shutil.copy(FIXTURES / run / "profile.json", tmp_path)
-    with mock.patch("pipeline.train.run.costs_to_cut_by", side_effect=AssertionError("measured anew")):
+    with mock.patch("pipeline.train.run.quick_block_costs", side_effect=AssertionError("measured anew")):
         run_again(
             "caf1492/sgd", tmp_path, monkeypatch, "--partition", "balanced", "--profile", profile, "--max-steps", 5
         )

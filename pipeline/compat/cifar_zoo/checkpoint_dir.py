@@ -19,7 +19,7 @@ from time import monotonic, sleep
 from pipeline.compat.cifar_zoo.log_format import ZooEpoch, best_accuracy, with_row
 from pipeline.compat.cifar_zoo.translate import BEST
 from pipeline.train.checkpointing.directory import checkpoints, head_of
-from pipeline.train.checkpointing.lock import FolderLock
+from pipeline.train.checkpointing.lock import DirectoryLock
 
 LOG = "log.txt"
 _OF_A_RUN = re.compile(rf"step-\d+(-\d+)?|latest|{BEST}|{re.escape(LOG)}|report|tensorboard")
@@ -33,7 +33,7 @@ def put_aside(folder: Path) -> Path | None:
     """
     if not any(_OF_A_RUN.fullmatch(path.name) for path in _inside(folder)):
         return None
-    lock = FolderLock(folder, secrets.token_hex(8), shared=False, touches=lambda: True, clock=monotonic, sleep=sleep)
+    lock = DirectoryLock(folder, secrets.token_hex(8), shared=False, touches=lambda: True, clock=monotonic, sleep=sleep)
     try:
         lock.take("")
         aside = next(path for number in count(1) if not (path := folder / f"earlier-{number}").exists())

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from pipeline.errors import PeerLost
 from pipeline.models import LayeredModel, build_whole, full_state
 from pipeline.models.mxnet.params import to_mxnet_names
-from pipeline.replicas.collectives import Collectives, FixedCollectives
-from pipeline.replicas.elastic_collectives import CoordinatedCollectives
+from pipeline.replicas.collectives import Collectives, StaticCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.replicas.sync_driver import converse
 from pipeline.settings import Settings
@@ -69,7 +69,7 @@ class KvStore(Protocol):
 class AllReduced:
     """`local`, `device`, `nccl`: the reducer of a training whose weights are these arrays."""
 
-    def __init__(self, shapes: Sequence[torch.Size], others: FixedCollectives) -> None:
+    def __init__(self, shapes: Sequence[torch.Size], others: StaticCollectives) -> None:
         self._processes = others.world.num_pipelines
         if self._processes > 1:
             module = nn.ParameterList(torch.zeros(shape) for shape in shapes).to(others.world.device)
@@ -92,7 +92,7 @@ class AllReduced:
 class Combined:
     """`dist_sync`, and what is compressed: the dialogue by which a synchroniser combines gradients."""
 
-    def __init__(self, shapes: Sequence[torch.Size], others: CoordinatedCollectives) -> None:
+    def __init__(self, shapes: Sequence[torch.Size], others: ElasticCollectives) -> None:
         self._processes = others.world.num_pipelines
         self._shapes, self._sizes = shapes, [shape.numel() for shape in shapes]
         self._contacts, self._sync = others.assembly.contacts, make_synchroniser(others.settings)
@@ -141,9 +141,9 @@ class Updated(Combined):
 
 def open_store(shapes: Sequence[torch.Size], settings: Settings, others: Collectives) -> KvStore:
     """The kvstore of these settings; `others` are connected."""
-    if isinstance(others, FixedCollectives):
+    if isinstance(others, StaticCollectives):
         return AllReduced(shapes, others)
-    assert isinstance(others, CoordinatedCollectives)
+    assert isinstance(others, ElasticCollectives)
     return (Updated if settings.synchroniser == "dist_async" else Combined)(shapes, others)
 
 

@@ -21,7 +21,7 @@ from pipeline.core.io.encoding import write_line
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
-from pipeline.train.output_paths import Output, try_outputs
+from pipeline.train.output_paths import Output, check_outputs_writable
 
 DESCRIBES = ("network", "num_layers", "num_classes", "image_shape", "dtype")
 OURS = "heturun"  # what our description stands under
@@ -79,7 +79,7 @@ class ParamsFiles:
             self._description["pooling"] = "floor"  # read by `pipeline.train.checkpointing.googlenet_pooling`
         self._symbol = Path(f"{self._prefix}-symbol.json")
         self._failure = ""  # why the newest are missing
-        try_outputs([Output("model_prefix", self._symbol, "whole file")])
+        check_outputs_writable([Output("model_prefix", self._symbol, "whole file")])
 
     def keep(self, epochs: int, state: Mapping[str, Tensor]) -> None:
         """After so many epochs of this run; names in `state` begin with "model."."""

@@ -14,8 +14,8 @@ import torch
 
 from pipeline.core.peers import returning, server
 from pipeline.errors import GroupBroken, PeerLost
-from pipeline.replicas.elastic_group import Assembly
-from pipeline.replicas.sync_driver import Contacts
+from pipeline.replicas.elastic_group import ElasticGroup
+from pipeline.replicas.sync_driver import CommContext
 from pipeline.sync.parameter_server.client import Slice, SliceHeading
 
 
@@ -26,7 +26,7 @@ class ServerRecovery:
         find: where the server of that number listens now.
     """
 
-    def __init__(self, assembly: Assembly, find: Callable[[int], str]) -> None:
+    def __init__(self, assembly: ElasticGroup, find: Callable[[int], str]) -> None:
         self._assembly, self._find = assembly, find
         self._there: set[int] = set()
 
@@ -60,7 +60,7 @@ class ServerRecovery:
                 self._assembly.client.server_filled(number, address)
 
 
-def fill(number: int, slices: Sequence[Slice], contacts: Contacts) -> bool:
+def fill(number: int, slices: Sequence[Slice], contacts: CommContext) -> bool:
     """Whether this server has now what it is to keep of the stage."""
     own = [each for each in slices if number in contacts.ring.places(each.server)]
     try:
@@ -69,7 +69,7 @@ def fill(number: int, slices: Sequence[Slice], contacts: Contacts) -> bool:
         return False
 
 
-def _copied(slice: Slice, number: int, contacts: Contacts) -> bool:
+def _copied(slice: Slice, number: int, contacts: CommContext) -> bool:
     """False where servers have heard that this pipeline was lost."""
     standing, keeper = contacts.standing, contacts.ring.keepers(slice.server)[0]
     life = standing.generations.get(standing.pipeline, 0)

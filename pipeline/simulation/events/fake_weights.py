@@ -17,7 +17,7 @@ from pipeline.transport.protocol import Tensors
 class FewNumbers:
     """The weights of a worker: a vector that every update moves by its own little step, or by what replicas make of it.
 
-    That step stands for the gradient: to a `DialogueReducer` these are the weights, and the vector, of a stage.
+    That step stands for the gradient: to a `SynchroniserReducer` these are the weights, and the vector, of a stage.
 
     Attributes:
         vectors: as long as the weights that lie in x one after another. moved: the sum of all steps, of all lives.

@@ -14,7 +14,7 @@ from typing import Any
 
 from pipeline.core.peers import Group
 from pipeline.replicas.mixers import FlatWeights, Mixer
-from pipeline.replicas.sync_driver import Contacts, Groups
+from pipeline.replicas.sync_driver import CommContext, Groups
 from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.sync.protocol import Synchroniser
 from pipeline.transport.protocol import HOST_CHANNELS, Tensors
@@ -103,7 +103,7 @@ class CheckedMixer(Mixer):
     """A mixer that tells `transport` where its rounds begin and end."""
 
     def __init__(
-        self, weights: FlatWeights, sync: Synchroniser, contacts: Contacts, *, transport: OrderedPipeEnd, **more: Any
+        self, weights: FlatWeights, sync: Synchroniser, contacts: CommContext, *, transport: OrderedPipeEnd, **more: Any
     ) -> None:
         super().__init__(weights, sync, replace(contacts, groups=_ObservedGroups(contacts.groups, transport)), **more)
         self._transport = transport

@@ -20,18 +20,18 @@ from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.placement import Place
-from pipeline.replicas.background import AtOnce, Background
+from pipeline.replicas.background import BackgroundRunner, InlineRunner
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
-from pipeline.replicas.elastic_group import Assembly
+from pipeline.replicas.elastic_group import ElasticGroup
 from pipeline.replicas.loop import Replicas, go_through
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
-from pipeline.replicas.reducer import DialogueReducer
+from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.report.event_log import Diary
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -66,7 +66,7 @@ class VirtualClock:
 
 
 class InBackground:
-    """`replicas.background.Background` as a task of its own machine."""
+    """`replicas.background.BackgroundRunner` as a task of its own machine."""
 
     def __init__(self, engine: Engine, machine: Machine) -> None:
         self._engine, self._machine = engine, machine
@@ -92,7 +92,7 @@ class InBackground:
 class SentEarly:
     """`replicas.early_gradients.EarlyGradients` whose gradients are all there when the last backward begins."""
 
-    def __init__(self, numbers: FewNumbers, background: Background, send: Callable[[Tensor, int], None]) -> None:
+    def __init__(self, numbers: FewNumbers, background: BackgroundRunner, send: Callable[[Tensor, int], None]) -> None:
         self._numbers, self._background, self._send = numbers, background, send
         self._flat = numbers.joined({})
         self._under_way: Any = None
@@ -134,7 +134,7 @@ class VirtualWorker:
         """The ways to the coordinator and to other replicas."""
         run, job, place = self.run, self.job, self.place
         mesh = run.make_mesh(self.machine, place)
-        self.assembly = Assembly(
+        self.assembly = ElasticGroup(
             mesh,  # type: ignore[arg-type]
             stage=place.stage,
             pipeline=place.pipeline,
@@ -160,7 +160,7 @@ class VirtualWorker:
     def live(self) -> None:
         try:
             welcome = self.client.hello()
-            self.assembly.tell_mesh()
+            self.assembly.update_peers()
             if self.job.server_replicas > 1:
                 self._watch_servers()
             self._build(late=welcome.late)
@@ -177,7 +177,7 @@ class VirtualWorker:
     def _watch_servers(self) -> None:
         engine, limit_s = self.run.engine, self.run.rules.heartbeat_timeout_s
         returns = ServerRecovery(self.assembly, lambda number: self.run.servers.addresses[server(number)])
-        self.assembly.fill_servers = returns.fill
+        self.assembly.restore_servers = returns.fill
 
         def pause(seconds: float) -> bool:
             engine.sleep(seconds)
@@ -240,7 +240,7 @@ class VirtualWorker:
             self.sync,
             self.assembly.contacts,
             guard=nullcontext(),
-            background=AtOnce() if blocking else InBackground(engine, self.machine),
+            background=InlineRunner() if blocking else InBackground(engine, self.machine),
             early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
             now=engine.time,
         )
@@ -261,7 +261,7 @@ class VirtualWorker:
             self.sync,
             replace(self.assembly.contacts, carrier=carrier),
             guard=nullcontext(),
-            background=AtOnce(),
+            background=InlineRunner(),
             now=self.run.engine.time,
             settle=self.transport.settle,
         )
@@ -271,9 +271,9 @@ class VirtualWorker:
             return None
         return partial(SentEarly, self.numbers, InBackground(self.run.engine, self.machine))
 
-    def _make_reducer(self) -> DialogueReducer:
+    def _make_reducer(self) -> SynchroniserReducer:
         numbers: Any = self.numbers
-        return DialogueReducer(
+        return SynchroniserReducer(
             numbers.weights,
             numbers,
             self.sync,

@@ -1,4 +1,4 @@
-"""Replicas that share gradients by an all-reduce, on a virtual clock: the real `FixedReplicas`; sums take their time.
+"""Replicas that share gradients by an all-reduce, on a virtual clock: the real `StaticReplicas`; sums take their time.
 
 F B ─ R ── U       R: the slowest has begun its backward, and the bytes have gone round
 F ─── B ─ R U
@@ -18,7 +18,7 @@ from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
 from pipeline.replicas.loop import go_through
 from pipeline.replicas.mixers import NullMixer
-from pipeline.replicas.static import FixedReplicas
+from pipeline.replicas.static import StaticReplicas
 from pipeline.simulation.events.engine import Engine
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import HostLinks, ring_bytes
@@ -94,8 +94,8 @@ class SumsOfOne:
         self.waited_s += self._now() - started
 
 
-class SharingReplicas(FixedReplicas):
-    """`FixedReplicas` with another reducer, and without torch.distributed."""
+class SharingReplicas(StaticReplicas):
+    """`StaticReplicas` with another reducer, and without torch.distributed."""
 
     def __init__(self, reducer: Reducer, plan: TrainSampler, segments: Segments) -> None:
         self._given = reducer

@@ -288,4 +288,4 @@ class TimedWorker(VirtualWorker):
     @property
     def waited_s(self) -> float:
         """For other replicas, the making of averages included."""
-        return self.waited_before_s + self.assembly.stats.now().for_replicas_s
+        return self.waited_before_s + self.assembly.stats.now().blocked_s

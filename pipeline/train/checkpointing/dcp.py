@@ -47,8 +47,8 @@ from pipeline.train.checkpointing.directory import (
     begin,
     checkpoints,
     next_number,
-    passing_writer,
     publish,
+    temporary_writer,
 )
 from pipeline.train.checkpointing.directory import find_latest as find_latest
 from pipeline.train.checkpointing.googlenet_pooling import export_metadata
@@ -78,7 +78,7 @@ def save(
     values: Mapping[str, Any],
     keep: int = 3,
     group: dist.ProcessGroup | None = None,
-    writer: Callable[[], Writer] = passing_writer,
+    writer: Callable[[], Writer] = temporary_writer,
     ask: Callable[[], object] = _nothing,
     finite: Collection[str] = (),
 ) -> Path:

@@ -50,16 +50,16 @@ class Writer(NamedTuple):
         return f"{self.job}.p{self.pipeline}.g{self.generation}."
 
 
-def passing_writer() -> Writer:
+def temporary_writer() -> Writer:
     """A writer who is alone in a folder, for as long as one checkpoint takes."""
     return Writer(secrets.token_hex(8))
 
 
-def is_left_behind(name: str, writer: Writer) -> bool:
+def is_abandoned(name: str, writer: Writer) -> bool:
     """Whether this is the name of something half written whose writer is gone, as `writer` knows.
 
     >>> mine = Writer("5f", pipeline=0, generation=1, generations={0: 1, 1: 3})
-    >>> [is_left_behind(f".step-00000009.tmp-{mark}9a", mine) for mark in ("", "77.p1.g0.", "5f.p1.g3.", "5f.p1.g2.")]
+    >>> [is_abandoned(f".step-00000009.tmp-{mark}9a", mine) for mark in ("", "77.p1.g0.", "5f.p1.g3.", "5f.p1.g2.")]
     [True, True, False, True]
     """
     match = _UNFINISHED.fullmatch(name)
@@ -74,7 +74,7 @@ def sweep(directory: Path, writer: Writer) -> None:
     """Removes what those who are gone left half written, also of what they had for themselves."""
     for folder in (directory, *directory.glob(replica_folder(Path(), "*").name)):
         for left in folder.iterdir():
-            if is_left_behind(left.name, writer):
+            if is_abandoned(left.name, writer):
                 shutil.rmtree(left, ignore_errors=True) if left.is_dir() else left.unlink(missing_ok=True)
 
 

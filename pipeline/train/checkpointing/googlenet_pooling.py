@@ -18,7 +18,7 @@ from pipeline.train.checkpointing.migrations import migrate_settings
 from pipeline.train.checkpointing.pretrained import open_source
 
 if TYPE_CHECKING:
-    from pipeline.train.checkpointing.resume import Begun
+    from pipeline.train.checkpointing.resume import ResumeState
     from pipeline.train.plan import Task
 
 GOOGLENET = "mxnet-googlenet"
@@ -26,7 +26,7 @@ METADATA = {"format": "pt"}  # of every export; transformers looks for it
 
 
 def with_trained_pooling(
-    settings: Settings, task: Task, begun: Begun | None, say: Callable[[str], None]
+    settings: Settings, task: Task, begun: ResumeState | None, say: Callable[[str], None]
 ) -> tuple[Settings, Task]:
     """Return settings and task with the pooling of --pooling, else of the checkpoint or of --init.
 

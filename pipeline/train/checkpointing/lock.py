@@ -88,7 +88,7 @@ def judge(owner: Owner | None, *, job: str, here: str, alive: bool, age_s: float
     return "free" if age_s > SILENT_S else "wait"
 
 
-class FolderLock:
+class DirectoryLock:
     """The lock of one folder, for one job; a thread touches it while this process may come to write.
 
     Args:

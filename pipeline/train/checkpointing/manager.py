@@ -23,17 +23,17 @@ from pipeline.errors import UserError, attempt
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of
-from pipeline.train.checkpointing.lock import FolderLock
+from pipeline.train.checkpointing.lock import DirectoryLock
 
 
-class Archive:
+class CheckpointManager:
     """The folder that --checkpoint names, for one rank; without --checkpoint, nothing."""
 
     def __init__(self, settings: Settings, others: Collectives) -> None:
         self._settings, self._others = settings, others
         self._directory = None if settings.checkpoint is None else Path(settings.checkpoint)
         self._run = ""
-        self._lock: FolderLock | None = None
+        self._lock: DirectoryLock | None = None
         self.failure = ""  # why the newest checkpoint is missing
         self.export_failure = ""
         self.report_failure = ""  # why summary or pictures are missing
@@ -54,7 +54,7 @@ class Archive:
             self._share(None)
             yield
             return
-        self._lock = FolderLock(
+        self._lock = DirectoryLock(
             self._directory,
             others.job,
             shared=others.outlives_this,
@@ -86,7 +86,7 @@ class Archive:
         found = None if resumed is None else find_latest(resumed)
         before = "" if found is None else run_of(found)
         self._run = self._lock.take(before or self._others.job)
-        wrong = why_not_here(self._directory, resumed, run=before)
+        wrong = directory_conflict(self._directory, resumed, run=before)
         if wrong is not None:
             self._lock.release()
             raise UserError(wrong)
@@ -165,9 +165,9 @@ class Archive:
         """Who writes; raises `UserError` if the folder is another job's."""
         assert self._lock is not None, "the first stage asks"
         self._run = self._lock.take(self._run or self._others.job)
-        return self.passing_writer()._replace(run=self._run)
+        return self.temporary_writer()._replace(run=self._run)
 
-    def passing_writer(self) -> Writer:
+    def temporary_writer(self) -> Writer:
         """Who writes into a folder that is only there for a moment, and not of a run."""
         generation, generations = self._others.lives()
         return Writer(self._others.job, "", self._others.world.pipeline, generation, generations)
@@ -187,12 +187,12 @@ class Archive:
 
 def check_empty(directory: Path) -> None:
     """Raises `UserError` if a run that begins may not write into this folder."""
-    wrong = why_not_here(directory, None, run="")
+    wrong = directory_conflict(directory, None, run="")
     if wrong is not None:
         raise UserError(wrong)
 
 
-def why_not_here(directory: Path, resumed: str | None, *, run: str) -> str | None:
+def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str | None:
     """Why a run may not write into a folder: it has the checkpoints of another.
 
     Args:

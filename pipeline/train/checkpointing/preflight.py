@@ -6,8 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from pipeline.settings import Settings
-from pipeline.train.checkpointing.pretrained import check_initial, open_source
-from pipeline.train.checkpointing.resume import find_begun
+from pipeline.train.checkpointing.pretrained import check_initial_weights, open_source
+from pipeline.train.checkpointing.resume import find_resume_state
 from pipeline.train.plan import Task
 
 
@@ -27,8 +27,10 @@ def check_weights(settings: Settings, task: Task, say: Callable[[str], None], *,
     if elsewhere and not Path(given).exists():
         say(f"{'--init' if directory is None else '--resume'} {given}: not checked, since this host has no such path")
     elif directory is not None:
-        begun = find_begun(directory, settings, samples=None if settings.evaluate else task.train.size)
+        begun = find_resume_state(directory, settings, samples=None if settings.evaluate else task.train.size)
         say(f"a run would resume from {begun.folder} after {begun.updates} updates")
     else:
-        _, line = check_initial(task.model, open_source(given, task.model.config), partial=settings.init_partial)
+        _, line = check_initial_weights(
+            task.model, open_source(given, task.model.config), partial=settings.init_partial
+        )
         say(f"a run would take {line}")

@@ -312,7 +312,7 @@ def _listed(names: list[str]) -> str:
     return ", ".join(names[:SHOWN]) + more
 
 
-def check_initial(model: LayeredModel, source: Source, *, partial: bool) -> tuple[Match, str]:
+def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool) -> tuple[Match, str]:
     """Match `source` with `model` without loading it; return the match and a line about it.
 
     Raises:
@@ -354,7 +354,7 @@ def _check_ties(matched: Match, names: Names, model: LayeredModel, source: Sourc
 # --- taking
 
 
-def take_initial(live: Mapping[str, Tensor], model: LayeredModel, source: Source, *, partial: bool) -> str:
+def load_initial_weights(live: Mapping[str, Tensor], model: LayeredModel, source: Source, *, partial: bool) -> str:
     """Copy into a stage's `live` tensors ('model.NAME') what the source has for them; return a line about it.
 
     Args:
@@ -363,7 +363,7 @@ def take_initial(live: Mapping[str, Tensor], model: LayeredModel, source: Source
     Raises:
         UserError: the source does not fit the model; the same on every stage.
     """
-    matched, line = check_initial(model, source, partial=partial)
+    matched, line = check_initial_weights(model, source, partial=partial)
     with torch.no_grad():
         for full, tensor in live.items():
             theirs = matched.found.get(full.removeprefix("model."))

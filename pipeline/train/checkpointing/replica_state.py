@@ -49,7 +49,9 @@ def recall(trainer: Trainer, checkpoint: Path, *, pipelines: int) -> bool:
     from pipeline.train.checkpointing.dcp import load, read_shapes, read_values
 
     kinds, pipeline = trainer.replicas.own, trainer.world.pipeline
-    found = own_of(checkpoint, pipeline) if kinds and pipelines == trainer.world.num_pipelines else None
+    found = (
+        find_replica_checkpoint(checkpoint, pipeline) if kinds and pipelines == trainer.world.num_pipelines else None
+    )
     if found is None:
         return False
     states, shapes = trainer.states, read_shapes(found)
@@ -61,7 +63,7 @@ def recall(trainer: Trainer, checkpoint: Path, *, pipelines: int) -> bool:
     return True
 
 
-def own_of(checkpoint: Path, pipeline: int) -> Path | None:
+def find_replica_checkpoint(checkpoint: Path, pipeline: int) -> Path | None:
     """What a pipeline wrote for itself at the stop at which this checkpoint was written."""
     common = head_of(checkpoint)._replace(number=0)
     own = checkpoints(replica_folder(checkpoint.parent, pipeline))

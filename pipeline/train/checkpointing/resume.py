@@ -68,7 +68,7 @@ NOTABLE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> what fol
 
 
 @dataclass(frozen=True)
-class Begun:
+class ResumeState:
     """How far the run has come that is gone on with: its checkpoint, position, and updates."""
 
     folder: str
@@ -85,11 +85,11 @@ class Begun:
         }
 
     @classmethod
-    def from_values(cls, values: Mapping[str, Any]) -> Begun:
+    def from_values(cls, values: Mapping[str, Any]) -> ResumeState:
         return cls(values["folder"], DataPosition(*values["position"]), values["updates"], values.get("settings", {}))
 
 
-def find_begun(directory: str, settings: Settings, *, samples: int | None) -> Begun:
+def find_resume_state(directory: str, settings: Settings, *, samples: int | None) -> ResumeState:
     """The newest checkpoint in `directory`, if this run may go on from it.
 
     `samples`: to train on; None: nothing is trained, and only its weights have to fit.
@@ -102,7 +102,7 @@ def find_begun(directory: str, settings: Settings, *, samples: int | None) -> Be
     folder = dcp.latest(directory)
     values = modern(dcp.read_values(folder))
     check_same(values, settings, samples=samples, folder=str(folder))
-    return Begun(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
+    return ResumeState(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
 
 
 def checkpoint_settings(directory: str) -> dict[str, Any]:
@@ -116,7 +116,7 @@ def checkpoint_settings(directory: str) -> dict[str, Any]:
     return migrate_settings(dcp.read_values(dcp.latest(directory))["settings"])
 
 
-def what_must_stay(settings: Settings) -> dict[str, Any]:
+def resume_invariants(settings: Settings) -> dict[str, Any]:
     """The values of `SAME`, an option that was given like one that was left to its default."""
     values = {name: getattr(settings, name) for name in SAME}
     if settings.task == "bert":
@@ -126,7 +126,7 @@ def what_must_stay(settings: Settings) -> dict[str, Any]:
 
 def check_same(values: Mapping[str, Any], settings: Settings, *, samples: int | None, folder: str) -> None:
     """Whether a run with these settings, over so many samples, may go on from a checkpoint with these values."""
-    was, now = values["same"], what_must_stay(settings)
+    was, now = values["same"], resume_invariants(settings)
     for name, meaning in SAME.items():
         matters = samples is not None or meaning == WEIGHTS
         if matters and name in was and was[name] != now[name]:

@@ -18,7 +18,7 @@ from pipeline.train.stateful import PlateauState, Stateful
 KNOWN = "plateau "  # begins the name of a sum that counts who knows the plateau behind it
 
 
-class RunRate:
+class LRScheduler:
     """The rate of every update, from 0, on one rank.
 
     Args:

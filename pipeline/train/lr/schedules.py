@@ -1,7 +1,7 @@
 """The update rule that settings ask for, and learning rates as pure functions of the update's number.
 
     rate = make_learning_rate(settings, updates_per_epoch=390)   # rate(0) = lr / W ... rate(W - 1) = lr
-    optimizer = optimizer_of(settings)(parameters)
+    optimizer = make_optimizer_factory(settings)(parameters)
 
 Nothing here remembers how far training is, so a resumed run only needs the update's number.
 """
@@ -31,7 +31,7 @@ STEP_FACTOR = 0.1
 POLY_POWER = 2.0
 
 
-def optimizer_of(settings: Settings) -> OptimizerFactory:
+def make_optimizer_factory(settings: Settings) -> OptimizerFactory:
     """The update rule that the settings ask for; where servers update, only their gradients are kept here."""
     if make_synchroniser(settings).updates_elsewhere:
         return GradientStash
@@ -92,7 +92,7 @@ def make_learning_rate(
         "step": lambda: step(lr, milestones=[m * updates_per_epoch for m in milestones], factor=factor),
         "poly": lambda: poly(lr, start=warmup, end=total, power=settings.lr_power or POLY_POWER),
         "cosine": lambda: cosine(lr, start=warmup, end=total),
-        "pieces": lambda: in_pieces(parse_lr_pieces(settings.lr_pieces or ""), updates_per_epoch=updates_per_epoch),
+        "pieces": lambda: piecewise(parse_lr_pieces(settings.lr_pieces or ""), updates_per_epoch=updates_per_epoch),
     }
     schedule = schedules[settings.lr_schedule]()
     if settings.optimizer != "lbsgd":
@@ -131,7 +131,7 @@ def cosine(lr: float, *, start: int, end: int) -> LearningRate:
     return lambda update: lr * (1 + math.cos(math.pi * _part(update, start, end))) / 2
 
 
-def in_pieces(pieces: Sequence[Piece], *, updates_per_epoch: int) -> LearningRate:
+def piecewise(pieces: Sequence[Piece], *, updates_per_epoch: int) -> LearningRate:
     """That of each piece, whatever --learning-rate says."""
     return lambda update: rate_at(pieces, update / updates_per_epoch)
 

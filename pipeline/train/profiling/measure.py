@@ -52,9 +52,9 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.stage.weights import Weights
-from pipeline.train.lr.schedules import optimizer_of
-from pipeline.train.output_paths import Output, try_outputs
-from pipeline.train.plan import AMP, Task, samples_at_once
+from pipeline.train.lr.schedules import make_optimizer_factory
+from pipeline.train.output_paths import Output, check_outputs_writable
+from pipeline.train.plan import AMP, Task, microbatch_size
 from pipeline.train.profiling.memory_check import device_memory
 
 SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
@@ -76,7 +76,7 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
     assert settings.measure is not None
     path, world = Path(settings.measure), others.world
     if world.rank == 0:
-        try_outputs([Output("measure", path, "whole file")], rank=0, host=world.host)
+        check_outputs_writable([Output("measure", path, "whole file")], rank=0, host=world.host)
     others.connect()
     room = threads_per_worker(torch.get_num_threads())  # for workers of so many threads
     told = _known_to_all((world.host, device_name(world.device), room), others)
@@ -112,11 +112,11 @@ def device_costs(settings: Settings, task: Task, device: torch.device, host: str
 
 def device_passes(settings: Settings, task: Task, device: torch.device, host: str) -> list[DeviceCosts]:
     """What one pass through the model after another found on this device."""
-    once, optimizer = _one_pass(settings, task, device), optimizer_of(settings)
+    once, optimizer = _one_pass(settings, task, device), make_optimizer_factory(settings)
     if optimizer is not GradientStash:  # else servers make the updates
         once = partial(once, make_step=lambda parameters: bare_optimizer(optimizer, parameters)[1])
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
-    conditions = conditions_of(task.model, batch=samples_at_once(settings), device=device, autocast=AMP[settings.amp])
+    conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
     dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.sample(1))
     told = {name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")}  # all optional
     data = ProfiledData(dtypes, **{name: int(value) for name, value in told.items() if value is not None})
@@ -137,7 +137,7 @@ def of_all(workers: Sequence[Sequence[DeviceCosts]], *, reduce_bytes_per_s: floa
     return replace(workers[0][0], costs=average_passes([costs for each in passes for costs in each]), cores=cores)
 
 
-def costs_to_cut_by(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
+def quick_block_costs(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
     """Forwards and backwards alone, and in a hurry: a job waits for them."""
     once = _one_pass(settings, task, device)
     return average_passes(measure_passes(lambda number: once(), clock=perf_counter, most=CUT_PASSES, for_s=CUT_S))
@@ -145,7 +145,7 @@ def costs_to_cut_by(settings: Settings, task: Task, device: torch.device) -> tup
 
 def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
     """Through all blocks; the look at their sizes warms them up."""
-    batch = samples_at_once(settings)
+    batch = microbatch_size(settings)
     return partial(
         profile_blocks, task.model, batch=batch, device=device, clock=perf_counter, repeats=3, warmup=0,
         autocast=AMP[settings.amp], loss=task.first_loss(batch, device),

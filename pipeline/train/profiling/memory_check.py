@@ -31,23 +31,23 @@ from pipeline.stage.optim.state import STEP, state_keys
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.factory import momentum_before_compression
-from pipeline.train.lr.schedules import optimizer_of
-from pipeline.train.plan import AMP, RunPlan, Task, samples_at_once
-from pipeline.train.profiling.profile_cache import GivenProfile
-from pipeline.train.profiling.sync_memory import footprint_of
+from pipeline.train.lr.schedules import make_optimizer_factory
+from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
+from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.train.profiling.sync_memory import sync_footprint
 
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
 ERROR_OF_SHAPES = 0.15  # they may tell so much more than is needed
 REMEDY = "take more stages, another --partition, more --microbatches or a smaller --batch-size"
 
 
-def say_memory(
+def log_memory_estimate(
     plan: RunPlan,
     task: Task,
     world: World,
     say: Callable[[str], None],
     *,
-    profile: GivenProfile,
+    profile: ProfileCache,
     elsewhere: bool = False,
 ) -> None:
     """The table of --dry-run.
@@ -68,7 +68,7 @@ def say_memory(
         check_fits(found, world, say)
 
 
-def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], None], *, profile: GivenProfile) -> None:
+def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], None], *, profile: ProfileCache) -> None:
     """UserError if what is known to be needed is more than there is; where that is only likely, a line says so."""
     costs = attempt(lambda: _measured(profile))
     with GENERATOR_LOCK:  # blocks are built for a look at them
@@ -91,7 +91,7 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[st
     Shapes tell what a CPU's plain kernels keep; those of a GPU or the compiler may keep far less, of attention.
     """
     settings = plan.settings
-    guessed = guessed_sizes(task.model, batch=samples_at_once(settings))
+    guessed = guessed_sizes(task.model, batch=microbatch_size(settings))
     at_most = memories(plan, task, guessed)
     if not _shortage(at_most, world) and not _is_scarce(at_most, world):
         return at_most
@@ -122,7 +122,7 @@ def _of_host(found: Sequence[WorkerMemory], world: World) -> int:
     return sum(found[place.stage].total for place in _here(world))
 
 
-def _measured(profile: GivenProfile) -> Sequence[BlockCost] | None:
+def _measured(profile: ProfileCache) -> Sequence[BlockCost] | None:
     """What --profile says of the blocks, if it knows of their activations."""
     costs = profile.costs()
     return costs if costs and all(cost.activation_bytes is not None for cost in costs) else None
@@ -130,12 +130,12 @@ def _measured(profile: GivenProfile) -> Sequence[BlockCost] | None:
 
 def _by_shapes(settings: Settings, task: Task) -> Sequence[BlockCost] | None:
     """The blocks' sizes, without the loss if that looks at numbers; None if the model does."""
-    batch = samples_at_once(settings)
+    batch = microbatch_size(settings)
     sizes = partial(block_sizes, task.model, batch=batch, autocast=AMP[settings.amp])
     return sizes(loss=task.first_loss(batch, torch.device("cpu"))) or sizes()
 
 
-def _costs(settings: Settings, task: Task, profile: GivenProfile) -> tuple[Sequence[BlockCost], str]:
+def _costs(settings: Settings, task: Task, profile: ProfileCache) -> tuple[Sequence[BlockCost], str]:
     """The blocks' sizes, and where they are from."""
     costs = _measured(profile)
     if costs is not None:
@@ -151,8 +151,8 @@ def memories(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[Work
     """Of every worker of a pipeline."""
     settings = plan.settings
     inputs, moments = task.model.sample(1), num_moments(settings)
-    footprint, tied = footprint_of(settings, plan.pipelines, moments=moments), tied_size(task.model)
-    input_bytes = samples_at_once(settings) * sum(tensor.nbytes for tensor in inputs)
+    footprint, tied = sync_footprint(settings, plan.pipelines, moments=moments), tied_size(task.model)
+    input_bytes = microbatch_size(settings) * sum(tensor.nbytes for tensor in inputs)
     return [
         estimate_memory(
             costs, plan.counts, plan.schedule, plan.shape, worker,
@@ -166,7 +166,7 @@ def num_moments(settings: Settings) -> int:
     """How many values the optimiser keeps for every weight."""
     if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)
-    optimizer, _ = bare_optimizer(optimizer_of(settings), [nn.Parameter(torch.zeros(1))])
+    optimizer, _ = bare_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))])
     known = state_keys(optimizer)
     return 1 if known is None else len(known - {STEP})
 

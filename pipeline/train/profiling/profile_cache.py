@@ -9,10 +9,10 @@ import torch
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import load_profile
 from pipeline.settings import Settings
-from pipeline.train.plan import AMP, Task, samples_at_once
+from pipeline.train.plan import AMP, Task, microbatch_size
 
 
-class GivenProfile:
+class ProfileCache:
     """That of a task on this device; `path`: where it is, or is to be written, if anywhere."""
 
     def __init__(self, settings: Settings, task: Task, device: torch.device) -> None:
@@ -27,7 +27,7 @@ class GivenProfile:
             UserError: it is no profile, or was measured of something else.
         """
         if self._costs is None and self.path is not None and self.path.exists():
-            batch, autocast = samples_at_once(self._settings), AMP[self._settings.amp]
+            batch, autocast = microbatch_size(self._settings), AMP[self._settings.amp]
             profile = load_profile(self.path, self._model, batch=batch, device=self._device, autocast=autocast)
             self._costs = profile.costs
         return self._costs

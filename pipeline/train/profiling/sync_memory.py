@@ -17,7 +17,7 @@ OUTER = Footprint(2, 7, 6)
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
 
-def footprint_of(settings: Settings, pipelines: int, *, moments: int) -> Footprint:
+def sync_footprint(settings: Settings, pipelines: int, *, moments: int) -> Footprint:
     """That of a replica among so many; of the user's own synchroniser what is usual.
 
     moments: that the optimiser keeps of every weight.

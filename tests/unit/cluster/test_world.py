@@ -31,10 +31,10 @@ TALK = """
     import json, os, sys
     from pathlib import Path
     from pipeline.cluster.world import join_world, report_failures
-    from pipeline.replicas.collectives import FixedCollectives
+    from pipeline.replicas.collectives import StaticCollectives
     with report_failures():
         world = join_world(os.environ.get("LAYOUT"), timeout_s=20, directory=Path(os.environ["ROOT"]))
-        others = FixedCollectives(world)
+        others = StaticCollectives(world)
         others.connect()
         others.connect()
         said = {
@@ -187,10 +187,10 @@ def test_a_rank_that_dies_later_is_named_by_those_who_wait_for_it(tmp_path: Path
         import os
         from pathlib import Path
         from pipeline.cluster.world import join_world, report_failures
-        from pipeline.replicas.collectives import FixedCollectives
+        from pipeline.replicas.collectives import StaticCollectives
         with report_failures():
             world = join_world("local_1x2", timeout_s=3, directory=Path(os.environ["ROOT"]))
-            others = FixedCollectives(world)
+            others = StaticCollectives(world)
             others.connect()
             others.barrier()
             if world.rank == 1:
@@ -316,7 +316,7 @@ FILES = """
     import os, time
     from pathlib import Path
     from pipeline.cluster.world import join_world, report_failures
-    from pipeline.replicas.collectives import FixedCollectives
+    from pipeline.replicas.collectives import StaticCollectives
 
     class Files:
         \"\"\"A control channel made of files.\"\"\"
@@ -336,7 +336,7 @@ FILES = """
     control = Files()
     with report_failures(control):
         world = join_world(None, timeout_s=float(os.environ["SECONDS"]), directory=Path("."), control=control)
-        others = FixedCollectives(world)
+        others = StaticCollectives(world)
         others.connect()
         Path(f"sum-{world.rank}").write_text(str(others.from_last_stage(world.rank)))
         others.close()

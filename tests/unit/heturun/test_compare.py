@@ -19,7 +19,7 @@ from heturun.compare.variants import Variant, check_variants, parse_variant
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.placement import Place
-from pipeline.train.run import say_if_idle
+from pipeline.train.run import warn_if_slowdown_unused
 
 A, B = Variant("a", ()), Variant("b", ("--sync", "preduce"))
 SLOW = "slow:pipeline=1,factor=5"
@@ -177,7 +177,7 @@ def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path:
     said: list[str] = []
     for lasted_s in (9.0, 11.0):
         late = read_profile("bad_worker:scale=60").on(places, seed=0)
-        say_if_idle(late, places, lasted_s, "--hetero bad_worker:scale=60", said.append)
+        warn_if_slowdown_unused(late, places, lasted_s, "--hetero bad_worker:scale=60", said.append)
     (idle,) = IDLE.findall(f"[w0/0/0] {said[0]}\n[w0/0/0] Summary\n")
     assert said == [idle]
     kept = (

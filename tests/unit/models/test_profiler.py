@@ -38,15 +38,15 @@ from pipeline.models.profile_file import (
     save_profile,
 )
 from pipeline.models.profiler import block_sizes, guessed_sizes, profile_blocks, tied_size
-from pipeline.replicas.collectives import FixedCollectives
+from pipeline.replicas.collectives import StaticCollectives
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.train.plan import plan_run
 from pipeline.train.profiling import memory_check
 from pipeline.train.profiling.measure import device_costs, link_cost, measure, of_all, rounds
-from pipeline.train.profiling.profile_cache import GivenProfile
-from pipeline.train.profiling.sync_memory import footprint_of
+from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment, heturun
 from tests.helpers.tiny_task import run_here, tiny_settings, tiny_task
@@ -166,7 +166,7 @@ def test_the_loss_is_part_of_what_the_last_block_costs(tmp_path: Path) -> None:
             return super().__call__(*given)
 
     settings = tiny_settings(tmp_path, measure=str(tmp_path / "p.json"))
-    alone = FixedCollectives(join_world(None, timeout_s=60, directory=ROOT))
+    alone = StaticCollectives(join_world(None, timeout_s=60, directory=ROOT))
     measure(settings, replace(tiny_task(), criterion=Late()), alone, say=lambda line: None)
     assert read_costs(tmp_path / "p.json").costs[-1].forward_s > 0.02
 
@@ -280,7 +280,7 @@ def test_a_run_that_fits_only_without_holes_in_its_heap_says_that_it_does_withou
 def test_every_neighbour_needs_memory(tmp_path: Path, sync: str, topology: str, more: int) -> None:
     """But not where all take one mean, nor where there is no such graph of 16."""
     ring, other = (
-        footprint_of(tiny_settings(tmp_path, sync=sync, topology=name), 16, moments=1) for name in ("ring", topology)
+        sync_footprint(tiny_settings(tmp_path, sync=sync, topology=name), 16, moments=1) for name in ("ring", topology)
     )
     assert other.kept - ring.kept == pytest.approx(more)
 
@@ -345,7 +345,7 @@ def test_a_guess_of_activations_is_more_than_shapes_tell(name: str, options: dic
 
 def test_a_profile_is_read_once_as_soon_as_it_is_there(tmp_path: Path) -> None:
     file = tmp_path / "p.json"
-    profile = GivenProfile(tiny_settings(tmp_path, profile=str(file)), tiny_task(), torch.device("cpu"))
+    profile = ProfileCache(tiny_settings(tmp_path, profile=str(file)), tiny_task(), torch.device("cpu"))
     assert profile.costs() is None
     run_here(tmp_path, measure=str(file))
     costs = profile.costs()

@@ -17,14 +17,14 @@ from pipeline.cli import parse_resnet
 from pipeline.core.actions import Action, Handlers, Op, parse
 from pipeline.core.peers import Group, server
 from pipeline.errors import PeerLost
-from pipeline.replicas.background import AtOnce, OwnThread
-from pipeline.replicas.comm_overlap import Arriving, EarlyGradients
+from pipeline.replicas.background import InlineRunner, ThreadRunner
+from pipeline.replicas.comm_overlap import EarlyGradients, IncomingVector
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer, ReceivingMixer
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
-from pipeline.replicas.reducer import DialogueReducer
-from pipeline.replicas.sync_driver import Contacts, MixStats
+from pipeline.replicas.reducer import SynchroniserReducer
+from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks, NoMixer, NoReducer
@@ -219,16 +219,16 @@ class Reluctant(ShardStore):
 
 
 @contextmanager
-def contacts_to(store: ShardStore) -> Iterator[tuple[Contacts, OwnThread]]:
+def contacts_to(store: ShardStore) -> Iterator[tuple[CommContext, ThreadRunner]]:
     """Those of a replica without others, and a thread beside it."""
     with meshes(1) as (mesh,):
         there, beside = (
             TcpCommunicator(server(0), KEY, timeout_s=PATIENCE_S),
-            OwnThread("exchanging", longest_s=PATIENCE_S),
+            ThreadRunner("exchanging", longest_s=PATIENCE_S),
         )
         serve(there, store)
         mesh.set_peers({server(0): there.address}, {}, 0)
-        yield Contacts(Alone(), mesh, MixStats(), 0, 0, shares=(1.0,)), beside
+        yield CommContext(Alone(), mesh, MixStats(), 0, 0, shares=(1.0,)), beside
         beside.close()
         there.close()
 
@@ -246,7 +246,7 @@ def test_a_forward_begins_when_the_first_slices_of_the_mean_gradient_are_there()
     with contacts_to(store) as (contacts, beside):
         sync = sync_with(stage, "dist_sync")
         mixer = NoMixer()
-        reducer = DialogueReducer(stage.weights, StageVector(stage), sync, contacts, mixer, beside=beside)
+        reducer = SynchroniserReducer(stage.weights, StageVector(stage), sync, contacts, mixer, beside=beside)
         for number in range(3):
             step(stage, number)
             store.ask()
@@ -269,7 +269,7 @@ def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> N
         store = Reluctant(stage, "step") if kind is ReceivingMixer else ShardStore()
         with contacts_to(store) as (contacts, beside):
             vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
-            background = beside if kind is ReceivingMixer else AtOnce()
+            background = beside if kind is ReceivingMixer else InlineRunner()
             mixer = kind(vector, sync, contacts, guard=nullcontext(), background=background)
             for number in range(3):
                 mixer.request(0.1)
@@ -336,8 +336,8 @@ def test_servers_update_the_last_layers_while_the_backward_runs(
 
 
 def test_what_never_comes_stays_as_it_was_and_errors_are_raised() -> None:
-    beside = OwnThread("bringing", longest_s=PATIENCE_S)
-    some = Arriving(torch.zeros(4))
+    beside = ThreadRunner("bringing", longest_s=PATIENCE_S)
+    some = IncomingVector(torch.zeros(4))
     some.bring(lambda: some.put(torch.ones(2)), beside)
     some.wait(4)
     assert some.x.tolist() == [1, 1, 0, 0]
@@ -349,7 +349,7 @@ def test_what_never_comes_stays_as_it_was_and_errors_are_raised() -> None:
         other.put(torch.full((1,), 6.0))
         raise PeerLost("gone")
 
-    other = Arriving(torch.zeros(4))
+    other = IncomingVector(torch.zeros(4))
     other.bring(bring, beside)
     other.wait(3)
     assert other.x.tolist() == [5, 5, 6, 0]

@@ -17,10 +17,10 @@ from torch import Tensor
 
 from pipeline.core.peers import Group, Peer
 from pipeline.errors import Fenced, GroupBroken
-from pipeline.replicas.background import AtOnce, OwnThread
+from pipeline.replicas.background import InlineRunner, ThreadRunner
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer
-from pipeline.replicas.sync_driver import Contacts, MixStats, mean_of
+from pipeline.replicas.sync_driver import CommContext, MixStats, mean_of
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
@@ -109,13 +109,13 @@ class Weights:
         self.x.add_(delta)
 
 
-def contacts(room: Room, pipeline: int, error: Exception | None = None) -> Contacts:
+def contacts(room: Room, pipeline: int, error: Exception | None = None) -> CommContext:
     wires: Any = Wires(room, pipeline, error)
-    return Contacts(wires, wires, MixStats(), 0, pipeline)
+    return CommContext(wires, wires, MixStats(), 0, pipeline)
 
 
-def mixer_of(weights: Any, sync: Synchroniser, ways: Contacts) -> Mixer:
-    background = AtOnce() if sync.timing == "blocking" else OwnThread("mixing", longest_s=WAIT_S)
+def mixer_of(weights: Any, sync: Synchroniser, ways: CommContext) -> Mixer:
+    background = InlineRunner() if sync.timing == "blocking" else ThreadRunner("mixing", longest_s=WAIT_S)
     return Mixer(weights, sync, ways, guard=nullcontext(), background=background)
 
 
@@ -216,7 +216,7 @@ def test_momentum_hears_of_corrections_that_come_beside_the_next_update() -> Non
         Mixer(
             *(weights, PartialReduce(timing="alongside"), contacts(room, n)),
             guard=nullcontext(),
-            background=OwnThread("mixing", longest_s=WAIT_S),
+            background=ThreadRunner("mixing", longest_s=WAIT_S),
             momentum=ways[n],
         )
         for n, weights in enumerate(models)

@@ -87,7 +87,7 @@ def test_a_team_counts_labels_and_skips_parameters_together(tmp_path):
 
 def test_servers_skip_a_parameter_in_the_updates_that_do_not_use_it(tmp_path):
     x, labels = samples(48)
-    with mock.patch("pipeline.train.plan.check_parts"):  # a single pipeline keeps the order of the samples
+    with mock.patch("pipeline.train.plan.check_data_partition"):  # a single pipeline keeps the order of the samples
         weights = trained(tmp_path, x, labels, sync="dist_async", pipelines=1, slice_bytes=128)
     assert_same(weights, plain_loop(x, labels)[0])
 

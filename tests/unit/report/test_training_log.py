@@ -68,7 +68,7 @@ class Desk:
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
         return dict(self.add(sums))
 
-    def sum_to_speaker(self, sums: dict[str, float]) -> dict[str, float]:
+    def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
         return dict(self.add(sums))
 
     def lines(self) -> list[tuple[int, float, float]]:

@@ -21,7 +21,7 @@ from pipeline.errors import Fenced, GroupBroken, UserError
 from pipeline.models import make_model
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.p2p.packing import pack, unpack
-from pipeline.replicas.reducer import DialogueReducer
+from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import NoMixer
@@ -282,7 +282,7 @@ def test_gradients_lie_as_the_weights_do(make: Callable[[], Stage]) -> None:
 
     own = {slot.name: vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)}
     stage.weights.gradients[:] = [None, *list(own.values())[1:]]
-    DialogueReducer(stage.weights, vector, Doubled(), contacts(Room(1), 0), NoMixer()).finish()
+    SynchroniserReducer(stage.weights, vector, Doubled(), contacts(Room(1), 0), NoMixer()).finish()
     first, *others = stage.weights.gradients
     assert first is not None and not first.any()
     for (name, given_), came in zip(list(own.items())[1:], others, strict=True):
@@ -297,7 +297,9 @@ def test_who_loses_the_others_goes_on_with_normalisers_and_gradients_of_its_own(
     stage, counts = stage_of(), (torch.tensor(3.0), torch.tensor(5.0))
     own = [vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)]
     stage.weights.gradients[:] = own
-    reducer = DialogueReducer(stage.weights, StageVector(stage), AllReduce(), contacts(Room(2), 0, error), NoMixer())
+    reducer = SynchroniserReducer(
+        stage.weights, StageVector(stage), AllReduce(), contacts(Room(2), 0, error), NoMixer()
+    )
     assert reducer.share(counts) == counts
     reducer.finish()
     assert all(map(torch.equal, stage.weights.gradients, own))  # type: ignore[arg-type]

@@ -9,7 +9,7 @@ import torch
 
 from pipeline.errors import Fenced, UserError
 from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, is_left_behind, next_number, run_of
+from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, is_abandoned, next_number, run_of
 from pipeline.train.checkpointing.manifest import HEAD_BYTES, Preamble, head
 
 MINE = Writer("5f", run="aa", pipeline=0, generation=1, generations={0: 1, 1: 3})
@@ -38,9 +38,9 @@ def names(directory: Path) -> list[str]:
 )
 def test_what_is_half_written_goes_when_its_writer_is_gone(mark: str, gone: bool) -> None:
     for name in (f".step-00000009.tmp-{mark}9a01", f".latest.tmp-{mark}9a01", f".step-00000009-2.tmp-{mark}9a01"):
-        assert is_left_behind(name, MINE) == gone
-    assert is_left_behind(".lock.tmp-9a01", MINE), "the file that tells the time"
-    assert not is_left_behind("step-00000009", MINE) and not is_left_behind(".lock", MINE)
+        assert is_abandoned(name, MINE) == gone
+    assert is_abandoned(".lock.tmp-9a01", MINE), "the file that tells the time"
+    assert not is_abandoned("step-00000009", MINE) and not is_abandoned(".lock", MINE)
 
 
 def test_a_live_writer_is_left_alone(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from pipeline.errors import UserError
 from pipeline.train.checkpointing.lock import (
     DEAD_S,
     SILENT_S,
-    FolderLock,
+    DirectoryLock,
     LockState,
     Owner,
     judge,
@@ -48,17 +48,17 @@ def test_what_a_job_thinks_of_a_lock(owner: Owner | None, alive: bool, age_s: fl
     assert judge(owner, job="mine", here=HERE, alive=alive, age_s=age_s) == verdict
 
 
-Make = Callable[..., FolderLock]
+Make = Callable[..., DirectoryLock]
 
 
 @pytest.fixture
 def lock(tmp_path: Path) -> Iterator[Make]:
     """Makes locks of jobs for one folder."""
-    made: list[FolderLock] = []
+    made: list[DirectoryLock] = []
 
-    def make(job: str, sleep: Callable[[float], None] = time.sleep) -> FolderLock:
+    def make(job: str, sleep: Callable[[float], None] = time.sleep) -> DirectoryLock:
         made.append(
-            FolderLock(tmp_path / "c", job, shared=True, touches=lambda: True, clock=time.monotonic, sleep=sleep)
+            DirectoryLock(tmp_path / "c", job, shared=True, touches=lambda: True, clock=time.monotonic, sleep=sleep)
         )
         return made[-1]
 
@@ -67,7 +67,7 @@ def lock(tmp_path: Path) -> Iterator[Make]:
         one.stop()
 
 
-def leave(lock: FolderLock, *, age_s: float, **changes: object) -> None:
+def leave(lock: DirectoryLock, *, age_s: float, **changes: object) -> None:
     """A lock that a job called "gone" has left."""
     owner = this_process("gone", "old", shared=True)._replace(**changes)  # type: ignore[arg-type]
     lock.path.parent.mkdir()
@@ -141,7 +141,7 @@ def test_the_holder_touches_it(lock: Make) -> None:
 
 def test_a_folder_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    one = FolderLock(
+    one = DirectoryLock(
         tmp_path / "file" / "c", "j", shared=False, touches=lambda: False, clock=time.monotonic, sleep=time.sleep
     )
     with pytest.raises(UserError, match=r"--checkpoint .*/file/c: cannot be written: Not a directory"):

@@ -17,11 +17,11 @@ import torch
 from pipeline.cluster.world import join_world
 from pipeline.core.io.atomic_write import describe_write_error, is_disk_full
 from pipeline.errors import UserError
-from pipeline.replicas.collectives import FixedCollectives
+from pipeline.replicas.collectives import StaticCollectives
 from pipeline.train.checkpointing import dcp
 from pipeline.train.checkpointing.directory import Writer, checkpoints, run_of
 from pipeline.train.checkpointing.lock import this_process
-from pipeline.train.checkpointing.manager import Archive, why_not_here
+from pipeline.train.checkpointing.manager import CheckpointManager, directory_conflict
 from pipeline.train.trainer import Trainer
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings
 
@@ -30,12 +30,12 @@ def nobody_asks() -> None:
     pass
 
 
-def archive(folder: Path, **settings: object) -> Archive:
+def archive(folder: Path, **settings: object) -> CheckpointManager:
     world = join_world(None, timeout_s=60, directory=ROOT)
-    return Archive(tiny_settings(folder, checkpoint=str(folder / "ck"), **settings), FixedCollectives(world))
+    return CheckpointManager(tiny_settings(folder, checkpoint=str(folder / "ck"), **settings), StaticCollectives(world))
 
 
-def save(one: Archive, step: int, *, size: int = 8, number: float = 1.0) -> Path | None:
+def save(one: CheckpointManager, step: int, *, size: int = 8, number: float = 1.0) -> Path | None:
     tensors = {"model.w": torch.full((size,), number)}
     return one.save(step, tensors=tensors, values={}, group=None, ask=nobody_asks)
 
@@ -48,9 +48,9 @@ def written(folder: Path, run: str) -> Path:
 
 
 def test_a_fresh_run_does_not_begin_among_the_checkpoints_of_another(tmp_path: Path) -> None:
-    assert why_not_here(tmp_path / "none", None, run="") is None
+    assert directory_conflict(tmp_path / "none", None, run="") is None
     folder = written(tmp_path / "a", "one").parent
-    text = why_not_here(folder, None, run="")
+    text = directory_conflict(folder, None, run="")
     assert text is not None and "give --resume to go on from there, or another folder" in text
     assert "--checkpoint" in text and "step-00000005" in text
     with pytest.raises(UserError, match="there are checkpoints of an earlier run in it"):
@@ -61,12 +61,12 @@ def test_a_fresh_run_does_not_begin_among_the_checkpoints_of_another(tmp_path: P
 def test_a_resumed_run_goes_on_where_it_was_or_in_a_folder_of_its_own(tmp_path: Path) -> None:
     mine, others = written(tmp_path / "a", "one"), written(tmp_path / "b", "another").parent
     for resumed in (mine.parent, mine):
-        assert why_not_here(mine.parent, str(resumed), run="one") is None
-        assert why_not_here(tmp_path / "none", str(resumed), run="one") is None
-        text = why_not_here(others, str(resumed), run="one")
+        assert directory_conflict(mine.parent, str(resumed), run="one") is None
+        assert directory_conflict(tmp_path / "none", str(resumed), run="one") is None
+        text = directory_conflict(others, str(resumed), run="one")
         assert text is not None and "of another run than that of --resume" in text
     written(tmp_path / "c", "one")
-    assert why_not_here(tmp_path / "c", str(mine), run="one") is None, "it was resumed there before"
+    assert directory_conflict(tmp_path / "c", str(mine), run="one") is None, "it was resumed there before"
 
 
 def test_a_resumed_job_goes_on_with_its_run(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ def test_whoever_failed_is_content_when_another_pipeline_has_saved_since() -> No
     archive = SimpleNamespace(failure="the disk is full")
     trainer: Any = SimpleNamespace(
         archive=archive, log=None, settings=SimpleNamespace(checkpoint="ck"), world=SimpleNamespace(pipeline=1),
-        by_saver=lambda write: None, replicas=SimpleNamespace(saver=1),
+        run_on_writer=lambda write: None, replicas=SimpleNamespace(saver=1),
     )  # fmt: skip
     Trainer.save(trainer)
     assert archive.failure, "it is still the one that saves"

@@ -17,7 +17,7 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.train.lr.schedules import (
     default_milestones,
     make_learning_rate,
-    optimizer_of,
+    make_optimizer_factory,
     scaled,
 )
 
@@ -188,7 +188,7 @@ def test_an_unknown_rule_lists_the_known_ones() -> None:
 
 def group_of(settings: Settings) -> dict[str, Any]:
     """What the rule of these settings is told."""
-    (group,) = optimizer_of(settings)([Parameter(torch.zeros(2))]).param_groups
+    (group,) = make_optimizer_factory(settings)([Parameter(torch.zeros(2))]).param_groups
     return group
 
 

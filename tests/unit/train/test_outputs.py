@@ -14,8 +14,8 @@ from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.report.training_log import WhoeverSpeaks
 from pipeline.train.checkpointing import dcp
-from pipeline.train.output_paths import Output, outputs_of, rescue_weights, try_outputs
-from pipeline.train.profiling.profile_cache import GivenProfile
+from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
+from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run import _balanced as measured_cut
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings, tiny_task
 
@@ -24,7 +24,7 @@ def test_each_rank_tries_what_it_will_write(tmp_path: Path) -> None:
     settings = tiny_settings(tmp_path, checkpoint="c", export="e", profile="p", trace="t")
 
     def names(pipeline: int, stage: int) -> set[str]:
-        return {output.name for output in outputs_of(settings, pipeline=pipeline, stage=stage, stages=3)}
+        return {output.name for output in rank_outputs(settings, pipeline=pipeline, stage=stage, stages=3)}
 
     assert names(0, 0) == {"checkpoint", "export", "out", "trace"}
     assert names(0, 1) == {"checkpoint", "export", "trace"}
@@ -49,7 +49,7 @@ def test_a_place_that_cannot_be_written_is_named_with_who_found_it(
     (tmp_path / "file").write_text("")
     (tmp_path / "folder").mkdir()
     with pytest.raises(UserError, match=rf"^--out .*{place}: cannot be written \({why}\), as rank 3 on w1 found"):
-        try_outputs([Output("out", tmp_path / place, kind)], rank=3, host="w1")
+        check_outputs_writable([Output("out", tmp_path / place, kind)], rank=3, host="w1")
 
 
 def test_a_trial_leaves_nothing_behind_and_touches_nothing(tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ def test_a_trial_leaves_nothing_behind_and_touches_nothing(tmp_path: Path) -> No
         Output("metrics", tmp_path / "m.jsonl", "file"),
         Output("metrics", Path("/dev/null"), "file"),
     ]
-    try_outputs(outputs, rank=0, host="here")
+    check_outputs_writable(outputs, rank=0, host="here")
     assert (tmp_path / "m.jsonl").read_text() == "kept\n"
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["m.jsonl", "new", "out"]
 
@@ -79,7 +79,7 @@ def test_blocks_are_not_measured_when_their_costs_cannot_be_kept(tmp_path: Path)
     settings = tiny_settings(tmp_path, profile=str(tmp_path / "file" / "x"))
     world = join_world(None, timeout_s=60, directory=ROOT)
     with pytest.raises(UserError, match=r"^--profile .*file/x: cannot be written"):
-        measured_cut(settings, tiny_task(), world, print, profile=GivenProfile(settings, tiny_task(), world.device))
+        measured_cut(settings, tiny_task(), world, print, profile=ProfileCache(settings, tiny_task(), world.device))
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from pipeline.models.layered import LayeredModel
 from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage
-from pipeline.train.checkpointing.pretrained import open_source, take_initial
+from pipeline.train.checkpointing.pretrained import load_initial_weights, open_source
 from tests.helpers.tiny_task import run_here
 
 SHAPE = {
@@ -42,7 +42,7 @@ def start(model: LayeredModel, counts: Sequence[int], path: Path, *, partial: bo
     lines = set()
     for stage in stages:
         live = stage.model_state() | stage.borrowed_state()
-        lines.add(take_initial(live, model, open_source(path, model.config), partial=partial))
+        lines.add(load_initial_weights(live, model, open_source(path, model.config), partial=partial))
     (line,) = lines
     return stages, line
 

@@ -13,7 +13,7 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings, default_settings
 from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.resume import NOTABLE, SAME, check_same, modern, what_must_stay
+from pipeline.train.checkpointing.resume import NOTABLE, SAME, check_same, modern, resume_invariants
 from tests.conftest import thorough
 from tests.helpers.tiny_task import losses, run_here
 from tests.integration.test_jobs import final, heturun
@@ -151,7 +151,7 @@ def test_the_table_of_what_may_change_names_options() -> None:
 
 def test_an_option_given_with_its_default_is_as_if_it_were_not_given() -> None:
     bert = default_settings("bert")
-    values = {"same": json.loads(json.dumps(what_must_stay(bert))), "samples": 44}
+    values = {"same": json.loads(json.dumps(resume_invariants(bert))), "samples": 44}
     given = dataclasses.replace(bert, bert_config='{"hidden_size": 768, "hidden_act": "gelu"}', microbatches=1)
     check_same(values, given, samples=44, folder="ck")
     with pytest.raises(UserError, match=r"with --bert-config bert-base's, this run has num_hidden_layers 2"):
@@ -161,7 +161,7 @@ def test_an_option_given_with_its_default_is_as_if_it_were_not_given() -> None:
 
 def test_every_option_may_change_but_those_of_the_table(tmp_path: Path) -> None:
     one = Settings()
-    values = {"same": what_must_stay(one), "samples": 44}
+    values = {"same": resume_invariants(one), "samples": 44}
     others: dict[str, Any] = {"epochs": 7, "pipeline": "gpipe", "microbatches": 8, "accumulate": 2, "amp": "bf16"}
     others |= {"learning_rate": 1.0, "momentum": 0.0, "lr_schedule": "poly", "preduce": True, "placement": "x"}
     check_same(values, dataclasses.replace(one, **others), samples=44, folder="ck")

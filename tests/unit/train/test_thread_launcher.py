@@ -9,15 +9,15 @@ import pytest
 from torch import Tensor
 
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost, TooFewReplicas
-from pipeline.train.thread_launcher import first_cause, run_together
+from pipeline.train.thread_launcher import root_cause, run_in_threads
 from tests.helpers.tiny_task import tiny_task
 
 
 def test_the_first_error_that_nobody_else_made_counts() -> None:
     mine, later = ValueError("mine"), KeyError("later")
     made = [PeerLost("stage 1 went away"), GroupBroken(1), Fenced("silent"), TooFewReplicas("1"), CoordinatorLost("x")]
-    assert first_cause([*made, mine, later]) is mine
-    assert first_cause(made) is made[0]
+    assert root_cause([*made, mine, later]) is mine
+    assert root_cause(made) is made[0]
 
 
 def test_a_thread_whose_error_comes_late_is_waited_for() -> None:
@@ -34,21 +34,21 @@ def test_a_thread_whose_error_comes_late_is_waited_for() -> None:
             told.set()
 
     with pytest.raises(ValueError, match="the cause"):
-        run_together([goes_away, waits_for_it], cause_s=30)
+        run_in_threads([goes_away, waits_for_it], cause_s=30)
 
 
 def test_a_thread_that_waits_for_ever_holds_nobody_up() -> None:
     never = threading.Event()
     with pytest.raises(PeerLost, match="alone"):
-        run_together([lambda: never.wait() and None, lambda: _raise(PeerLost("alone"))], cause_s=0.01)
+        run_in_threads([lambda: never.wait() and None, lambda: _raise(PeerLost("alone"))], cause_s=0.01)
     with pytest.raises(SystemExit):
-        run_together([lambda: never.wait() and None, lambda: _raise(SystemExit(3))])
+        run_in_threads([lambda: never.wait() and None, lambda: _raise(SystemExit(3))])
     never.set()
 
 
 def test_all_end_well() -> None:
     done: list[int] = []
-    run_together([lambda: done.append(1), lambda: done.append(1)])
+    run_in_threads([lambda: done.append(1), lambda: done.append(1)])
     assert done == [1, 1]
 
 
