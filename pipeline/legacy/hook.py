@@ -1,42 +1,86 @@
-"""An import hook that keeps the module paths of earlier releases working."""
+"""The import hook that serves the old module paths of `modules.py` and the old names of `names.py`.
+
+Old names are looked up when they are asked for, so the hook imports nothing that a program does not use.
+"""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
 
 from pipeline.legacy.modules import MOVED_MODULES
+from pipeline.legacy.names import OLD_NAMES
 
 
-class MovedModules(MetaPathFinder, Loader):
-    """Imports a module under its old path.
-
-    Args:
-        moves: old path -> today's paths, separated by blanks. With one, the old path gives that very module. With
-            several, it gives the names of all of them, and the first module that has a name supplies it.
-    """
-
-    def __init__(self, moves: Mapping[str, str]) -> None:
-        self._homes = {old: now.split() for old, now in moves.items()}
+class LegacyFinder:
+    """Finds modules under their old paths, and gives current modules their old names."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self) if fullname in self._homes else None
+        if fullname in MOVED_MODULES:
+            return ModuleSpec(fullname, _MovedModuleLoader(MOVED_MODULES[fullname].split()))  # type: ignore[arg-type]
+        spec = PathFinder.find_spec(fullname, path) if fullname in OLD_NAMES else None
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _OldNamesLoader(spec.loader.name, spec.loader.path)
+        return spec
+
+
+class _MovedModuleLoader:
+    """Loads an old module from the modules that hold its contents now.
+
+    With one of them, the old path gives that very module. With several, the first that has a name supplies it.
+    """
+
+    def __init__(self, current: Sequence[str]) -> None:
+        self._current = current
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
-        homes = [import_module(home) for home in self._homes[module.__name__]]
-        if len(homes) == 1:
-            sys.modules[module.__name__] = homes[0]
+        parts = [import_module(name) for name in self._current]
+        if len(parts) == 1 and module.__name__ not in OLD_NAMES:
+            sys.modules[module.__name__] = parts[0]
             return
-        for home in reversed(homes):
-            vars(module).update({name: value for name, value in vars(home).items() if not name.startswith("__")})
+        for part in reversed(parts):
+            vars(module).update({name: value for name, value in vars(part).items() if not name.startswith("__")})
+        _add_old_names(module, OLD_NAMES.get(module.__name__, {}))
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return the code that `python -m OLD.PATH` runs."""
+        return compile(f"import runpy; runpy.run_module({self._current[0]!r}, run_name='__main__')", fullname, "exec")
+
+
+class _OldNamesLoader(SourceFileLoader):
+    """Loads a current module as usual, then adds its old names."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _add_old_names(module, OLD_NAMES[self.name])
+
+
+def _add_old_names(module: ModuleType, names: Mapping[str, str]) -> None:
+    own_getattr = vars(module).get("__getattr__")
+
+    def find(name: str) -> Any:
+        if name in names:
+            path, _, current = names[name].rpartition(":")
+            return getattr(import_module(path) if path else module, current)
+        if own_getattr is None:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        return own_getattr(name)
+
+    vars(module)["__getattr__"] = find
+    exported = vars(module).get("__all__")
+    if exported is not None:  # for `from module import *`
+        vars(module)["__all__"] = [*exported, *(old for old, new in names.items() if new in exported)]
 
 
 def install() -> None:
-    """Make the old module paths importable."""
-    sys.meta_path.insert(0, MovedModules(MOVED_MODULES))
+    """Put the finder first, so that no module is loaded a second time through the old path of its package."""
+    sys.meta_path.insert(0, LegacyFinder())

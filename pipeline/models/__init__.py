@@ -47,8 +47,7 @@ __all__ = [
     "named_parameters",
     "tie",
 ]
-_LEGACY = {"draws_random_numbers": "pipeline.legacy.removed"}
-__getattr__ = exports(__name__, dict.fromkeys(__all__, "pipeline.models.layered") | _LEGACY)
+__getattr__ = exports(__name__, dict.fromkeys(__all__, "pipeline.models.layered"))
 
 
 def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0, **options: Any) -> LayeredModel:

@@ -1,50 +1,83 @@
-"""Copies of train_resnet.py go on working: what they import by an older name is the very same thing."""
+"""Module paths, public names and `python -m` entry points of earlier releases keep working.
+
+tests/releases/public_names.json lists every module of the releases, with the names that their docs, `__all__`, scripts,
+data sets and examples show.
+"""
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 from importlib import import_module
 
 import pytest
 
+from pipeline.legacy.modules import MOVED_MODULES
+from pipeline.legacy.names import OLD_NAMES
+from tests.conftest import ROOT
 
-@pytest.mark.parametrize(
-    ("older", "name", "home"),
-    [
-        ("pipeline.emulated_task", "make_emulated", "pipeline.train.emulated"),
-        ("pipeline.job", "deadline", "pipeline.train.run"),
-        ("pipeline.job", "say_on_rank_zero", "pipeline.train.run"),
-        ("pipeline.job", "train", "pipeline.train.run"),
-        ("pipeline.job", "use_threads", "pipeline.train.run"),
-        ("pipeline.training", "AMP", "pipeline.train.plan"),
-        ("pipeline.training", "EVEN", "pipeline.train.plan"),
-        ("pipeline.training", "Pace", "pipeline.train.plan"),
-        ("pipeline.training", "RunPlan", "pipeline.train.plan"),
-        ("pipeline.training", "Split", "pipeline.train.plan"),
-        ("pipeline.training", "Task", "pipeline.train.plan"),
-        ("pipeline.training", "Trainer", "pipeline.train.trainer"),
-        ("pipeline.training", "data_plan", "pipeline.train.plan"),
-        ("pipeline.training", "plan_run", "pipeline.train.plan"),
-        ("pipeline.world", "join_world", "pipeline.cluster.world"),
-        ("pipeline.world", "report_failures", "pipeline.cluster.world"),
-        ("pipeline.world", "World", "pipeline.cluster.world"),
-    ],
-)
-def test_under_an_older_name_is_the_very_same_thing(older: str, name: str, home: str) -> None:
-    assert getattr(import_module(older), name) is getattr(import_module(home), name)
+PUBLIC = json.loads((ROOT / "tests/releases/public_names.json").read_text())
 
 
-def test_a_script_may_import_by_older_names_alone() -> None:
-    from pipeline.training import Task, Trainer, plan_run
-
-    assert Task.__module__ == plan_run.__module__ == "pipeline.train.plan"
-    assert Trainer.__module__ == "pipeline.train.trainer"
-
-
-def test_a_module_that_moved_whole_is_one_module() -> None:
-    for older, home in (("job", "train.run"), ("world", "cluster.world"), ("emulated_task", "train.emulated")):
-        assert import_module(f"pipeline.{older}") is import_module(f"pipeline.{home}")
+def test_every_released_module_imports_with_its_public_names():
+    missing = []
+    for path, names in PUBLIC.items():
+        module = import_module(path)
+        missing += [f"{path}.{name}" for name in names if not hasattr(module, name) and f"{path}.{name}" not in PUBLIC]
+    assert missing == []
 
 
-def test_what_never_was_there_is_told() -> None:
+def test_an_old_path_gives_the_objects_of_the_current_module():
+    for old, current in MOVED_MODULES.items():
+        module, first = import_module(old), import_module(current.split()[0])
+        names = [name for name in vars(first) if not name.startswith("__")]
+        assert all(getattr(module, name) is getattr(first, name) for name in names), old
+
+
+def test_an_old_name_is_the_current_object():
+    for path, names in OLD_NAMES.items():
+        for old, current in names.items():
+            home, _, name = current.rpartition(":")
+            assert getattr(import_module(path), old) is getattr(import_module(home or path), name)
+
+
+def test_a_module_that_moved_whole_is_loaded_once():
+    from pipeline.replicas.mesh import frames
+    from pipeline.sync.dialogue import Dialogue
+
+    from pipeline.sync import comm_ops
+
+    assert frames is import_module("pipeline.replicas.p2p.frames")
+    assert import_module("pipeline.world") is import_module("pipeline.cluster.world")
+    assert import_module("pipeline.sync.dialogue") is comm_ops and Dialogue is comm_ops.CommGenerator
+
+
+def test_a_module_that_was_split_has_the_names_of_its_parts():
+    from pipeline.training import Task, Trainer
+
+    assert Task is import_module("pipeline.train.plan").Task
+    assert Trainer is import_module("pipeline.train.trainer").Trainer
+
+
+def test_an_unknown_module_or_name_is_still_an_error():
     with pytest.raises(ModuleNotFoundError, match=r"pipeline\.attic"):
         import_module("pipeline.attic")
+    with pytest.raises(ImportError, match="attic"):
+        from pipeline.schedules import attic  # noqa: F401
+
+
+@pytest.mark.parametrize(
+    ("path", "option"),
+    [
+        ("pipeline.coordinator", "--until-eof"),
+        ("pipeline.replicas.servers.server", "--address"),
+        ("pipeline.simulation.search", "--jobs"),
+        ("pipeline.simulation.staleness", "--orders"),
+        ("heturun.launch.agent", "--lost-after"),
+        ("heturun.agent", "--lost-after"),
+    ],
+)
+def test_an_old_entry_point_runs(path, option):
+    done = subprocess.run([sys.executable, "-m", path, "--help"], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0 and option in done.stdout, done.stderr

@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
-from importlib import import_module
 
 import numpy as np
 import pytest
@@ -16,7 +15,6 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from pipeline.cli import parse_resnet
-from pipeline.legacy.modules import MOVED_MODULES
 from tests.conftest import ROOT, thorough
 from tests.helpers.threaded_jobs import train_here, train_in_threads
 from tests.helpers.tiny_task import losses, tiny_settings, tiny_task
@@ -103,20 +101,6 @@ def test_the_own_model_data_schedule_and_synchroniser_of_the_second_release_lear
     job(programs["1cac1df"], 4, "train_resnet.py", *words, *options.split(), "--out", tmp_path / "out")
     curve = losses(tmp_path)
     assert np.mean(curve[-20:]) < 0.8 * np.mean(curve[:5])
-
-
-def test_every_old_module_path_imports():
-    for old, homes in MOVED_MODULES.items():
-        home = import_module(homes.split()[0])
-        module = import_module(old)
-        assert all(getattr(module, name) is value for name, value in vars(home).items() if not name.startswith("__"))
-
-
-@pytest.mark.parametrize("name", ["coordination", "report", "schedules", "stage"])
-def test_a_module_that_became_a_package_keeps_its_names(name):
-    package = import_module(f"pipeline.{name}")
-    for home, names in package._HOMES.items():
-        assert all(getattr(package, each) is getattr(import_module(f"pipeline.{name}.{home}"), each) for each in names)
 
 
 def test_the_seeding_functions_of_the_first_release_give_the_same_numbers():
