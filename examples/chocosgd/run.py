@@ -24,12 +24,12 @@ from typing import IO, TYPE_CHECKING, Any
 from heturun.launch.hosts import LOCAL, is_here, num_gpus
 from pipeline.cluster.cpu_limits import available_cores
 from pipeline.compat.chocosgd import hostfile, log_format
-from pipeline.compat.chocosgd.architectures import dataset_of, is_text
+from pipeline.compat.chocosgd.architectures import dataset_name, is_text
 from pipeline.compat.chocosgd.flags import parse
 from pipeline.compat.chocosgd.lr_options import curve, graph, learning_rate, scale
-from pipeline.compat.chocosgd.sync_options import like_its_messages
+from pipeline.compat.chocosgd.sync_options import equivalent_compressor
 from pipeline.compat.chocosgd.translate import ChocoJob, options_of, processes, translate
-from pipeline.compat.flag_table import Asked
+from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import MAX_WORKERS, check_limit
@@ -73,7 +73,7 @@ def main(argv: Sequence[str]) -> int:
     return run(asked, job, command, splits)
 
 
-def data_folder(asked: Asked) -> Path:
+def data_folder(asked: ParsedArgs) -> Path:
     """--data_dir, or the folder in it that has the data set's name, which is where ChocoSGD looks."""
     given = Path(asked["data_dir"])
     if not given.is_dir():
@@ -82,7 +82,7 @@ def data_folder(asked: Asked) -> Path:
     return inside if inside.is_dir() else given
 
 
-def load(asked: Asked, folder: Path) -> Splits:
+def load(asked: ParsedArgs, folder: Path) -> Splits:
     sys.path.append(str(ROOT))
     from pipeline import datasets
 
@@ -90,10 +90,10 @@ def load(asked: Asked, folder: Path) -> Splits:
     if is_text(asked):
         options = {"kind": "tokens", "sequence_length": asked["rnn_bptt_len"]}
         options |= {"batch_size": asked["batch_size"], "pipelines": asked["n_mpi_process"]}
-    return datasets.load(dataset_of(asked), data_dir=folder, seed=0, **options)
+    return datasets.load(dataset_name(asked), data_dir=folder, seed=0, **options)
 
 
-def hosts_of(asked: Asked) -> list[str]:
+def hosts_of(asked: ParsedArgs) -> list[str]:
     """Where every process runs, those of a worker side by side; this machine is called localhost."""
     workers = asked["n_mpi_process"]
     if workers < 1:
@@ -110,7 +110,7 @@ def hosts_of(asked: Asked) -> list[str]:
     return [LOCAL if all(here.values()) else host for host in found for _ in range(asked["n_sub_process"])]
 
 
-def command_of(asked: Asked, job: ChocoJob, hosts: Sequence[str], *, gpus: int, data: Path) -> list[str]:
+def command_of(asked: ParsedArgs, job: ChocoJob, hosts: Sequence[str], *, gpus: int, data: Path) -> list[str]:
     """heturun's command line; the layout and the cluster file that it names are written beside what the run leaves."""
     folder, workers = Path(job.folder), len(hosts)
     folder.mkdir(parents=True, exist_ok=True)
@@ -127,7 +127,7 @@ def command_of(asked: Asked, job: ChocoJob, hosts: Sequence[str], *, gpus: int, 
     ]
 
 
-def run(asked: Asked, job: ChocoJob, command: Sequence[str], splits: Splits) -> int:
+def run(asked: ParsedArgs, job: ChocoJob, command: Sequence[str], splits: Splits) -> int:
     """Runs the job to its end, saying what happens as ChocoSGD does."""
     folder = Path(job.folder)
     metrics = folder / "metrics.jsonl"
@@ -147,7 +147,7 @@ def run(asked: Asked, job: ChocoJob, command: Sequence[str], splits: Splits) -> 
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 
-def begin(asked: Asked, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
+def begin(asked: ParsedArgs, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
     """Says what is trained, and how large its messages are."""
     from pipeline.compat.chocosgd.model_size import message_bytes, parameter_sizes
 
@@ -160,11 +160,11 @@ def begin(asked: Asked, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
     )
     say(log_format.model_line(asked["arch"], sum(sizes)))
     if asked["lr_scaleup"] and asked["lr_scaleup_type"] == "linear":
-        say(log_format.rate_line(scale(asked), learning_rate(asked)))
+        say(log_format.lr_scaling_line(scale(asked), learning_rate(asked)))
     say(log_format.scheduler_line(curve(asked)))
     say(f"write --> data to path: {job.folder}\n")
     tests = 0 if splits.val is None else math.ceil(splits.val.size / (workers * batch_size))
-    return log_format.ChocoLog(message_bytes(sizes, like_its_messages(asked)), batch_size, iterations, tests)
+    return log_format.ChocoLog(message_bytes(sizes, equivalent_compressor(asked)), batch_size, iterations, tests)
 
 
 def follow(metrics: Path, position: int, log: log_format.ChocoLog) -> int:
@@ -184,7 +184,7 @@ def whole_lines(file: IO[bytes]) -> Iterator[dict[str, Any]]:
         yield json.loads(line)
 
 
-def leave(asked: Asked, folder: Path, log: log_format.ChocoLog) -> None:
+def leave(asked: ParsedArgs, folder: Path, log: log_format.ChocoLog) -> None:
     """The log as a file, and the table of the timer."""
     if asked["save_some_models"]:
         forget(folder / "checkpoints", asked["save_some_models"])
@@ -202,7 +202,7 @@ def forget(folder: Path, epochs: Sequence[int]) -> None:
                 shutil.rmtree(each)
 
 
-def after_epochs(asked: Asked) -> list[str]:
+def after_epochs(asked: ParsedArgs) -> list[str]:
     """Goes on from the checkpoint that --checkpoint_index names."""
     index = asked["checkpoint_index"]
     if index is None or asked["resume"] is None:

@@ -24,11 +24,11 @@ from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.cifar_zoo import log_format
-from pipeline.compat.cifar_zoo.checkpoint_dir import ZooFolder, put_aside
+from pipeline.compat.cifar_zoo.checkpoint_dir import ZooCheckpointDir, archive_previous_run
 from pipeline.compat.cifar_zoo.flags import parse
-from pipeline.compat.cifar_zoo.translate import ZooJob, fitted, in_their_words, translate
+from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size, translate, translate_error
 from pipeline.compat.dp_layout import replicas
-from pipeline.compat.flag_table import Asked
+from pipeline.compat.flag_table import ParsedArgs
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, build_whole, make_model
 from pipeline.models.criterion import Classification
@@ -56,7 +56,7 @@ def main(argv: Sequence[str], *, script: str) -> None:
         world = World(me, layout, timeout_s=deadline(job.settings), control=control_channel())
         use_threads(world)
         splits = load(job)
-        job = fitted(job, samples=splits.train.size, processes=world.size)
+        job = fit_batch_size(job, samples=splits.train.size, processes=world.size)
         model = make_model(job.settings.model, num_classes=splits.train.num_classes, **job.settings.model_options)
         if world.rank == 0:
             begin(asked, job, model, world)
@@ -69,7 +69,7 @@ def complaining_as_the_zoo() -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        raise UserError(in_their_words(str(error))) from error
+        raise UserError(translate_error(str(error))) from error
 
 
 def load(job: ZooJob) -> Splits:
@@ -79,7 +79,7 @@ def load(job: ZooJob) -> Splits:
     return load_variant(replace(variant, normalise=NORMALISE), options)
 
 
-def begin(asked: Asked, job: ZooJob, model: LayeredModel, world: World) -> None:
+def begin(asked: ParsedArgs, job: ZooJob, model: LayeredModel, world: World) -> None:
     """Says what is trained where, and makes room for what it leaves."""
     gpus = torch.cuda.device_count()
     print_line(log_format.backend_line(gpus=gpus, visible=os.environ.get("CUDA_VISIBLE_DEVICES")))
@@ -89,7 +89,7 @@ def begin(asked: Asked, job: ZooJob, model: LayeredModel, world: World) -> None:
     for line in (*opening, *job.remarks):
         print_line(line)
     if job.settings.checkpoint is not None and job.settings.resume is None:
-        aside = put_aside(Path(job.folder))
+        aside = archive_previous_run(Path(job.folder))
         if aside is not None:
             print_line(f"{job.folder} had an earlier run, which is in {aside} now")
 
@@ -97,9 +97,9 @@ def begin(asked: Asked, job: ZooJob, model: LayeredModel, world: World) -> None:
 def work(job: ZooJob, model: LayeredModel, splits: Splits, world: World) -> None:
     """Trains, or only tests."""
 
-    def listen(rank: int) -> log_format.ZooLines:
+    def listen(rank: int) -> log_format.ZooLogger:
         keeps = rank == 0 and job.settings.checkpoint is not None
-        return log_format.ZooLines(rank, say=print_line, keeper=ZooFolder(Path(job.folder)) if keeps else None)
+        return log_format.ZooLogger(rank, say=print_line, keeper=ZooCheckpointDir(Path(job.folder)) if keeps else None)
 
     task = Task(
         model=model, criterion=Classification(ignore_index=None), train=splits.train, val=splits.val, listen=listen

@@ -20,14 +20,14 @@ from torch import multiprocessing
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, report_failures
-from pipeline.compat.cifar_zoo.checkpoint_dir import ZooFolder, put_aside
-from pipeline.compat.cifar_zoo.log_format import ZooLines, backend_line
-from pipeline.compat.cifar_zoo.translate import ZooJob, fitted
+from pipeline.compat.cifar_zoo.checkpoint_dir import ZooCheckpointDir, archive_previous_run
+from pipeline.compat.cifar_zoo.log_format import ZooLogger, backend_line
+from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.sgd_for_vision import log_format
 from pipeline.compat.sgd_for_vision.flags import CIFAR, parse
-from pipeline.compat.sgd_for_vision.launch import Start, start_of
-from pipeline.compat.sgd_for_vision.translate import in_their_words, translate
+from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
+from pipeline.compat.sgd_for_vision.translate import translate, translate_error
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 from pipeline.models import make_model
@@ -51,7 +51,7 @@ def main(argv: Sequence[str], *, script: str) -> None:
     """Starts the processes of this node and waits for them; the exit status is that of the first that failed."""
     asked = parse(argv, script=script)
     with report_failures():
-        start = start_of(asked, gpus=torch.cuda.device_count(), environment=os.environ)
+        start = plan_launch(asked, gpus=torch.cuda.device_count(), environment=os.environ)
         job_of(asked, start, script)  # a mistake is said once
     if start.here == 1 and start.gpu is None:  # another process would load all that this one has loaded
         work(0, asked, start, script)
@@ -71,12 +71,12 @@ def free_port() -> int:
         return port
 
 
-def job_of(asked: Mapping[str, Any], start: Start, script: str) -> ZooJob:
+def job_of(asked: Mapping[str, Any], start: LaunchPlan, script: str) -> ZooJob:
     data, cores = "cifar10" if script == CIFAR else "imagenet", threads_per_worker(start.here)
     return translate(asked, processes=start.size, cores=cores, networks=str(NETWORKS), dataset=data)
 
 
-def work(number: int, asked: Mapping[str, Any], start: Start, script: str) -> None:
+def work(number: int, asked: Mapping[str, Any], start: LaunchPlan, script: str) -> None:
     """Process `number` of those here."""
     if start.size > 1 or start.gpu is not None:
         os.environ.update(start.variables(number))
@@ -86,7 +86,7 @@ def work(number: int, asked: Mapping[str, Any], start: Start, script: str) -> No
         world = World(me, replicas(me, gpus=torch.cuda.device_count()), timeout_s=deadline(job.settings))
         use_threads(world)
         splits = load(job, script)
-        job = fitted(job, samples=splits.train.size, processes=world.size, called="--batch-size / processes =")
+        job = fit_batch_size(job, samples=splits.train.size, processes=world.size, called="--batch-size / processes =")
         if world.rank == 0:
             begin(job, world, script)
         if world.device.type == "cuda" and script != CIFAR:
@@ -99,7 +99,7 @@ def complaining_as_theirs() -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        raise UserError(in_their_words(str(error))) from error
+        raise UserError(translate_error(str(error))) from error
 
 
 def load(job: ZooJob, script: str) -> Splits:
@@ -126,7 +126,7 @@ def begin(job: ZooJob, world: World, script: str) -> None:
     for remark in job.remarks:
         print_line(remark)
     if settings.checkpoint is not None and settings.resume is None:
-        aside = put_aside(Path(job.folder))
+        aside = archive_previous_run(Path(job.folder))
         if aside is not None:
             print_line(f"{job.folder} had an earlier run, which is in {aside} now")
 
@@ -135,12 +135,12 @@ def carry_out(job: ZooJob, splits: Splits, world: World, script: str) -> None:
     """Trains, or only tests."""
     settings, classes = job.settings, splits.train.num_classes
     plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.size)
-    wording = log_format.CIFAR_WORDING if script == CIFAR else log_format.IMAGENET_WORDING
+    wording = log_format.CIFAR_FORMAT if script == CIFAR else log_format.IMAGENET_FORMAT
 
-    def listen(rank: int) -> log_format.ScriptLines:
+    def listen(rank: int) -> log_format.VisionLogger:
         keeps = rank == 0 and settings.checkpoint is not None
-        log = ZooLines(rank, say=lambda line: None, keeper=ZooFolder(Path(job.folder))) if keeps else None
-        return log_format.ScriptLines(rank, wording, batches=plan.batches_per_epoch, say=print_line, beside=log)
+        log = ZooLogger(rank, say=lambda line: None, keeper=ZooCheckpointDir(Path(job.folder))) if keeps else None
+        return log_format.VisionLogger(rank, wording, batches=plan.batches_per_epoch, say=print_line, beside=log)
 
     task = Task(
         model=make_model(settings.model, num_classes=classes, example=splits.train.inputs[0]),

@@ -25,8 +25,8 @@ from heturun.launch.backends import ssh
 from heturun.launch.cluster_config import Node, parse_cluster
 from heturun.launch.hosts import is_here, num_gpus
 from pipeline.cli import OneLineParser
-from pipeline.compat.mxnet.batch_schedulers import QUEUES, script, submission
-from pipeline.compat.mxnet.hostfile import cluster_file, cluster_of, gpus_named, read_hosts
+from pipeline.compat.mxnet.batch_schedulers import BATCH_SCHEDULERS, script, submission
+from pipeline.compat.mxnet.hostfile import cluster_file, cluster_of, count_requested_gpus, read_hosts
 from pipeline.core.io.text_files import UnreadableFile, read_text
 from pipeline.core.limits import MAX_WORKERS, check_limit
 from pipeline.errors import UserError
@@ -40,7 +40,7 @@ def main(argv: Sequence[str]) -> int:
     asked = parse(argv)
     try:
         check(asked)
-        if asked.launcher in QUEUES:
+        if asked.launcher in BATCH_SCHEDULERS:
             return hand_in(asked)
         return start_here(asked) if asked.hostfile is None else start_there(asked)
     except UserError as error:
@@ -57,7 +57,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add("-s", "--num-servers", type=int, metavar="N", help="servers (default: as many as workers)")
     add("-H", "--hostfile", type=Path, metavar="FILE", help="hosts, one a line; $PBS_NODEFILE is such a file")
     add("--sync-dst-dir", type=Path, metavar="DIR", help="copy this folder there on all hosts, and run there")
-    add("--launcher", choices=("local", "ssh", "mpi", *QUEUES), default="ssh", help="default: ssh")
+    add("--launcher", choices=("local", "ssh", "mpi", *BATCH_SCHEDULERS), default="ssh", help="default: ssh")
     add("-i", "--identity", type=Path, metavar="KEYFILE", help="new here: ssh key for the other hosts")
     add("--queue-options", default="", metavar="WORDS", help="new here: for qsub, sbatch or yarn, as in '-q gpu'")
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what to run, with its own options")
@@ -88,7 +88,7 @@ def check(asked: argparse.Namespace) -> None:
 
 
 def start_here(asked: argparse.Namespace) -> int:
-    processes = asked.num_workers * max(1, min(gpus_named(asked.command), num_gpus(os.environ)))
+    processes = asked.num_workers * max(1, min(count_requested_gpus(asked.command), num_gpus(os.environ)))
     sizes = ["-w", str(processes), "-s", str(asked.num_servers)]
     return heturun([*sizes, "--launcher", asked.launcher, *asked.command])
 
@@ -108,7 +108,7 @@ def start_there(asked: argparse.Namespace) -> int:
         ssh.write_config(config, far, identity=asked.identity)
         if asked.sync_dst_dir is not None:
             bring(asked.sync_dst_dir.absolute(), far, config)
-        processes = of_workers(gpus_named(asked.command), nodes, far, config)
+        processes = of_workers(count_requested_gpus(asked.command), nodes, far, config)
         file.write_text(cluster_file(cluster_of(turns, processes=processes, **jobs)), encoding="utf-8")
         return heturun(["-c", str(file), "--launcher", asked.launcher, *identity, *asked.command])
 
@@ -164,8 +164,8 @@ def on_all(commands: Mapping[str, Sequence[str]], what: str) -> dict[str, str]:
 
 def hand_in(asked: argparse.Namespace) -> int:
     """Writes the queue's script, and hands it in where that is possible."""
-    queue, file = QUEUES[asked.launcher], Path(f"heturun-{asked.launcher}.sh")
-    if asked.launcher == "yarn" and gpus_named(asked.command) > 1:
+    queue, file = BATCH_SCHEDULERS[asked.launcher], Path(f"heturun-{asked.launcher}.sh")
+    if asked.launcher == "yarn" and count_requested_gpus(asked.command) > 1:
         raise UserError(
             "--launcher yarn: a worker is one process, with one GPU; give -n as many as GPUs, and no --gpus"
         )

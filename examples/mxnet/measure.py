@@ -23,7 +23,7 @@ from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.mxnet.bandwidth import gigabytes_per_s, lines, measure, open_store, shapes_of
 from pipeline.compat.mxnet.log_format import PREFIX
-from pipeline.compat.mxnet.translate import in_their_words, model_of, pictures_of
+from pipeline.compat.mxnet.translate import model_of, parse_image_shape, translate_error
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.replicas.collectives import StaticCollectives
@@ -37,7 +37,7 @@ def main(argv: Sequence[str]) -> None:
     """One process among those that exchange."""
     asked = parse(argv)
     with report_failures():
-        settings, pictures = settings_of(asked), pictures_of(vars(asked))
+        settings, pictures = settings_of(asked), parse_image_shape(vars(asked))
         named = len([word for word in asked.gpus.split(",") if word.strip()])
         me = identify(os.environ, hostname=socket.gethostname())
         if me.launcher == "nobody" and (named > 1 or settings.synchroniser != ALLREDUCE):
@@ -78,7 +78,7 @@ def settings_of(asked: argparse.Namespace) -> Settings:
     try:
         return Settings(pipeline="dp", kvstore=asked.kv_store, gc_type=asked.gc_type, batch_size=1, **update)
     except UserError as error:
-        raise UserError(in_their_words(str(error))) from None
+        raise UserError(translate_error(str(error))) from None
 
 
 def work(asked: argparse.Namespace, settings: Settings, world: World, shapes: list[torch.Size]) -> None:

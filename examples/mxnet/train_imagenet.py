@@ -25,11 +25,11 @@ from pipeline.cluster.rank_info import Identity, identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.mxnet import augmentation
-from pipeline.compat.mxnet.flags import MNIST, MxAsked, parse
-from pipeline.compat.mxnet.log_format import PREFIX, EachOf, MxLines, large_batch_lines, reading_lines
+from pipeline.compat.mxnet.flags import MNIST, MxArgs, parse
+from pipeline.compat.mxnet.log_format import PREFIX, FanOutWriter, MxLogger, io_benchmark_lines, large_batch_lines
 from pipeline.compat.mxnet.monitor import Monitor
 from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
-from pipeline.compat.mxnet.translate import MxJob, counted, gpus_of, in_their_words, needs_servers, translate
+from pipeline.compat.mxnet.translate import MxJob, counted, needs_servers, num_usable_gpus, translate, translate_error
 from pipeline.data.loader import MicrobatchFeed
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
@@ -60,7 +60,7 @@ def main(argv: Sequence[str], *, script: str = "train_imagenet.py") -> None:
     asked = parse(argv, script=script)
     with report_failures(), complaining_as_mxnet():
         me = identify(os.environ, hostname=socket.gethostname())
-        gpus = gpus_of(asked, gpus=torch.cuda.device_count())
+        gpus = num_usable_gpus(asked, gpus=torch.cuda.device_count())
         if me.launcher == "nobody" and (gpus > 1 or needs_servers(asked)):
             start_for_each(max(1, gpus), argv)
         job = translate(asked, cores=threads_per_worker(me.local_size), gpus=gpus, processes=me.local_size)
@@ -83,7 +83,7 @@ def complaining_as_mxnet() -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        raise UserError(in_their_words(str(error))) from error
+        raise UserError(translate_error(str(error))) from error
 
 
 def start_for_each(gpus: int, argv: Sequence[str]) -> None:
@@ -116,7 +116,7 @@ def teller(log_file: str | None) -> Say:
 # ---------------------------------------------------------------- data
 
 
-def load(asked: MxAsked, job: MxJob) -> Splits:
+def load(asked: MxArgs, job: MxJob) -> Splits:
     """What is trained and validated on."""
     if asked.script == MNIST:
         folder = Path(asked["data_dir"])
@@ -133,7 +133,7 @@ def load(asked: MxAsked, job: MxJob) -> Splits:
     return Splits(train, records(asked, job, "data_val", Augmentation(**augmentation.for_validation(asked))))
 
 
-def records(asked: MxAsked, job: MxJob, name: str, treatment: Augmentation) -> Split:
+def records(asked: MxArgs, job: MxJob, name: str, treatment: Augmentation) -> Split:
     """The images of --data-train or --data-val."""
     index = asked[f"{name}_idx"]
     if index and not Path(index).is_file():
@@ -159,24 +159,24 @@ def read(split: Split, job: MxJob, say: Say) -> None:
     plan = TrainSampler(size=split.size, batch_size=job.settings.batch_size)
     feed = MicrobatchFeed(split.inputs, plan, stop_microbatch=plan.batches_per_epoch, workers=job.settings.workers or 0)
     sizes = {"batch_size": plan.batch_size, "disp_batches": job.settings.disp_batches}
-    for line in reading_lines(feed, now=perf_counter, **sizes):
+    for line in io_benchmark_lines(feed, now=perf_counter, **sizes):
         say(line)
 
 
 # ---------------------------------------------------------------- training
 
 
-def network(asked: MxAsked, job: MxJob) -> LayeredModel:
+def network(asked: MxArgs, job: MxJob) -> LayeredModel:
     channels, size = job.pictures.channels, job.pictures.height
     model = make_model(job.settings.model, num_classes=asked["num_classes"], image_size=size, channels=channels)
     return with_initializer(model, job.initializer) if job.initializer else model
 
 
-def work(asked: MxAsked, job: MxJob, splits: Splits, world: World, say: Say) -> None:
+def work(asked: MxArgs, job: MxJob, splits: Splits, world: World, say: Say) -> None:
     """Trains, from the weights of --load-epoch if it is given."""
     criterion = Classification(
         top_k=(1, asked["top_k"] or 1), wording=NO_LOG_LINES, ignore_index=None
-    )  # `MxLines` say it
+    )  # `MxLogger` say it
     settings, model = job.settings, network(asked, job)
     monitor = Monitor(asked["monitor"], say=say) if asked["monitor"] else None
     if settings.optimizer == "lbsgd":
@@ -190,8 +190,8 @@ def work(asked: MxAsked, job: MxJob, splits: Splits, world: World, say: Say) -> 
         if settings.learning_rate != asked["lr"]:
             say(f"Adjust learning rate to {settings.learning_rate:e} for epoch {job.first_epoch}")
 
-    def listen(pipeline: int) -> EachOf:
-        lines = MxLines(
+    def listen(pipeline: int) -> FanOutWriter:
+        lines = MxLogger(
             say=say,
             now=perf_counter,
             metrics=job.metrics,
@@ -201,7 +201,7 @@ def work(asked: MxAsked, job: MxJob, splits: Splits, world: World, say: Say) -> 
             first_epoch=job.first_epoch,
             tells_rate=settings.lr_schedule == "step" and settings.optimizer != "lbsgd",
         )
-        return EachOf(lines) if monitor is None else EachOf(monitor, lines)
+        return FanOutWriter(lines) if monitor is None else FanOutWriter(monitor, lines)
 
     files = ParamsFiles(asked, first_epoch=job.first_epoch, say=say) if asked["model_prefix"] else None
     task = Task(

@@ -15,7 +15,7 @@ from pipeline.cluster.json_collectives import gather_values
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 
-class Team:
+class AveragingGroup:
     """The processes whose models meet; a team of one (`handle` None) needs no messages.
 
     `ranks` ascend and are those of the whole job; the first is the leader. Only torch.distributed keeps their group:
@@ -95,7 +95,7 @@ class Team:
             raise PeerLost(f"rank {self.rank} waited for {what} of ranks {list(self.ranks)}: {error}") from error
 
 
-def team_of(rank: int, world_size: int, group: Sequence[int] | dist.ProcessGroup | None) -> Team:
+def make_averaging_group(rank: int, world_size: int, group: Sequence[int] | dist.ProcessGroup | None) -> AveragingGroup:
     """The team of `get_distributed_optimizer`'s arguments.
 
     Raises:
@@ -104,7 +104,7 @@ def team_of(rank: int, world_size: int, group: Sequence[int] | dist.ProcessGroup
     if not dist.is_initialized():
         if world_size != 1:
             raise UserError(f"world_size is {world_size} without connections; call init_process_group first")
-        return Team(rank, (rank,), None)
+        return AveragingGroup(rank, (rank,), None)
     here, ranks = dist.get_rank(), _ranks(group)
     if here not in ranks:
         raise UserError(f"group {list(ranks)} is without this process, rank {here}; only its members may call this")
@@ -112,7 +112,7 @@ def team_of(rank: int, world_size: int, group: Sequence[int] | dist.ProcessGroup
         raise UserError(f"world_size is {world_size}, but the group has {len(ranks)} processes: {list(ranks)}")
     if rank not in (here, ranks.index(here)):
         raise UserError(f"rank is {rank}, but torch.distributed knows this process as {here}")
-    return Team(here, ranks, group if isinstance(group, dist.ProcessGroup) else connect(ranks))
+    return AveragingGroup(here, ranks, group if isinstance(group, dist.ProcessGroup) else connect(ranks))
 
 
 def _ranks(group: Sequence[int] | dist.ProcessGroup | None) -> tuple[int, ...]:

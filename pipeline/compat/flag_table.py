@@ -1,6 +1,6 @@
 """The flags of another system's script as a table: what each is called there, and which of our settings takes it.
 
-"lr": their_flag("--lr --learning-rate", 0.1, field="learning_rate")
+"lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate")
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import Any
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 
-NO_MORE: Mapping[str, str] = MappingProxyType({})
+NO_RENAMES: Mapping[str, str] = MappingProxyType({})
 
 
 @dataclass(frozen=True, kw_only=True)
-class TheirFlag:
+class CompatFlag:
     """What is known of a flag.
 
     Attributes:
@@ -46,11 +46,11 @@ class TheirFlag:
         return next(name for name in self.names if name.startswith("--"))
 
 
-Table = Mapping[str, TheirFlag]
+FlagTable = Mapping[str, CompatFlag]
 
 
 @dataclass(frozen=True)
-class Asked:
+class ParsedArgs:
     """What a command line asks for: the value of every flag, and which were given."""
 
     values: Mapping[str, Any]
@@ -60,25 +60,25 @@ class Asked:
         return self.values[name]
 
 
-def their_flag(names: str, default: Any = None, **known: Any) -> TheirFlag:
+def compat_flag(names: str, default: Any = None, **known: Any) -> CompatFlag:
     """A row; values are of the default's type unless `kind` says otherwise."""
     kind = type(default) if isinstance(default, bool | int | float) else str
-    return TheirFlag(names=tuple(names.split()), default=default, **{"kind": kind, **known})
+    return CompatFlag(names=tuple(names.split()), default=default, **{"kind": kind, **known})
 
 
-def in_both_spellings(flag: TheirFlag) -> TheirFlag:
+def with_both_spellings(flag: CompatFlag) -> CompatFlag:
     """--local-steps is --local_steps, too, and the other way round."""
     long = [name[2:] for name in flag.names if name.startswith("--")]
     other = [f"--{name.replace(*pair)}" for name in long for pair in ("-_", "_-")]
     return replace(flag, names=tuple(dict.fromkeys((*flag.names, *other))))
 
 
-def defaults_of(table: Table) -> dict[str, Any]:
+def default_values(table: FlagTable) -> dict[str, Any]:
     """What every flag is that is not given."""
     return {name: flag.default for name, flag in table.items()}
 
 
-def add_flags(parser: argparse.ArgumentParser, table: Table) -> None:
+def add_flags(parser: argparse.ArgumentParser, table: FlagTable) -> None:
     """The rows as options; those that are not given leave nothing behind."""
     for name, flag in table.items():
         known: dict[str, Any] = {"dest": name, "default": argparse.SUPPRESS}
@@ -94,7 +94,7 @@ def add_flags(parser: argparse.ArgumentParser, table: Table) -> None:
         parser.add_argument(*flag.names, **known, help=f"{meaning} {shown}".strip())
 
 
-def remarks_of(table: Table, asked: Mapping[str, Any]) -> list[str]:
+def check_flags(table: FlagTable, asked: Mapping[str, Any]) -> list[str]:
     """What is said once about flags that change nothing.
 
     Raises:
@@ -113,12 +113,12 @@ def remarks_of(table: Table, asked: Mapping[str, Any]) -> list[str]:
     return said
 
 
-def fields_of(table: Table, asked: Mapping[str, Any]) -> dict[str, Any]:
+def settings_fields(table: FlagTable, asked: Mapping[str, Any]) -> dict[str, Any]:
     """The values of our settings that flags give as they are."""
     return {flag.field: asked[name] for name, flag in table.items() if flag.field}
 
 
-def in_words_of(table: Table, text: str, more: Mapping[str, str] = NO_MORE) -> str:
+def rename_options(table: FlagTable, text: str, more: Mapping[str, str] = NO_RENAMES) -> str:
     """A complaint with our options called as they are there; `more`: those that no flag simply has as its field."""
     theirs = {**{option(flag.field): flag.long for flag in table.values() if flag.field}, **more}
     return re.sub(r"--[a-z][a-z-]*", lambda found: theirs.get(found[0], found[0]), text)

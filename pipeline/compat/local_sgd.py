@@ -27,7 +27,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from pipeline.compat.collectives import Team, connect, team_of
+from pipeline.compat.collectives import AveragingGroup, connect, make_averaging_group
 from pipeline.errors import UserError
 from pipeline.stage.optim.state import is_momentum, reset
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
@@ -93,7 +93,7 @@ def get_distributed_optimizer(
     if not isinstance(local_optimizer, torch.optim.Optimizer):
         raise UserError(f"local_optimizer is a {type(local_optimizer).__name__}; give a torch.optim.Optimizer")
     arguments = _known_arguments(alg, arg_dict or {})
-    team = team_of(rank, world_size, group)
+    team = make_averaging_group(rank, world_size, group)
     return LocalSGD(local_optimizer, team, _calendar(alg, arguments), arguments)
 
 
@@ -111,7 +111,11 @@ class LocalSGD(torch.optim.Optimizer):
     _step_supports_amp_scaling = True  # a GradScaler calls `step` even where a gradient overflowed
 
     def __init__(
-        self, local_optimizer: torch.optim.Optimizer, team: Team, calendar: LocalSteps, arguments: Mapping[str, Any]
+        self,
+        local_optimizer: torch.optim.Optimizer,
+        team: AveragingGroup,
+        calendar: LocalSteps,
+        arguments: Mapping[str, Any],
     ) -> None:
         # No super().__init__(): it would make param groups and hooks of its own.
         self.local_optimizer = local_optimizer
@@ -313,7 +317,7 @@ def _named(value: Any) -> Any:
     return value if value is None or isinstance(value, bool | int | float | str) else str(value)
 
 
-def _node(team: Team, names: Sequence[Any], arguments: Mapping[str, Any]) -> Team:
+def _node(team: AveragingGroup, names: Sequence[Any], arguments: Mapping[str, Any]) -> AveragingGroup:
     """Those of the team who share this process's node, `names` telling by default which that is."""
     size = arguments.get("node_size")
     if size is not None:
@@ -325,7 +329,7 @@ def _node(team: Team, names: Sequence[Any], arguments: Mapping[str, Any]) -> Tea
         names = [place // size for place in range(len(team.ranks))]
     mine = names[team.ranks.index(team.rank)]
     ranks = tuple(rank for rank, name in zip(team.ranks, names, strict=True) if name == mine)
-    return team if ranks == team.ranks else Team(team.rank, ranks, connect(ranks))
+    return team if ranks == team.ranks else AveragingGroup(team.rank, ranks, connect(ranks))
 
 
 def _check_agreement(ranks: Sequence[int], facts: Sequence[Mapping[str, Any]]) -> None:

@@ -13,10 +13,10 @@ import pytest
 
 from pipeline.cluster.rank_info import Identity
 from pipeline.compat.cifar_zoo import log_format
-from pipeline.compat.cifar_zoo.checkpoint_dir import put_aside
+from pipeline.compat.cifar_zoo.checkpoint_dir import archive_previous_run
 from pipeline.compat.cifar_zoo.flags import FLAGS, parse
 from pipeline.compat.cifar_zoo.hosts import hosts_of
-from pipeline.compat.cifar_zoo.translate import ZooJob, fitted, translate
+from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size, translate
 from pipeline.compat.dp_layout import replicas
 from pipeline.errors import UserError
 from pipeline.settings import Settings
@@ -136,9 +136,9 @@ def test_a_resumed_run_stays_in_its_folder_whatever_of_it_was_named() -> None:
 
 
 def test_a_batch_is_no_larger_than_the_part_of_a_process() -> None:
-    small = fitted(job(""), samples=80, processes=2)
+    small = fit_batch_size(job(""), samples=80, processes=2)
     assert small.settings.batch_size == 40 and "--train-batch 256" in small.remarks[-1]
-    assert fitted(job(""), samples=50_000, processes=2) == job("")
+    assert fit_batch_size(job(""), samples=50_000, processes=2) == job("")
 
 
 def epoch(number: int, accuracy: float) -> log_format.ZooEpoch:
@@ -157,7 +157,7 @@ def test_the_log_of_a_run_that_went_on_from_an_earlier_epoch_has_every_epoch_onc
 
 def test_every_rank_says_what_it_trained_itself_and_what_all_of_them_tested() -> None:
     said: list[str] = []
-    rank = log_format.ZooLines(1, say=said.append)
+    rank = log_format.ZooLogger(1, say=said.append)
     for event, values in (
         ("settings", {"epochs": 164}),
         ("pipeline", {"loss": 2.0, "acc": 0.25}),
@@ -176,12 +176,12 @@ def test_gpus_mean_the_cpu_where_there_are_none() -> None:
 
 
 def test_a_new_run_puts_an_earlier_one_aside_and_nothing_else(tmp_path: Path) -> None:
-    assert put_aside(tmp_path / "none") is None
+    assert archive_previous_run(tmp_path / "none") is None
     for number in (1, 2):
         (tmp_path / "step-00000010").mkdir()
         (tmp_path / "log.txt").write_text(str(number))
         (tmp_path / "notes").write_text("mine")
-        assert put_aside(tmp_path) == tmp_path / f"earlier-{number}"
+        assert archive_previous_run(tmp_path) == tmp_path / f"earlier-{number}"
         assert (tmp_path / f"earlier-{number}" / "log.txt").read_text() == str(number)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["earlier-1", "earlier-2", "notes"]
 

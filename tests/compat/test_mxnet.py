@@ -19,7 +19,7 @@ from torchvision.models import mobilenet_v2
 
 from pipeline.compat.mxnet import augmentation
 from pipeline.compat.mxnet.flags import CIFAR10, FLAGS, IMAGENET, MNIST, parse
-from pipeline.compat.mxnet.log_format import MxLines, large_batch_lines, reading_lines
+from pipeline.compat.mxnet.log_format import MxLogger, io_benchmark_lines, large_batch_lines
 from pipeline.compat.mxnet.params_files import ParamsFiles
 from pipeline.compat.mxnet.translate import MxJob, counted, model_of, needs_servers, translate
 from pipeline.datasets.recordio.files import RecordWriter
@@ -181,7 +181,7 @@ def said_of(updates: int, *, top_k: int = 0, loss: str = "", seconds: float = 0.
     clock = iter(seconds * count for count in range(1000))
     criterion = Classification(top_k=(1, top_k or 1))
     metrics = job(f"--top-k {top_k} --loss {loss}" if loss else f"--top-k {top_k}").metrics
-    lines = MxLines(
+    lines = MxLogger(
         say=said.append,
         now=lambda: next(clock),
         metrics=metrics,
@@ -228,7 +228,7 @@ def test_lbsgd_says_how_large_its_batches_are() -> None:
 
 def test_reading_counts_batches_from_zero() -> None:
     clock = iter((0.0, 2.0, 6.0))
-    found = list(reading_lines(range(45), batch_size=8, disp_batches=20, now=lambda: next(clock)))
+    found = list(io_benchmark_lines(range(45), batch_size=8, disp_batches=20, now=lambda: next(clock)))
     assert found == ["Batch [19]\tSpeed: 80.00 samples/sec", "Batch [39]\tSpeed: 40.00 samples/sec"]
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from pipeline.compat.mxnet.batch_schedulers import CLIENT, QUEUES, script, submission
-from pipeline.compat.mxnet.hostfile import HostLine, cluster_of, gpus_named, read_hosts
+from pipeline.compat.mxnet.batch_schedulers import BATCH_SCHEDULERS, CLIENT, script, submission
+from pipeline.compat.mxnet.hostfile import HostLine, cluster_of, count_requested_gpus, read_hosts
 from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
@@ -63,8 +63,8 @@ def test_a_host_is_a_name_or_an_address() -> None:
 
 
 def test_the_gpus_of_a_worker_are_those_that_the_last_flag_names() -> None:
-    assert gpus_named(["python3", "train.py", "--gpus=0", "--gpus", "0,1,2"]) == 3
-    assert gpus_named(["python3", "train.py", "--gpus", ""]) == gpus_named(["python3"]) == 0
+    assert count_requested_gpus(["python3", "train.py", "--gpus=0", "--gpus", "0,1,2"]) == 3
+    assert count_requested_gpus(["python3", "train.py", "--gpus", ""]) == count_requested_gpus(["python3"]) == 0
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: 
     (tmp_path / "scontrol").write_text('#!/bin/sh\n[ "$*" = "show hostnames [ab]" ] && printf "a\\nb\\n"\n')
     (tmp_path / "scontrol").chmod(0o755)
     shows = ["bash", "-c", 'cat "$2"; shift 2; echo "# $PWD: $*"', "launch.py"]  # in the place of launch.py
-    text = script(QUEUES[name], ["train", "it's", "$HOME"], launcher=shows, hosts=2, folder=str(tmp_path))
+    text = script(BATCH_SCHEDULERS[name], ["train", "it's", "$HOME"], launcher=shows, hosts=2, folder=str(tmp_path))
     env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     env[variable] = told if name == "slurm" else str(tmp_path / "hosts")
     done = subprocess.run(["bash", "-s"], input=text, env=env, capture_output=True, text=True, timeout=60)
@@ -119,7 +119,7 @@ def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: 
 
 def test_containers_of_yarn_meet_at_a_file_and_end_as_their_command_does(tmp_path: Path) -> None:
     says = 'echo "$RANK of $WORLD_SIZE at $MASTER_ADDR:$MASTER_PORT ${#HETURUN_KEY}"; exit $((RANK * 3))'
-    text = script(QUEUES["yarn"], ["bash", "-c", says], launcher=[], hosts=2, folder=str(tmp_path))
+    text = script(BATCH_SCHEDULERS["yarn"], ["bash", "-c", says], launcher=[], hosts=2, folder=str(tmp_path))
     (tmp_path / "job.sh").write_text(text)
     started = [
         subprocess.Popen(
@@ -145,11 +145,11 @@ exit 3
 """
 
 
-@pytest.mark.parametrize("name", QUEUES)
+@pytest.mark.parametrize("name", BATCH_SCHEDULERS)
 def test_a_queue_is_handed_the_script_with_the_users_options(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = tmp_path / QUEUES[name].program
+    program = tmp_path / BATCH_SCHEDULERS[name].program
     program.write_text(STAND_IN)
     program.chmod(0o755)
     jar = tmp_path / "yarn.lib" / "hadoop-yarn-applications-distributedshell-3.3.jar"
@@ -164,7 +164,9 @@ def test_a_queue_is_handed_the_script_with_the_users_options(
     assert launch.main(words) == 3, "the program's own status"
     file, own = f"heturun-{name}.sh", ["-q", "my own"]
     told = Path(f"{program}.told").read_text().splitlines()
-    assert [QUEUES[name].program, *told] == submission(QUEUES[name], options=own, file=file, hosts=3, jar=str(jar))
+    assert [BATCH_SCHEDULERS[name].program, *told] == submission(
+        BATCH_SCHEDULERS[name], options=own, file=file, hosts=3, jar=str(jar)
+    )
     assert told[-1] == file and (CLIENT in told) == (name == "yarn")
     assert "python3 train.py -n 9\n" in Path(file).read_text()
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 
-from pipeline.compat.mxnet.bandwidth import Measured, error_of, gigabytes_per_s, lines, made_up, shapes_of
+from pipeline.compat.mxnet.bandwidth import Measurement, gigabytes_per_s, lines, made_up, relative_error, shapes_of
 from pipeline.models import make_model
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
@@ -22,7 +22,7 @@ def test_the_gradients_are_as_many_and_as_large_as_those_of_mxnet() -> None:
 
 
 def test_lines_are_those_of_mxnet_and_the_first_exchange_warms_up() -> None:
-    measured = [Measured(number, seconds, 0.25) for number, seconds in enumerate((9.0, 0.1, 0.3, 0.2, 0.2, 5.0))]
+    measured = [Measurement(number, seconds, 0.25) for number, seconds in enumerate((9.0, 0.1, 0.3, 0.2, 0.2, 5.0))]
 
     def rate(seconds: float) -> float:
         return gigabytes_per_s(100, seconds, processes=2, served=False)
@@ -40,8 +40,8 @@ def test_a_process_alone_sends_only_to_servers() -> None:
 
 def test_the_error_is_relative_to_what_is_right() -> None:
     exact = made_up([torch.Size([3, 4]), torch.Size([5])], 0)
-    assert error_of(exact, exact) == 0
-    assert error_of([array * 0.75 for array in exact], exact) == pytest.approx(0.25)
+    assert relative_error(exact, exact) == 0
+    assert relative_error([array * 0.75 for array in exact], exact) == pytest.approx(0.25)
 
 
 @pytest.mark.parametrize(

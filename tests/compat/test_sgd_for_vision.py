@@ -14,7 +14,7 @@ from torch import nn
 from pipeline.compat.cifar_zoo.translate import ZooJob
 from pipeline.compat.sgd_for_vision import log_format
 from pipeline.compat.sgd_for_vision.flags import CIFAR_FLAGS, FLAGS, parse
-from pipeline.compat.sgd_for_vision.launch import Start, start_of
+from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
 from pipeline.compat.sgd_for_vision.translate import translate
 from pipeline.errors import UserError
 from pipeline.models import build_whole, make_model
@@ -59,8 +59,8 @@ def asked(line: str, script: str = "imagenet.py") -> dict[str, Any]:
     return parse(["data", *line.split()], script=script)
 
 
-def start(line: str, script: str = "imagenet.py", *, gpus: int = 4, **environment: str) -> Start:
-    return start_of(asked(line, script), gpus=gpus, environment=environment)
+def start(line: str, script: str = "imagenet.py", *, gpus: int = 4, **environment: str) -> LaunchPlan:
+    return plan_launch(asked(line, script), gpus=gpus, environment=environment)
 
 
 def job(line: str, script: str = "imagenet.py") -> ZooJob:
@@ -71,7 +71,7 @@ def job(line: str, script: str = "imagenet.py") -> ZooJob:
 def test_no_flag_is_silently_ignored(flag: str) -> None:
     """In either spelling it starts others, or makes another job, or something is said of it, or it is refused."""
 
-    def whole(line: str) -> tuple[Start, ZooJob]:
+    def whole(line: str) -> tuple[LaunchPlan, ZooJob]:
         return start(line, gpus=0), job(line)
 
     value, rest = EXAMPLES[flag]
@@ -125,7 +125,7 @@ def test_nodes_share_out_the_numbers_of_their_processes() -> None:
 
 
 def test_a_command_starts_a_process_for_every_gpu_or_is_one_process_itself() -> None:
-    assert start("--multiprocessing-distributed") == start("") == Start(0, 4, 4)
+    assert start("--multiprocessing-distributed") == start("") == LaunchPlan(0, 4, 4)
     assert start("", gpus=0).here == 1 and start("--local-sgd", gpus=0).here == 2 == start("", "cifar.py", gpus=0).here
     assert start("--gpu 2").variables(0)["CUDA_VISIBLE_DEVICES"] == "2" and start("--gpu 2").size == 1
     one = start("--world-size 3 --rank 1 --dist-url tcp://w0:80")
@@ -149,10 +149,10 @@ def test_nodes_that_cannot_meet_are_told_why(line: str, expected: str) -> None:
     assert str(caught.value).startswith(expected)
 
 
-def heard(wording: log_format.ScriptWording, *, rank: int = 0) -> list[str]:
+def heard(wording: log_format.LogFormat, *, rank: int = 0) -> list[str]:
     """What is said of an epoch of 196 batches."""
     said: list[str] = []
-    script = log_format.ScriptLines(rank, wording, batches=196, say=said.append)
+    script = log_format.VisionLogger(rank, wording, batches=196, say=said.append)
     window = {"epoch": 0, "bubble": 0.25, "acc5": 0.5}
     early, late = {**window, "samples": 40}, {**window, "samples": 120}  # some were heard of only then
     for event, values in (
@@ -168,7 +168,7 @@ def heard(wording: log_format.ScriptWording, *, rank: int = 0) -> list[str]:
 
 
 def test_cifar_py_says_its_lines() -> None:
-    assert heard(log_format.CIFAR_WORDING)[1:] == [
+    assert heard(log_format.CIFAR_FORMAT)[1:] == [
         "Epoch: [0][ 20/196]\tTraining Time  0.012 ( 0.015)\tData Time  0.003 ( 0.004)"
         "\tLoss 1.0000e+00 (1.2500e+00)\tAcc@1   0.00 (  3.12)\tAcc@5  50.00 ( 50.00)",
         "GPU 0, epoch 0, Average training time 10.000ms",
@@ -176,13 +176,13 @@ def test_cifar_py_says_its_lines() -> None:
         "Final Statistics. GPU 0, avg training time: 10.000ms per iteration",
         "Best top1 accuracy tensor([10.0000]), Best top5 accuracy tensor([50.0000])",
     ]
-    assert [line[:5] for line in heard(log_format.CIFAR_WORDING, rank=1)] == ["GPU 1", "Final"]
+    assert [line[:5] for line in heard(log_format.CIFAR_FORMAT, rank=1)] == ["GPU 1", "Final"]
 
 
 def test_imagenet_py_says_its_lines() -> None:
-    first, _, tested = heard(log_format.IMAGENET_WORDING)
+    first, _, tested = heard(log_format.IMAGENET_FORMAT)
     assert first.startswith("Epoch: [0][ 10/196]\tTime  0.018 ( 0.018)\tData  0.004 ( 0.004)\tLoss 2.0000e+00 (")
-    assert tested == " * Acc@1 10.000 Acc@5 50.000" and heard(log_format.IMAGENET_WORDING, rank=1) == []
+    assert tested == " * Acc@1 10.000 Acc@5 50.000" and heard(log_format.IMAGENET_FORMAT, rank=1) == []
 
 
 def test_networks_are_the_small_one_and_all_of_torchvisions() -> None:

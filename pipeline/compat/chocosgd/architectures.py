@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from pipeline.compat.flag_table import Asked
+from pipeline.compat.flag_table import ParsedArgs
 from pipeline.errors import UserError
 from pipeline.models.registry import find_model
 
@@ -37,7 +37,7 @@ class Data(NamedTuple):
     in_lmdb: str = ""
 
 
-NOT_HERE = "not here"
+UNSUPPORTED = "not here"
 LARGE, TEXT = "large pictures", "text"
 NETWORKS: dict[str, Architecture] = {
     "resnet20, any of 6n + 2": Architecture(
@@ -71,7 +71,7 @@ NETWORKS: dict[str, Architecture] = {
         ),
         of=TEXT,
     ),
-    "lenet, mlp": Architecture("lenet|mlp", "", NOT_HERE),
+    "lenet, mlp": Architecture("lenet|mlp", "", UNSUPPORTED),
 }
 DATA: dict[str, Data] = {
     "cifar10": Data("cifar10", "the same"),
@@ -80,49 +80,49 @@ DATA: dict[str, Data] = {
     "imagenet": Data("imagenet", "the same, as folders of pictures or with `--use_lmdb_data`", LARGE, "imagenet-lmdb"),
     "wikitext2": Data("wikitext2", "the same, in torchtext's folder or alone; nothing is downloaded", of=TEXT),
     "ptb": Data("ptb", "the same, in torchtext's folder or alone; nothing is downloaded", of=TEXT),
-    **dict.fromkeys(("mnist", "svhn", "stl10", "epsilon", "rcv1"), Data("", NOT_HERE)),
+    **dict.fromkeys(("mnist", "svhn", "stl10", "epsilon", "rcv1"), Data("", UNSUPPORTED)),
 }
 
 
-def network_of(asked: Asked) -> Architecture:
+def find_architecture(asked: ParsedArgs) -> Architecture:
     """The family that --arch is of, among those for such data.
 
     Raises:
         UserError: there is none of that name, or it is not here.
     """
-    arch, of = asked["arch"], data_of(asked).of
+    arch, of = asked["arch"], find_dataset(asked).of
     for network in NETWORKS.values():
         if network.of == of and network.model and re.fullmatch(network.pattern, arch):
             return network
     here = [name for name, network in NETWORKS.items() if network.model and network.of == of]
     known = any(re.fullmatch(network.pattern, arch) for network in NETWORKS.values())
     raise UserError(
-        f"--arch {arch}: {NOT_HERE if known else 'unknown'} for --data {asked['data']}; give {'; or '.join(here)}"
+        f"--arch {arch}: {UNSUPPORTED if known else 'unknown'} for --data {asked['data']}; give {'; or '.join(here)}"
     )
 
 
-def data_of(asked: Asked) -> Data:
-    """What --data is; raises as `network_of`."""
+def find_dataset(asked: ParsedArgs) -> Data:
+    """What --data is; raises as `find_architecture`."""
     data, here = asked["data"], ", ".join(name for name, each in DATA.items() if each.dataset)
     if data not in DATA or not DATA[data].dataset:
-        raise UserError(f"--data {data}: {NOT_HERE if data in DATA else 'unknown'}; give one of {here}")
+        raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; give one of {here}")
     return DATA[data]
 
 
-def dataset_of(asked: Asked) -> str:
-    """Our --dataset; raises as `network_of`."""
-    data = data_of(asked)
+def dataset_name(asked: ParsedArgs) -> str:
+    """Our --dataset; raises as `find_architecture`."""
+    data = find_dataset(asked)
     return data.in_lmdb if asked["use_lmdb_data"] and data.in_lmdb else data.dataset
 
 
-def is_text(asked: Asked) -> bool:
-    """Whether a text is read; raises as `network_of`."""
-    return data_of(asked).of == TEXT
+def is_text(asked: ParsedArgs) -> bool:
+    """Whether a text is read; raises as `find_architecture`."""
+    return find_dataset(asked).of == TEXT
 
 
-def model_words(asked: Asked) -> Iterator[str]:
-    """Our options that say what is trained on what; raises as `network_of`."""
-    network = network_of(asked)
+def model_argv(asked: ParsedArgs) -> Iterator[str]:
+    """Our options that say what is trained on what; raises as `find_architecture`."""
+    network = find_architecture(asked)
     if "densenet_bc_mode" in network.flags:
         for name, expected in (("densenet_bc_mode", True), ("densenet_compression", 0.5)):
             if asked[name] != expected:
@@ -133,7 +133,7 @@ def model_words(asked: Asked) -> Iterator[str]:
     if find_model(model) is None:
         (near,) = (name for name, other in NETWORKS.items() if other is network)
         raise UserError(f"--arch {asked['arch']}: there is none of so many layers; give {near}")
-    yield from ("--model", model, "--dataset", dataset_of(asked))
+    yield from ("--model", model, "--dataset", dataset_name(asked))
     if "norm" in network.flags:
         if asked["norm"] not in ("batch", "group"):
             raise UserError(f"--norm {asked['norm']}: expected batch or group; give one of them")

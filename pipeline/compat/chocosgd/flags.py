@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from pipeline.cli import OneLineParser
-from pipeline.compat.flag_table import Asked, Table, TheirFlag, add_flags, defaults_of, in_both_spellings
+from pipeline.compat.flag_table import CompatFlag, FlagTable, ParsedArgs, add_flags, default_values, with_both_spellings
 from pipeline.core.options.value_parsers import parse_milestones
 
 TRUTHS: Mapping[str, bool] = {
@@ -36,24 +36,24 @@ def epochs(text: str) -> tuple[int, ...]:
         raise argparse.ArgumentTypeError(f"{text!r}: expected epochs, as in 150,225") from None
 
 
-def _text(default: str | None = None, short: str = "", **known: Any) -> TheirFlag:
+def _text(default: str | None = None, short: str = "", **known: Any) -> CompatFlag:
     """A row, whose key is its long name; `kind` unless it is text."""
-    return TheirFlag(names=(f"-{short}",) if short else (), default=default, **known)
+    return CompatFlag(names=(f"-{short}",) if short else (), default=default, **known)
 
 
-def _number(default: float | None = None, **known: Any) -> TheirFlag:
+def _number(default: float | None = None, **known: Any) -> CompatFlag:
     return replace(_text(**known), default=default, kind=float)
 
 
-def _count(default: int | None = None, **known: Any) -> TheirFlag:
+def _count(default: int | None = None, **known: Any) -> CompatFlag:
     return replace(_text(**known), default=default, kind=int)
 
 
-def _switch(default: bool = False, **known: Any) -> TheirFlag:
+def _switch(default: bool = False, **known: Any) -> CompatFlag:
     return replace(_text(**known), default=default, kind=truth)
 
 
-_ROWS: Table = {
+_ROWS: FlagTable = {
     "arch": _text("resnet20", short="a"),
     "norm": _text("batch"),
     "drop_rate": _number(0.0),
@@ -173,18 +173,18 @@ _ROWS: Table = {
 }
 
 
-FLAGS: Table = {
-    name: in_both_spellings(replace(flag, names=(*flag.names, f"--{name}"))) for name, flag in _ROWS.items()
+FLAGS: FlagTable = {
+    name: with_both_spellings(replace(flag, names=(*flag.names, f"--{name}"))) for name, flag in _ROWS.items()
 }
 
 
-def parse(argv: Sequence[str]) -> Asked:
+def parse(argv: Sequence[str]) -> ParsedArgs:
     """Reads a command line, in which `_` may be written `-`; a mistake prints one line and exits with status 2."""
     parser = OneLineParser(prog="run.py", description="ChocoSGD's run.py, on heturun.", allow_abbrev=False)
     add_flags(parser, FLAGS)
     given = vars(parser.parse_args(list(argv)))
     alone = {"n_mpi_process": 1, "n_sub_process": 1} if given.get("evaluate") else {}  # who trains nothing
-    return Asked({**defaults_of(FLAGS), **given, **alone}, frozenset(given))
+    return ParsedArgs({**default_values(FLAGS), **given, **alone}, frozenset(given))
 
 
 def written(value: float | str) -> str:

@@ -26,7 +26,7 @@ LABELS: Mapping[str, str] = {  # actions of a worker -> what its timer calls the
 }
 RULE = "-" * 43
 MEASURED: Mapping[str, tuple[str, int]] = {"loss": ("loss", 1), "top1": ("acc", 100), "top5": ("acc5", 100)}  # of ours
-OF_TEXT: Mapping[str, tuple[str, int]] = {"loss": ("loss", 1), "ppl": ("ppl", 1)}
+TEXT_METRICS: Mapping[str, tuple[str, int]] = {"loss": ("loss", 1), "ppl": ("ppl", 1)}
 
 
 @dataclass
@@ -118,7 +118,7 @@ class ChocoLog:
 
 def _measured(event: Mapping[str, Any]) -> dict[str, float]:
     """What an event has measured, by their names."""
-    table = OF_TEXT if "ppl" in event else MEASURED
+    table = TEXT_METRICS if "ppl" in event else MEASURED
     return {name: scale * _number(event[ours]) for name, (ours, scale) in table.items() if ours in event}
 
 
@@ -198,5 +198,5 @@ def model_line(arch: str, numbers: int) -> str:
     return f"=> creating model '{arch}. total params for process 0: {numbers / 1e6}M"
 
 
-def rate_line(factor: float, rate: float) -> str:
+def lr_scaling_line(factor: float, rate: float) -> str:
     return f"learning rate will be scaled by the factor of {factor:g}. The scaled lr={rate}"

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from statistics import fmean
 
 from pipeline.compat.chocosgd.flags import written
-from pipeline.compat.flag_table import Asked
+from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.options.piecewise_lr import Piece
 from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.core.topologies.static import Matrices
@@ -19,19 +19,19 @@ from pipeline.errors import UserError
 
 ONE_CYCLE = ("lr_onecycle_low", "lr_onecycle_high", "lr_onecycle_extra_low", "lr_onecycle_num_epoch")
 CONVEX = ("lr_gamma", "lr_mu", "lr_alpha")
-IN_PIECES: Mapping[str, tuple[str, ...]] = {  # schemes that say every rate themselves, and the flags that do
+PIECEWISE_SCHEMES: Mapping[str, tuple[str, ...]] = {  # schemes that say every rate themselves, and the flags that do
     "strict": ("lr_change_epochs", "lr_fields", "lr_scale_indicators", *CONVEX),
     "custom_one_cycle": ONE_CYCLE,
     "custom_convex_decay": CONVEX,
 }
-SCHEMES = ("custom_multistep", *IN_PIECES, "reduce_on_plateau")
+SCHEMES = ("custom_multistep", *PIECEWISE_SCHEMES, "reduce_on_plateau")
 SCHEDULERS = ("MultiStepLR", "ExponentialLR", "ReduceLROnPlateau")
 INDICATORS = {"0": "linear", "1": "poly", "2": "convex"}
 
 
-def rate_words(asked: Asked) -> Iterator[str]:
+def lr_argv(asked: ParsedArgs) -> Iterator[str]:
     yield from ("--learning-rate", written(learning_rate(asked)))
-    if asked["lr_schedule_scheme"] in IN_PIECES:
+    if asked["lr_schedule_scheme"] in PIECEWISE_SCHEMES:
         yield from ("--warmup-epochs", "0", *_in_pieces(_pieces(asked)))
         return
     warmup = min(asked["lr_warmup_epochs"], asked["lr_warmup_epochs_upper_bound"]) if asked["lr_warmup"] else 0
@@ -42,7 +42,7 @@ def rate_words(asked: Asked) -> Iterator[str]:
     yield from _decay(asked)
 
 
-def learning_rate(asked: Asked) -> float:
+def learning_rate(asked: ParsedArgs) -> float:
     """The rate after the warm-up: --lr is for --base_batch_size samples, and grows with the batch, and with workers."""
     batch = asked["batch_size"]
     base = asked["base_batch_size"] or batch
@@ -58,7 +58,7 @@ def learning_rate(asked: Asked) -> float:
     return rate * scale(asked)
 
 
-def scale(asked: Asked) -> float:
+def scale(asked: ParsedArgs) -> float:
     """What --lr_scaleup_factor comes to: whom a worker hears with itself, all of them, or a number."""
     factor, workers = asked["lr_scaleup_factor"], asked["n_mpi_process"]
     if factor == "world":
@@ -71,12 +71,12 @@ def scale(asked: Asked) -> float:
         raise UserError(f"--lr_scaleup_factor {factor}: expected graph, world or a number; give one of them") from None
 
 
-def neighbourhoods(asked: Asked) -> list[int]:
+def neighbourhoods(asked: ParsedArgs) -> list[int]:
     """How many each worker hears, itself among them."""
     return [len({place, *row}) for matrix in graph(asked) for place, row in enumerate(matrix)]
 
 
-def graph(asked: Asked) -> Matrices:
+def graph(asked: ParsedArgs) -> Matrices:
     """How much of whom each worker takes, in every step of a period."""
     if asked["n_mpi_process"] == 1:
         return (({0: 1.0},),)
@@ -86,7 +86,7 @@ def graph(asked: Asked) -> Matrices:
         raise UserError(str(error).replace("--topology", "--graph_topology")) from None
 
 
-def uneven(asked: Asked) -> Iterator[str]:
+def uneven(asked: ParsedArgs) -> Iterator[str]:
     """In some graphs every worker of theirs has a rate of its own."""
     if asked["lr_scaleup"] and asked["lr_scaleup_type"] == "linear" and asked["lr_scaleup_factor"] == "graph":
         sizes = neighbourhoods(asked)
@@ -97,7 +97,7 @@ def uneven(asked: Asked) -> Iterator[str]:
             )
 
 
-def _decay(asked: Asked) -> Iterator[str]:
+def _decay(asked: ParsedArgs) -> Iterator[str]:
     """Two families of flags: --lr_schedule_scheme divides by --lr_decay, --lr_scheduler multiplies with it."""
     scheme, scheduler, decay = asked["lr_schedule_scheme"], asked["lr_scheduler"], asked["lr_decay"]
     changes, milestones = asked["lr_change_epochs"], asked["lr_milestones"]
@@ -124,12 +124,12 @@ def _decay(asked: Asked) -> Iterator[str]:
         yield from ("--lr-schedule", "constant")
 
 
-def on_plateau(asked: Asked) -> bool:
+def on_plateau(asked: ParsedArgs) -> bool:
     """Whether the rate falls when the validation loss does not, as either family says it."""
     return bool(asked["lr_schedule_scheme"] == "reduce_on_plateau" or asked["lr_scheduler"] == "ReduceLROnPlateau")
 
 
-def _plateau(asked: Asked, factor: float) -> tuple[str, ...]:
+def _plateau(asked: ParsedArgs, factor: float) -> tuple[str, ...]:
     for name in ("lr_change_epochs", "lr_milestones"):
         if asked[name]:
             raise UserError(f"--{name}: on a plateau the validation loss says when the rate falls; leave it out")
@@ -143,9 +143,9 @@ def _plateau(asked: Asked, factor: float) -> tuple[str, ...]:
     return ("--lr-schedule", "plateau", "--lr-factor", written(factor), "--lr-patience", str(asked["lr_patience"]))
 
 
-def curve(asked: Asked) -> list[Piece]:
+def curve(asked: ParsedArgs) -> list[Piece]:
     """All of a schedule in pieces, as ChocoSGD speaks of it."""
-    if asked["lr_schedule_scheme"] in IN_PIECES:
+    if asked["lr_schedule_scheme"] in PIECEWISE_SCHEMES:
         return _pieces(asked)
     rate, epochs, ends = learning_rate(asked), asked["num_epochs"], asked["lr_change_epochs"] or asked["lr_milestones"]
     decay = asked["lr_decay"]
@@ -161,8 +161,8 @@ def _in_pieces(pieces: list[Piece]) -> tuple[str, ...]:
     return ("--lr-schedule", "pieces", "--lr-pieces", "/".join(words))
 
 
-def _pieces(asked: Asked) -> list[Piece]:
-    """Of one of `IN_PIECES`."""
+def _pieces(asked: ParsedArgs) -> list[Piece]:
+    """Of one of `PIECEWISE_SCHEMES`."""
     scheme, epochs = asked["lr_schedule_scheme"], asked["num_epochs"]
     if scheme == "custom_one_cycle":
         low, high, lowest, cycle = (asked[name] for name in ONE_CYCLE)
@@ -190,7 +190,7 @@ def _pieces(asked: Asked) -> list[Piece]:
         ) from None
 
 
-def _convex(asked: Asked, begin: float, end: float) -> Piece:
+def _convex(asked: ParsedArgs, begin: float, end: float) -> Piece:
     """gamma / (mu (alpha + epoch))."""
     gamma, mu, alpha = (asked[name] for name in CONVEX)
     if not all(each is not None and each > 0 for each in (gamma, mu, alpha)):

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from pipeline.compat.chocosgd.flags import written
 from pipeline.compat.chocosgd.lr_options import neighbourhoods
-from pipeline.compat.flag_table import Asked
+from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.registry import did_you_mean
 from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.errors import UserError
@@ -34,13 +34,13 @@ USED: Mapping[str, tuple[str, ...]] = {  # by which compressor
     "top-k": ("compress_ratio", "keep_ratio"),
     "random-k": ("compress_ratio", "keep_ratio", "is_biased"),
 }
-OWN_COMPRESSOR: Mapping[str, str] = {"ef_sign_sgd": "sign", "powersgd": "low-rank:4"}
+FIXED_COMPRESSOR: Mapping[str, str] = {"ef_sign_sgd": "sign", "powersgd": "low-rank:4"}
 ADAM = "adam"
 TREATMENTS = ("keep", "average", "reset")  # of its moments, where weights are averaged
 VOTING = ("signum", "sign_sgd")  # whose votes have a momentum of their own
 
 
-def synchroniser_of(asked: Asked) -> str:
+def synchroniser_of(asked: ParsedArgs) -> str:
     """Ours that does what an --optimizer of theirs does.
 
     Raises:
@@ -66,7 +66,7 @@ def synchroniser_of(asked: Asked) -> str:
     return name
 
 
-def together_words(asked: Asked) -> Iterator[str]:
+def sync_argv(asked: ParsedArgs) -> Iterator[str]:
     name = synchroniser_of(asked)
     if asked["n_mpi_process"] == 1:
         return
@@ -91,7 +91,7 @@ def together_words(asked: Asked) -> Iterator[str]:
         yield from ("--consensus-every", str(asked["summary_freq"]))
 
 
-def adam_words(asked: Asked) -> Iterator[str]:
+def adam_argv(asked: ParsedArgs) -> Iterator[str]:
     """Those of --optimizer adam; none of any other."""
     if asked["optimizer"] != ADAM:
         return
@@ -104,15 +104,15 @@ def adam_words(asked: Asked) -> Iterator[str]:
         yield from ("--sync-momentum", treatment)
 
 
-def _mixes(asked: Asked) -> bool:
+def _mixes(asked: ParsedArgs) -> bool:
     return asked["n_mpi_process"] > 1 and SYNCHRONISERS[synchroniser_of(asked)].mixes
 
 
-def votes(asked: Asked) -> bool:
+def votes(asked: ParsedArgs) -> bool:
     return asked["n_mpi_process"] > 1 and synchroniser_of(asked) in VOTING
 
 
-def words_of_epochs(asked: Asked, *, iterations: int) -> Iterator[str]:
+def epoch_based_argv(asked: ParsedArgs, *, iterations: int) -> Iterator[str]:
     """What they count in epochs and we in updates, of which an epoch has so many."""
     name, begin = synchroniser_of(asked), asked["turn_on_local_step_from"]
     if asked["n_mpi_process"] == 1:
@@ -127,7 +127,7 @@ def words_of_epochs(asked: Asked, *, iterations: int) -> Iterator[str]:
             yield from ("--compress-warmup-parts", ",".join(map(written, _kept_at_first(asked))))
 
 
-def _kept_at_first(asked: Asked) -> list[float]:
+def _kept_at_first(asked: ParsedArgs) -> list[float]:
     """What each of --compress_warmup_values does not drop."""
     given = asked["compress_warmup_values"]
     with suppress(ValueError):
@@ -137,13 +137,13 @@ def _kept_at_first(asked: Asked) -> list[float]:
     raise UserError(f"--compress_warmup_values {given}: expected parts of 1 that are dropped; give e.g. 0.75,0.9375")
 
 
-def compressor_of(asked: Asked) -> str | None:
+def compressor_of(asked: ParsedArgs) -> str | None:
     """What makes messages small; None: nothing does."""
     name, given = synchroniser_of(asked), asked["comm_op"]
     if not SYNCHRONISERS[name].compresses:
         return None
-    if asked["optimizer"] in OWN_COMPRESSOR:
-        return OWN_COMPRESSOR[asked["optimizer"]]
+    if asked["optimizer"] in FIXED_COMPRESSOR:
+        return FIXED_COMPRESSOR[asked["optimizer"]]
     if given not in COMPRESSORS:
         known = ", ".join(COMPRESSORS)
         raise UserError(f"--comm_op {given}: --optimizer {asked['optimizer']} expects one of {known}; give e.g. sign")
@@ -159,12 +159,12 @@ def compressor_of(asked: Asked) -> str | None:
     return f"{kind}{'-unbiased' if unbiased else ''}:{written(kept(asked))}"
 
 
-def like_its_messages(asked: Asked) -> str | None:
+def equivalent_compressor(asked: ParsedArgs) -> str | None:
     """A compressor whose messages are as large as those of this --optimizer; None: it sends numbers as they are."""
     return compressor_of(asked) or ("sign" if "sign" in synchroniser_of(asked) else None)
 
 
-def kept(asked: Asked) -> float:
+def kept(asked: ParsedArgs) -> float:
     """The part of the numbers that is sent: --keep_ratio, or what --compress_ratio does not drop."""
     dropped, keep = asked["compress_ratio"], asked["keep_ratio"]
     if (dropped is None) == (keep is None):
@@ -177,10 +177,10 @@ def kept(asked: Asked) -> float:
     return part
 
 
-def idle_together(asked: Asked) -> Iterator[tuple[str, bool, str]]:
+def sync_flag_effects(asked: ParsedArgs) -> Iterator[tuple[str, bool, str]]:
     """(flag, whether it has an effect, beside what it has none) of all that only some --optimizer use."""
     name, optimizer = synchroniser_of(asked), f"--optimizer {asked['optimizer']}"
-    told = SYNCHRONISERS[name].compresses and asked["optimizer"] not in OWN_COMPRESSOR
+    told = SYNCHRONISERS[name].compresses and asked["optimizer"] not in FIXED_COMPRESSOR
     kind = COMPRESSORS.get(asked["comm_op"] or "", "") if told else ""
     why = f"--comm_op {asked['comm_op']}" if kind else optimizer
     yield ("comm_op", bool(kind), why)

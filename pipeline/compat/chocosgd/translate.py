@@ -1,6 +1,6 @@
 """What ChocoSGD's flags ask for, in the options of train_resnet.py, or train_bert.py for text, and of heturun.
 
-    asked ── remarks_of ── words of _model + _length + rate_words + together_words ... ──► ChocoJob
+    asked ── check_flags ── words of _model + _length + lr_argv + sync_argv ... ──► ChocoJob
 
 Every function reads the flags that decide something together; those that stand alone have their field in `flags.py`.
 """
@@ -11,26 +11,26 @@ from collections.abc import Iterator
 from pathlib import PurePath
 from typing import NamedTuple
 
-from pipeline.compat.chocosgd.architectures import NETWORKS, data_of, is_text, model_words, network_of
+from pipeline.compat.chocosgd.architectures import NETWORKS, find_architecture, find_dataset, is_text, model_argv
 from pipeline.compat.chocosgd.flags import FLAGS, written
-from pipeline.compat.chocosgd.lr_options import CONVEX, IN_PIECES, ONE_CYCLE, on_plateau, rate_words, uneven
+from pipeline.compat.chocosgd.lr_options import CONVEX, ONE_CYCLE, PIECEWISE_SCHEMES, lr_argv, on_plateau, uneven
 from pipeline.compat.chocosgd.sync_options import (
     ADAM,
-    adam_words,
-    idle_together,
+    adam_argv,
+    epoch_based_argv,
+    sync_argv,
+    sync_flag_effects,
     synchroniser_of,
-    together_words,
     votes,
-    words_of_epochs,
 )
-from pipeline.compat.flag_table import Asked, remarks_of
+from pipeline.compat.flag_table import ParsedArgs, check_flags
 from pipeline.core.options.flags import option
 from pipeline.data.non_iid import parse_data_partition
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 
 ALL = 1_000_000  # checkpoints
-OF_PIECES = ("lr_fields", "lr_scale_indicators", *ONE_CYCLE, *CONVEX)
+PIECEWISE_FLAGS = ("lr_fields", "lr_scale_indicators", *ONE_CYCLE, *CONVEX)
 
 
 class ChocoJob(NamedTuple):
@@ -50,7 +50,7 @@ class ChocoJob(NamedTuple):
     iterations: int
 
 
-def translate(asked: Asked, *, samples: int, started: str, cores: int, gpus: int, far: bool = False) -> ChocoJob:
+def translate(asked: ParsedArgs, *, samples: int, started: str, cores: int, gpus: int, far: bool = False) -> ChocoJob:
     """The job that a command line asks for.
 
     Args:
@@ -61,9 +61,9 @@ def translate(asked: Asked, *, samples: int, started: str, cores: int, gpus: int
     Raises:
         UserError: a value that asks for what is not done here: what was given, what is expected, what to do.
     """
-    words, folder = options_of(asked), folder_of(asked, started=started)
+    words, folder = options_of(asked), run_directory(asked, started=started)
     readers = min(asked["num_workers"], max(0, cores // processes(asked)))
-    said = remarks_of(FLAGS, asked.values) + list(_without_effect(asked)) + list(uneven(asked))
+    said = check_flags(FLAGS, asked.values) + list(_without_effect(asked)) + list(uneven(asked))
     batch = min(asked["batch_size"], max(1, samples // asked["n_mpi_process"]))
     if batch < asked["batch_size"]:
         said.append(f"--batch_size {asked['batch_size']}: a worker's part of {samples} samples is {batch}")
@@ -75,7 +75,7 @@ def translate(asked: Asked, *, samples: int, started: str, cores: int, gpus: int
     each = max(1, batch // asked["n_sub_process"])
     batch = each * asked["n_sub_process"]
     iterations = TrainSampler(size=samples, batch_size=batch, pipelines=asked["n_mpi_process"]).batches_per_epoch
-    words += ["--batch-size", str(each), "--workers", str(readers), *words_of_epochs(asked, iterations=iterations)]
+    words += ["--batch-size", str(each), "--workers", str(readers), *epoch_based_argv(asked, iterations=iterations)]
     return ChocoJob(
         folder,
         (*words, *_left(asked, folder)),
@@ -86,14 +86,14 @@ def translate(asked: Asked, *, samples: int, started: str, cores: int, gpus: int
     )
 
 
-def options_of(asked: Asked) -> list[str]:
+def options_of(asked: ParsedArgs) -> list[str]:
     """Those that depend on neither the data nor the machine; raises as `translate`."""
-    remarks_of(FLAGS, asked.values)
-    parts = (_alone, _model, _length, rate_words, adam_words, _clip, together_words, _kept)
+    check_flags(FLAGS, asked.values)
+    parts = (_alone, _model, _length, lr_argv, adam_argv, _clip, sync_argv, _kept)
     return [word for part in parts for word in part(asked)]
 
 
-def processes(asked: Asked) -> int:
+def processes(asked: ParsedArgs) -> int:
     """All that compute: each worker of theirs has --n_sub_process, who share its batch.
 
     Raises:
@@ -107,13 +107,13 @@ def processes(asked: Asked) -> int:
     return int(asked["n_mpi_process"] * each)
 
 
-def folder_of(asked: Asked, *, started: str) -> PurePath:
+def run_directory(asked: ParsedArgs, *, started: str) -> PurePath:
     """checkpoint/DATA/ARCH/EXPERIMENT/TIME, as theirs."""
     parts = (asked["data"], asked["arch"], asked["experiment"] or "", asked["timestamp"] or started)
     return PurePath(asked["checkpoint"], *parts)
 
 
-def _alone(asked: Asked) -> Iterator[str]:
+def _alone(asked: ParsedArgs) -> Iterator[str]:
     for name, flag in FLAGS.items():
         value = asked[name]
         if flag.field in ("momentum", "nesterov") and (votes(asked) or asked["optimizer"] == ADAM):
@@ -124,8 +124,8 @@ def _alone(asked: Asked) -> Iterator[str]:
                 yield written(value)
 
 
-def _model(asked: Asked) -> Iterator[str]:
-    yield from (*model_words(asked), "--pipeline", "dp", "--no-decay-norm-bias")
+def _model(asked: ParsedArgs) -> Iterator[str]:
+    yield from (*model_argv(asked), "--pipeline", "dp", "--no-decay-norm-bias")
     if is_text(asked):
         yield from _reading(asked)
         return
@@ -136,7 +136,7 @@ def _model(asked: Asked) -> Iterator[str]:
     yield from ("--partition-data", partition)
 
 
-def _reading(asked: Asked) -> Iterator[str]:
+def _reading(asked: ParsedArgs) -> Iterator[str]:
     """Of the language model; each worker has its part of the text anyway."""
     if asked["n_sub_process"] != 1:
         raise UserError(f"--n_sub_process {asked['n_sub_process']}: a worker reads its text alone; give 1")
@@ -155,7 +155,7 @@ def _partition(given: str) -> str:
     return given
 
 
-def _length(asked: Asked) -> Iterator[str]:
+def _length(asked: ParsedArgs) -> Iterator[str]:
     """Iterations are those of all workers together."""
     if asked["stop_criteria"] == "epoch":
         yield from ("--epochs", str(asked["num_epochs"]))
@@ -166,7 +166,7 @@ def _length(asked: Asked) -> Iterator[str]:
         raise UserError(f"--stop_criteria {asked['stop_criteria']}: expected epoch or iteration; give one of them")
 
 
-def _clip(asked: Asked) -> Iterator[str]:
+def _clip(asked: ParsedArgs) -> Iterator[str]:
     """dgc clips what a worker has, before it sends some of it."""
     longest = asked["rnn_clip"] if is_text(asked) else asked["clip_grad_val"] if asked["clip_grad"] else 0
     if longest is None:
@@ -176,7 +176,7 @@ def _clip(asked: Asked) -> Iterator[str]:
         yield from ("--clip-grad-norm" if alone else "--clip-local-norm", written(longest))
 
 
-def _kept(asked: Asked) -> Iterator[str]:
+def _kept(asked: ParsedArgs) -> Iterator[str]:
     """Whose run it is, and which of its checkpoints stay."""
     owners = [asked[name] for name in ("user", "project", "experiment") if name in asked.given]
     if owners:
@@ -189,14 +189,14 @@ def _kept(asked: Asked) -> Iterator[str]:
         yield "--evaluate"
 
 
-def _left(asked: Asked, folder: PurePath) -> Iterator[str]:
+def _left(asked: ParsedArgs, folder: PurePath) -> Iterator[str]:
     if not asked["train_fast"]:
         yield from ("--checkpoint", str(folder / "checkpoints"))
     yield from ("--out", str(folder / "report"), "--runs", str(folder / "tensorboard"))
     yield from ("--metrics", str(folder / "metrics.jsonl"), "--disp-batches", "1")
 
 
-def _launching(asked: Asked, *, far: bool, crowded: bool) -> Iterator[str]:
+def _launching(asked: ParsedArgs, *, far: bool, crowded: bool) -> Iterator[str]:
     """Where workers outnumber the cores of this machine they are threads of one process."""
     backends = {"mpi": "auto", "nccl": "auto", "gloo": "ssh" if far else "local"}
     if asked["backend"] not in backends:
@@ -206,18 +206,18 @@ def _launching(asked: Asked, *, far: bool, crowded: bool) -> Iterator[str]:
         yield from ("--env", name)
 
 
-def _falls(asked: Asked) -> bool:
+def _falls(asked: ParsedArgs) -> bool:
     return bool(asked["lr_change_epochs"] or asked["lr_milestones"] or asked["lr_scheduler"] == "ExponentialLR")
 
 
-def _without_effect(asked: Asked) -> Iterator[str]:
+def _without_effect(asked: ParsedArgs) -> Iterator[str]:
     """Flags that others make idle, said in one line per reason."""
     reasons: dict[str, list[str]] = {}
     scheme = asked["lr_schedule_scheme"]
-    whole = scheme not in IN_PIECES  # else it says every rate
+    whole = scheme not in PIECEWISE_SCHEMES  # else it says every rate
     idle: tuple[tuple[str, bool, str], ...] = (
-        *idle_together(asked),
-        ("use_lmdb_data", bool(data_of(asked).in_lmdb), f"--data {asked['data']}"),
+        *sync_flag_effects(asked),
+        ("use_lmdb_data", bool(find_dataset(asked).in_lmdb), f"--data {asked['data']}"),
         ("num_epochs", asked["stop_criteria"] == "epoch", "--stop_criteria iteration"),
         ("num_iterations", asked["stop_criteria"] == "iteration", "--stop_criteria epoch"),
         ("clip_grad_val", asked["clip_grad"], "--clip_grad False"),
@@ -234,11 +234,11 @@ def _without_effect(asked: Asked) -> Iterator[str]:
         ("lr_warmup_epochs_upper_bound", asked["lr_warmup"], "--lr_warmup False"),
         ("lr_decay", whole and (_falls(asked) or on_plateau(asked)), "no epochs at which the rate falls"),
         ("lr_patience", whole and on_plateau(asked), "a rate that waits for no plateau"),
-        *((flag, flag in IN_PIECES.get(scheme, ()), "this --lr_schedule_scheme") for flag in OF_PIECES),
+        *((flag, flag in PIECEWISE_SCHEMES.get(scheme, ()), "this --lr_schedule_scheme") for flag in PIECEWISE_FLAGS),
         ("display_tracked_time", asked["track_time"], "--track_time False"),
     )
     of_some = {flag for network in NETWORKS.values() for flag in network.flags}
-    theirs = ((flag, flag in network_of(asked).flags, f"--arch {asked['arch']}") for flag in sorted(of_some))
+    theirs = ((flag, flag in find_architecture(asked).flags, f"--arch {asked['arch']}") for flag in sorted(of_some))
     for flag, works, because in (*idle, *theirs):
         if flag in asked.given and (asked[flag] or FLAGS[flag].default) and not works:
             reasons.setdefault(f"no effect with {because}", []).append(flag)

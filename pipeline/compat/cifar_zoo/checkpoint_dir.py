@@ -25,7 +25,7 @@ LOG = "log.txt"
 _OF_A_RUN = re.compile(rf"step-\d+(-\d+)?|latest|{BEST}|{re.escape(LOG)}|report|tensorboard")
 
 
-def put_aside(folder: Path) -> Path | None:
+def archive_previous_run(folder: Path) -> Path | None:
     """Makes room for a new run: what an earlier one has left there goes into a folder of its own, which is returned.
 
     Raises:
@@ -50,7 +50,7 @@ def _inside(folder: Path) -> list[Path]:
     return list(folder.iterdir()) if folder.is_dir() else []
 
 
-class ZooFolder:
+class ZooCheckpointDir:
     """Keeps log.txt, and a copy of the best checkpoint, on the rank that writes checkpoints."""
 
     def __init__(self, folder: Path) -> None:

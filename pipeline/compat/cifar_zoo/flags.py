@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pipeline.cli import OneLineParser
-from pipeline.compat.flag_table import Asked, Table, add_flags, defaults_of, their_flag
+from pipeline.compat.flag_table import FlagTable, ParsedArgs, add_flags, compat_flag, default_values
 
 VGG = tuple(f"vgg{depth}{norm}" for depth in (11, 13, 16, 19) for norm in ("", "_bn"))
 ARCHITECTURES = ("alexnet", "densenet", "preresnet", "resnet", "resnext", *VGG, "wrn")
@@ -20,41 +20,41 @@ DATA = ("cifar10", "cifar100")
 _BACKEND = "no choice: nccl between GPUs, gloo between CPUs"
 _LAUNCHER = "the launcher's number of this process, which is known without it"
 
-FLAGS: Table = {
-    "arch": their_flag("-a --arch", choices=ARCHITECTURES, help="the network"),
-    "depth": their_flag("--depth", kind=int, help="its layers, if not told as many as in the README"),
-    "block_name": their_flag("--block-name", "BasicBlock", choices=("basicblock", "bottleneck"), kind=str.lower),
-    "cardinality": their_flag("--cardinality", 8, help="groups of a resnext"),
-    "widen_factor": their_flag("--widen-factor", 4, help="width of a resnext, or of a wrn, which has 10 if not told"),
-    "growth_rate": their_flag("--growthRate", 12, help="channels that a layer of a densenet adds"),
-    "compression_rate": their_flag("--compressionRate", 2, refused="a densenet here halves its channels; give 2"),
-    "drop": their_flag("--drop --dropout", 0.0, field="dropout", help="share that blocks of a wrn or densenet drop"),
-    "memory_efficient": their_flag(
+FLAGS: FlagTable = {
+    "arch": compat_flag("-a --arch", choices=ARCHITECTURES, help="the network"),
+    "depth": compat_flag("--depth", kind=int, help="its layers, if not told as many as in the README"),
+    "block_name": compat_flag("--block-name", "BasicBlock", choices=("basicblock", "bottleneck"), kind=str.lower),
+    "cardinality": compat_flag("--cardinality", 8, help="groups of a resnext"),
+    "widen_factor": compat_flag("--widen-factor", 4, help="width of a resnext, or of a wrn, which has 10 if not told"),
+    "growth_rate": compat_flag("--growthRate", 12, help="channels that a layer of a densenet adds"),
+    "compression_rate": compat_flag("--compressionRate", 2, refused="a densenet here halves its channels; give 2"),
+    "drop": compat_flag("--drop --dropout", 0.0, field="dropout", help="share that blocks of a wrn or densenet drop"),
+    "memory_efficient": compat_flag(
         "--memory-efficient", False, field="memory_efficient", help="a densenet keeps less, and computes it again"
     ),
-    "recipe": their_flag("--recipe", False, help="epochs, rates and batch as in the README, where they are not given"),
-    "dataset": their_flag("-d --dataset", "cifar10", choices=DATA, field="dataset"),
-    "dataset_dir": their_flag(
+    "recipe": compat_flag("--recipe", False, help="epochs, rates and batch as in the README, where they are not given"),
+    "dataset": compat_flag("-d --dataset", "cifar10", choices=DATA, field="dataset"),
+    "dataset_dir": compat_flag(
         "--dataset_dir --dataset-dir", field="data", help="its folder: $DATASET_DIR, else ./cifar"
     ),
-    "workers": their_flag("-j --workers", 4, help="processes that read, as far as there are cores for them"),
-    "epochs": their_flag("--epochs", 300, field="epochs"),
-    "start_epoch": their_flag("--start-epoch", 0, refused="--resume knows where to go on; leave it out"),
-    "train_batch": their_flag("--train-batch", 256, field="batch_size", help="samples of each process"),
-    "test_batch": their_flag("--test-batch", 100, said="the result is the same; tests have batches of --train-batch"),
-    "lr": their_flag("--lr --learning-rate", 0.1, field="learning_rate"),
-    "schedule": their_flag(
+    "workers": compat_flag("-j --workers", 4, help="processes that read, as far as there are cores for them"),
+    "epochs": compat_flag("--epochs", 300, field="epochs"),
+    "start_epoch": compat_flag("--start-epoch", 0, refused="--resume knows where to go on; leave it out"),
+    "train_batch": compat_flag("--train-batch", 256, field="batch_size", help="samples of each process"),
+    "test_batch": compat_flag("--test-batch", 100, said="the result is the same; tests have batches of --train-batch"),
+    "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate"),
+    "schedule": compat_flag(
         "--schedule", (150, 225), kind=int, several=True, field="lr_milestones", help="epochs before which it falls"
     ),
-    "gamma": their_flag("--gamma", 0.1, field="lr_factor", help="what it is then multiplied with"),
-    "momentum": their_flag("--momentum", 0.9, field="momentum"),
-    "weight_decay": their_flag("--weight-decay --wd", 5e-4, field="weight_decay"),
-    "manual_seed": their_flag("--manualSeed", 0, field="seed", help="of all processes"),
-    "checkpoint": their_flag("-c --checkpoint", field="checkpoint", help="folder of what the run leaves: checkpoint"),
-    "resume": their_flag("--resume", field="resume", help="go on from the newest checkpoint of this folder"),
-    "evaluate": their_flag("-e --evaluate", False, help="only test the checkpoint that --resume names"),
-    "dist_backend": their_flag("--dist-backend", "nccl", choices=("nccl", "gloo", "mpi"), said=_BACKEND),
-    "local_rank": their_flag("--local_rank --local-rank", 0, help=_LAUNCHER),
+    "gamma": compat_flag("--gamma", 0.1, field="lr_factor", help="what it is then multiplied with"),
+    "momentum": compat_flag("--momentum", 0.9, field="momentum"),
+    "weight_decay": compat_flag("--weight-decay --wd", 5e-4, field="weight_decay"),
+    "manual_seed": compat_flag("--manualSeed", 0, field="seed", help="of all processes"),
+    "checkpoint": compat_flag("-c --checkpoint", field="checkpoint", help="folder of what the run leaves: checkpoint"),
+    "resume": compat_flag("--resume", field="resume", help="go on from the newest checkpoint of this folder"),
+    "evaluate": compat_flag("-e --evaluate", False, help="only test the checkpoint that --resume names"),
+    "dist_backend": compat_flag("--dist-backend", "nccl", choices=("nccl", "gloo", "mpi"), said=_BACKEND),
+    "local_rank": compat_flag("--local_rank --local-rank", 0, help=_LAUNCHER),
 }
 
 _EARLY: Mapping[str, Any] = {"epochs": 164, "schedule": (81, 122)}
@@ -72,7 +72,7 @@ RECIPES: Mapping[str, Mapping[str, Any]] = {  # of the README; where it says not
 }
 
 
-def parse(argv: Sequence[str], *, script: str = "cifar.py") -> Asked:
+def parse(argv: Sequence[str], *, script: str = "cifar.py") -> ParsedArgs:
     """Reads a command line; a mistake prints one line and exits with status 2."""
     parser = make_parser(script)
     given = vars(parser.parse_args(list(argv)))
@@ -80,7 +80,7 @@ def parse(argv: Sequence[str], *, script: str = "cifar.py") -> Asked:
         parser.error(f"which network? give -a with one of {', '.join(ARCHITECTURES)}")
     recipe = RECIPES[given["arch"]]
     known = {name: value for name, value in recipe.items() if name in SHAPE or given.get("recipe")}
-    return Asked({**defaults_of(FLAGS), **known, **given}, frozenset(given))
+    return ParsedArgs({**default_values(FLAGS), **known, **given}, frozenset(given))
 
 
 def make_parser(script: str) -> OneLineParser:

@@ -49,7 +49,7 @@ def best_accuracy(log: str) -> float:
     return max((float(row.split("\t")[4]) for row in log.splitlines()[1:]), default=-1.0)
 
 
-class EpochKeeper(Protocol):
+class EpochRecorder(Protocol):
     """Whoever keeps the log and the best weights."""
 
     def tested(self, epoch: ZooEpoch, *, updates: int) -> None:
@@ -59,14 +59,14 @@ class EpochKeeper(Protocol):
         """That checkpoint is written."""
 
 
-class ZooLines:
+class ZooLogger:
     """Hears what one rank notes, and says its lines.
 
     Args:
         say: prints a line. keeper: on one rank alone.
     """
 
-    def __init__(self, rank: int, *, say: Callable[[str], None], keeper: EpochKeeper | None = None) -> None:
+    def __init__(self, rank: int, *, say: Callable[[str], None], keeper: EpochRecorder | None = None) -> None:
         self._rank, self._say, self._keeper = rank, say, keeper
         self._heard: dict[str, Mapping[str, Any]] = {}  # the last event of each kind
 

@@ -1,6 +1,6 @@
 """What the zoo's flags ask for, in our settings.
 
-asked ── model_of ── remarks_of ── the fields that `flags.py` names ──► ZooJob
+asked ── model_of ── check_flags ── the fields that `flags.py` names ──► ZooJob
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from pipeline.compat.cifar_zoo.flags import FLAGS
-from pipeline.compat.flag_table import Asked, fields_of, in_words_of, remarks_of
+from pipeline.compat.flag_table import ParsedArgs, check_flags, rename_options, settings_fields
 from pipeline.errors import UserError
 from pipeline.models.registry import find_model
 from pipeline.settings import Settings
 
-DEFAULT_DATA, DEFAULT_FOLDER = "cifar", "checkpoint"
+DEFAULT_DATA, DEFAULT_DIRECTORY = "cifar", "checkpoint"
 BEST = "best"
 RESNEXT_WIDTH = 64  # channels of each group, at the default --widen-factor
 DEPTHS: Mapping[str, str] = {
@@ -37,7 +37,7 @@ class ZooJob(NamedTuple):
     remarks: tuple[str, ...]
 
 
-def translate(asked: Asked, *, cores: int, data: str | None = None) -> ZooJob:
+def translate(asked: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJob:
     """The run that a command line asks for.
 
     Args:
@@ -46,12 +46,12 @@ def translate(asked: Asked, *, cores: int, data: str | None = None) -> ZooJob:
     Raises:
         UserError: a value that asks for what is not done here, in the words of the zoo.
     """
-    resumed = None if not asked["resume"] else resumed_from(asked["resume"])
+    resumed = None if not asked["resume"] else resume_directory(asked["resume"])
     if asked["evaluate"] and resumed is None:
         raise UserError("--evaluate needs --resume DIR: which weights should be tested?")
-    remarks = remarks_of(FLAGS, asked.values)
-    folder = PurePath(asked["checkpoint"] or (folder_of(resumed) if resumed else DEFAULT_FOLDER))
-    values: dict[str, Any] = fields_of(FLAGS, asked.values) | {
+    remarks = check_flags(FLAGS, asked.values)
+    folder = PurePath(asked["checkpoint"] or (run_directory(resumed) if resumed else DEFAULT_DIRECTORY))
+    values: dict[str, Any] = settings_fields(FLAGS, asked.values) | {
         "model": model_of(asked),
         "data": asked["dataset_dir"] or data or DEFAULT_DATA,
         "lr_milestones": tuple(sorted(set(asked["schedule"]))),
@@ -64,11 +64,11 @@ def translate(asked: Asked, *, cores: int, data: str | None = None) -> ZooJob:
     try:
         settings = Settings(pipeline="dp", lr_schedule="step", warmup_epochs=0.0, keep=1, **values)
     except UserError as error:
-        raise UserError(in_their_words(str(error))) from None
+        raise UserError(translate_error(str(error))) from None
     return ZooJob(settings, folder, tuple(remarks))
 
 
-def fitted(job: ZooJob, *, samples: int, processes: int, called: str = "--train-batch") -> ZooJob:
+def fit_batch_size(job: ZooJob, *, samples: int, processes: int, called: str = "--train-batch") -> ZooJob:
     """The run over so few samples that a process has less than a batch of them: then that is its batch.
 
     Args:
@@ -81,7 +81,7 @@ def fitted(job: ZooJob, *, samples: int, processes: int, called: str = "--train-
     return job._replace(settings=replace(job.settings, batch_size=part), remarks=(*job.remarks, remark))
 
 
-def model_of(asked: Asked) -> str:
+def model_of(asked: ParsedArgs) -> str:
     """Our name of the network.
 
     >>> from pipeline.compat.cifar_zoo.flags import parse
@@ -112,30 +112,30 @@ def model_of(asked: Asked) -> str:
     return name
 
 
-def in_their_words(text: str) -> str:
+def translate_error(text: str) -> str:
     """A complaint with our options called as the zoo calls them.
 
-    >>> in_their_words("--batch-size 0: expected 1 or more")
+    >>> translate_error("--batch-size 0: expected 1 or more")
     '--train-batch 0: expected 1 or more'
     """
-    return in_words_of(FLAGS, text)
+    return rename_options(FLAGS, text)
 
 
-def resumed_from(given: str) -> PurePath:
+def resume_directory(given: str) -> PurePath:
     """The folder to go on from; the names of bearpaw's files mean what lies in their place.
 
-    >>> [str(resumed_from(f"checkpoint{name}")) for name in ("", "/checkpoint.pth.tar", "/model_best.pth.tar")]
+    >>> [str(resume_directory(f"checkpoint{name}")) for name in ("", "/checkpoint.pth.tar", "/model_best.pth.tar")]
     ['checkpoint', 'checkpoint', 'checkpoint/best']
     """
     path = PurePath(given)
     return path.parent / FILES[path.name] if path.name in FILES else path
 
 
-def folder_of(resumed: PurePath) -> PurePath:
+def run_directory(resumed: PurePath) -> PurePath:
     """The folder of the run that a checkpoint, or a folder of them, belongs to.
 
-    >>> str(folder_of(PurePath("mine/best/step-00000100")))
+    >>> str(run_directory(PurePath("mine/best/step-00000100")))
     'mine'
     """
     inside = resumed.name == BEST or resumed.name.startswith("step-")
-    return folder_of(resumed.parent) if inside else resumed
+    return run_directory(resumed.parent) if inside else resumed

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from pipeline.compat.mxnet.flags import MxAsked
-from pipeline.compat.mxnet.translate import pictures_of
+from pipeline.compat.mxnet.flags import MxArgs
+from pipeline.compat.mxnet.translate import parse_image_shape
 from pipeline.errors import UserError
 
 SAME = (  # under the same name there
@@ -25,23 +25,23 @@ OTHER = {
 SWITCHES = {"random_crop": "rand_crop", "random_mirror": "rand_mirror", "random_resized_crop": "random_resized_crop"}
 
 
-def for_training(asked: MxAsked) -> dict[str, Any]:
+def for_training(asked: MxArgs) -> dict[str, Any]:
     """Fields of `Augmentation` for images to train on."""
     values = for_validation(asked) | {name: asked[name] for name in SAME}
     values |= {ours: asked[theirs] for theirs, ours in OTHER.items()}
     return values | {ours: bool(asked[theirs]) for theirs, ours in SWITCHES.items()}
 
 
-def for_validation(asked: MxAsked) -> dict[str, Any]:
+def for_validation(asked: MxArgs) -> dict[str, Any]:
     """For images to validate on, of which the middle is cut out."""
     return {
-        "data_shape": tuple(pictures_of(asked)),
+        "data_shape": tuple(parse_image_shape(asked)),
         "mean": _colour(asked, "rgb_mean"),
         "std": _colour(asked, "rgb_std"),
     }
 
 
-def _colour(asked: MxAsked, name: str) -> tuple[float, ...]:
+def _colour(asked: MxArgs, name: str) -> tuple[float, ...]:
     given = asked[name]
     try:
         red, green, blue = map(float, given.split(","))

@@ -42,7 +42,7 @@ def made_up(shapes: Sequence[torch.Size], rank: int) -> list[Tensor]:
     return [torch.empty(shape).uniform_(-1, 1, generator=generator) for shape in shapes]
 
 
-def error_of(found: Arrays, exact: Arrays) -> float:
+def relative_error(found: Arrays, exact: Arrays) -> float:
     """The sum of all |found - exact| over that of all |exact|."""
     wrong = sum(float((mine.cpu() - truth).abs().sum()) for mine, truth in zip(found, exact, strict=True))
     return wrong / sum(float(truth.abs().sum()) for truth in exact)
@@ -66,7 +66,7 @@ class KvStore(Protocol):
         """The sums over all processes, when all have exchanged theirs."""
 
 
-class AllReduced:
+class AllReduceStore:
     """`local`, `device`, `nccl`: the reducer of a training whose weights are these arrays."""
 
     def __init__(self, shapes: Sequence[torch.Size], others: StaticCollectives) -> None:
@@ -89,7 +89,7 @@ class AllReduced:
         return [mean * self._processes for mean in pulled]
 
 
-class Combined:
+class SyncStore:
     """`dist_sync`, and what is compressed: the dialogue by which a synchroniser combines gradients."""
 
     def __init__(self, shapes: Sequence[torch.Size], others: ElasticCollectives) -> None:
@@ -122,7 +122,7 @@ class Combined:
         return [part.view(shape) for part, shape in zip(torch.split(x, self._sizes), self._shapes, strict=True)]
 
 
-class Updated(Combined):
+class AsyncStore(SyncStore):
     """`dist_async`: servers make the update w <- w - g with every gradient at once."""
 
     def exchange(self, arrays: Arrays) -> Arrays:
@@ -142,15 +142,15 @@ class Updated(Combined):
 def open_store(shapes: Sequence[torch.Size], settings: Settings, others: Collectives) -> KvStore:
     """The kvstore of these settings; `others` are connected."""
     if isinstance(others, StaticCollectives):
-        return AllReduced(shapes, others)
+        return AllReduceStore(shapes, others)
     assert isinstance(others, ElasticCollectives)
-    return (Updated if settings.synchroniser == "dist_async" else Combined)(shapes, others)
+    return (AsyncStore if settings.synchroniser == "dist_async" else SyncStore)(shapes, others)
 
 
 # ---------------------------------------------------------------- measuring
 
 
-class Measured(NamedTuple):
+class Measurement(NamedTuple):
     """An iteration, from 0; `error`: added up over all processes, -1 where nobody looked."""
 
     iteration: int
@@ -166,7 +166,7 @@ def measure(
     iterations: int,
     checks: bool,
     now: Callable[[], float],
-) -> Iterator[Measured]:
+) -> Iterator[Measurement]:
     """Exchanges the same arrays again and again; all processes do, and hear the same."""
     world = others.world
     mine = [array.to(world.device) for array in made_up(shapes, world.pipeline)]
@@ -179,16 +179,16 @@ def measure(
             torch.cuda.synchronize()
         seconds = now() - begin
         others.barrier()
-        error = error_of(store.sums(pulled), exact) if checks else 0.0
+        error = relative_error(store.sums(pulled), exact) if checks else 0.0
         sums: Mapping[str, float] = others.sum_over_pipelines({"seconds": seconds, "error": error})
-        yield Measured(iteration, sums["seconds"] / world.num_pipelines, sums["error"] if checks else -1.0)
+        yield Measurement(iteration, sums["seconds"] / world.num_pipelines, sums["error"] if checks else -1.0)
 
 
 def _added(of_all: Sequence[Arrays]) -> list[Tensor]:
     return [torch.stack(list(column)).sum(0) for column in zip(*of_all, strict=True)]
 
 
-def lines(measured: Iterator[Measured], *, every: int, rate: Callable[[float], float]) -> Iterator[str]:
+def lines(measured: Iterator[Measurement], *, every: int, rate: Callable[[float], float]) -> Iterator[str]:
     """One for every so many iterations, with their mean time; the first warms up. `rate`: GB/s, of seconds."""
     since = 0.0
     for each in measured:

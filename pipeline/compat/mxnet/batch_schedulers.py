@@ -1,4 +1,4 @@
-"""Scripts by which a cluster's queue runs what launch.py would: a new queue is one entry in `QUEUES`.
+"""Scripts by which a cluster's queue runs what launch.py would: a new queue is one entry in `BATCH_SCHEDULERS`.
 
 pbs, sge, slurm   the script runs on the first host that the queue gives, and is launch.py with the list of all hosts
 yarn              has no such list: the script runs for every worker, and these meet at a file in the working folder
@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from types import MappingProxyType
 
 NAME = "heturun"
-PATIENCE_S = 600
+RENDEZVOUS_TIMEOUT_S = 600
 CLIENT = "org.apache.hadoop.yarn.applications.distributedshell.Client"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Queue:
+class BatchScheduler:
     """What is known of a queue.
 
     Attributes:
@@ -33,24 +33,24 @@ class Queue:
     hosts: str | None = None
 
 
-QUEUES: Mapping[str, Queue] = MappingProxyType(
+BATCH_SCHEDULERS: Mapping[str, BatchScheduler] = MappingProxyType(
     {
-        "pbs": Queue(
+        "pbs": BatchScheduler(
             program="qsub",
             asks=(f"#PBS -N {NAME}", "#PBS -l nodes={hosts}", "#PBS -j oe", "#PBS -V"),
             hosts='"$PBS_NODEFILE"',
         ),
-        "sge": Queue(
+        "sge": BatchScheduler(
             program="qsub",
             asks=(f"#$ -N {NAME}", "#$ -pe orte {hosts}", "#$ -S /bin/bash", "#$ -cwd", "#$ -j y", "#$ -V"),
             hosts='"$PE_HOSTFILE"',
         ),
-        "slurm": Queue(
+        "slurm": BatchScheduler(
             program="sbatch",
             asks=(f"#SBATCH --job-name={NAME}", "#SBATCH --nodes={hosts}", "#SBATCH --ntasks-per-node=1"),
             hosts='<(scontrol show hostnames "$SLURM_JOB_NODELIST")',
         ),
-        "yarn": Queue(
+        "yarn": BatchScheduler(
             program="yarn",
             words=("jar", "{jar}", CLIENT, "-jar", "{jar}", "-appname", NAME, "-num_containers", "{hosts}"),
         ),
@@ -58,7 +58,7 @@ QUEUES: Mapping[str, Queue] = MappingProxyType(
 )
 
 
-def script(queue: Queue, command: Sequence[str], *, launcher: Sequence[str], hosts: int, folder: str) -> str:
+def script(queue: BatchScheduler, command: Sequence[str], *, launcher: Sequence[str], hosts: int, folder: str) -> str:
     """The script of a job.
 
     Args:
@@ -70,7 +70,7 @@ def script(queue: Queue, command: Sequence[str], *, launcher: Sequence[str], hos
     return "\n".join([*begin, f"exec {shlex.join(launcher)} --hostfile {queue.hosts} {shlex.join(command)}", ""])
 
 
-def submission(queue: Queue, *, options: Sequence[str], file: str, hosts: int, jar: str = "") -> list[str]:
+def submission(queue: BatchScheduler, *, options: Sequence[str], file: str, hosts: int, jar: str = "") -> list[str]:
     """The command that hands a script in, with the user's own options for the queue."""
     words = [word.format(hosts=hosts, jar=jar) for word in queue.words]
     return [queue.program, *words, *options, *(["-shell_script"] if queue.hosts is None else []), file]
@@ -89,7 +89,7 @@ def _met(command: str, workers: int) -> list[str]:
         '  (umask 077; echo "$(hostname) $key" > "$meeting.new") && mv "$meeting.new" "$meeting" || exit',
         "fi",
         'until [ -s "$meeting" ]; do',
-        f"  [ $SECONDS -lt {PATIENCE_S} ] || {{ echo 'the first worker has not come' >&2; exit 1; }}",
+        f"  [ $SECONDS -lt {RENDEZVOUS_TIMEOUT_S} ] || {{ echo 'the first worker has not come' >&2; exit 1; }}",
         "  sleep 1",
         "done",
         'read -r MASTER_ADDR HETURUN_KEY < "$meeting"',

@@ -12,92 +12,92 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipeline.cli import OneLineParser
-from pipeline.compat.flag_table import Asked, Table, add_flags, defaults_of, their_flag
+from pipeline.compat.flag_table import FlagTable, ParsedArgs, add_flags, compat_flag, default_values
 
 IMAGENET, CIFAR10, MNIST = "train_imagenet.py", "train_cifar10.py", "train_mnist.py"
 
 _PROFILER = "MXNet's profiler is not here; leave it out, and see report/ for where time went"
 
-_COMMON: Table = {
-    "network": their_flag("--network", help="resnet, resnet-v1, resnext, vgg, alexnet, mobilenet, googlenet ..."),
-    "num_layers": their_flag("--num-layers", 50, help="of a resnet, resnet-v1, resnext or vgg"),
-    "gpus": their_flag("--gpus", help="as 0 or 0,2; empty: the CPU"),
-    "kv_store": their_flag("--kv-store --kvstore", "device", help="local, device, nccl, dist_sync, dist_async ..."),
-    "num_epochs": their_flag("--num-epochs", 100, help="the last epoch, also of a run that goes on"),
-    "lr": their_flag("--lr", 0.1, field="learning_rate", help="the first rate"),
-    "lr_factor": their_flag("--lr-factor", 0.1, help="what the rate is multiplied with at each step"),
-    "lr_step_epochs": their_flag("--lr-step-epochs", help="30,60; or pow2: to zero as the square of what is left"),
-    "initializer": their_flag("--initializer", "default", help="xavier, msra, orthogonal, normal, uniform, one, zero"),
-    "optimizer": their_flag(
+_COMMON: FlagTable = {
+    "network": compat_flag("--network", help="resnet, resnet-v1, resnext, vgg, alexnet, mobilenet, googlenet ..."),
+    "num_layers": compat_flag("--num-layers", 50, help="of a resnet, resnet-v1, resnext or vgg"),
+    "gpus": compat_flag("--gpus", help="as 0 or 0,2; empty: the CPU"),
+    "kv_store": compat_flag("--kv-store --kvstore", "device", help="local, device, nccl, dist_sync, dist_async ..."),
+    "num_epochs": compat_flag("--num-epochs", 100, help="the last epoch, also of a run that goes on"),
+    "lr": compat_flag("--lr", 0.1, field="learning_rate", help="the first rate"),
+    "lr_factor": compat_flag("--lr-factor", 0.1, help="what the rate is multiplied with at each step"),
+    "lr_step_epochs": compat_flag("--lr-step-epochs", help="30,60; or pow2: to zero as the square of what is left"),
+    "initializer": compat_flag("--initializer", "default", help="xavier, msra, orthogonal, normal, uniform, one, zero"),
+    "optimizer": compat_flag(
         "--optimizer", "sgd", help="sgd, nag, adam, rmsprop, adagrad, signum, dcasgd, lbsgd, lars, lamb"
     ),
-    "mom": their_flag("--mom", 0.9, field="momentum", help="momentum"),
-    "wd": their_flag("--wd", 1e-4, field="weight_decay", help="weight decay, of kernels and matrices"),
-    "batch_size": their_flag("--batch-size", 128, help="of each machine, whose GPUs share it"),
-    "disp_batches": their_flag("--disp-batches", 20, field="disp_batches", help="batches between lines"),
-    "model_prefix": their_flag("--model-prefix", help="weights are written to PREFIX-0001.params ..."),
-    "save_period": their_flag("--save-period", 1, least=1, help="epochs between them"),
-    "monitor": their_flag("--monitor", 0, least=0, help="batches between looks at how large all numbers are"),
-    "load_epoch": their_flag("--load-epoch", kind=int, help="go on from PREFIX-000N.params"),
-    "top_k": their_flag("--top-k", 0, help="also say how often the truth is among the best K"),
-    "loss": their_flag("--loss", "", help="also say the loss: ce, nll_loss, or both with a comma"),
-    "test_io": their_flag("--test-io", 0, help="1: only read"),
-    "dtype": their_flag("--dtype", "float32", help="or float16"),
-    "gc_type": their_flag("--gc-type", "none", field="gc_type", help="or 2bit"),
-    "gc_threshold": their_flag("--gc-threshold", 0.5, field="gc_threshold", help="of 2bit"),
-    "macrobatch_size": their_flag("--macrobatch-size", 0, help="samples of an update of lbsgd, over all machines"),
-    "warmup_epochs": their_flag("--warmup-epochs", 5, help="in which the rate of lbsgd grows"),
-    "warmup_strategy": their_flag("--warmup-strategy", "linear", help="linear, power2, sqrt or lars"),
-    "profile_worker_suffix": their_flag("--profile-worker-suffix", "", refused=_PROFILER),
-    "profile_server_suffix": their_flag("--profile-server-suffix", "", refused=_PROFILER),
-    "log_file": their_flag("--log-file", help="new here: the lines are added to this file as well"),
-    "seed": their_flag("--seed", 0, help="new here: of weights, order and augmentation"),
-    "num_classes": their_flag("--num-classes", 1000, least=1),
-    "num_examples": their_flag("--num-examples", 1281167, least=1, help="images; with --benchmark 1 they are made up"),
-    "image_shape": their_flag("--image-shape", "3,224,224", help="channels, height, width"),
+    "mom": compat_flag("--mom", 0.9, field="momentum", help="momentum"),
+    "wd": compat_flag("--wd", 1e-4, field="weight_decay", help="weight decay, of kernels and matrices"),
+    "batch_size": compat_flag("--batch-size", 128, help="of each machine, whose GPUs share it"),
+    "disp_batches": compat_flag("--disp-batches", 20, field="disp_batches", help="batches between lines"),
+    "model_prefix": compat_flag("--model-prefix", help="weights are written to PREFIX-0001.params ..."),
+    "save_period": compat_flag("--save-period", 1, least=1, help="epochs between them"),
+    "monitor": compat_flag("--monitor", 0, least=0, help="batches between looks at how large all numbers are"),
+    "load_epoch": compat_flag("--load-epoch", kind=int, help="go on from PREFIX-000N.params"),
+    "top_k": compat_flag("--top-k", 0, help="also say how often the truth is among the best K"),
+    "loss": compat_flag("--loss", "", help="also say the loss: ce, nll_loss, or both with a comma"),
+    "test_io": compat_flag("--test-io", 0, help="1: only read"),
+    "dtype": compat_flag("--dtype", "float32", help="or float16"),
+    "gc_type": compat_flag("--gc-type", "none", field="gc_type", help="or 2bit"),
+    "gc_threshold": compat_flag("--gc-threshold", 0.5, field="gc_threshold", help="of 2bit"),
+    "macrobatch_size": compat_flag("--macrobatch-size", 0, help="samples of an update of lbsgd, over all machines"),
+    "warmup_epochs": compat_flag("--warmup-epochs", 5, help="in which the rate of lbsgd grows"),
+    "warmup_strategy": compat_flag("--warmup-strategy", "linear", help="linear, power2, sqrt or lars"),
+    "profile_worker_suffix": compat_flag("--profile-worker-suffix", "", refused=_PROFILER),
+    "profile_server_suffix": compat_flag("--profile-server-suffix", "", refused=_PROFILER),
+    "log_file": compat_flag("--log-file", help="new here: the lines are added to this file as well"),
+    "seed": compat_flag("--seed", 0, help="new here: of weights, order and augmentation"),
+    "num_classes": compat_flag("--num-classes", 1000, least=1),
+    "num_examples": compat_flag("--num-examples", 1281167, least=1, help="images; with --benchmark 1 they are made up"),
+    "image_shape": compat_flag("--image-shape", "3,224,224", help="channels, height, width"),
 }
-_OF_MNIST: Table = {
-    "add_stn": their_flag("--add_stn", False, refused="a spatial transformer is not here; leave it out"),
-    "data_dir": their_flag("--data-dir", "data", help="new here: folder of MNIST's four files"),
+_OF_MNIST: FlagTable = {
+    "add_stn": compat_flag("--add_stn", False, refused="a spatial transformer is not here; leave it out"),
+    "data_dir": compat_flag("--data-dir", "data", help="new here: folder of MNIST's four files"),
 }
-_OF_RECORDS: Table = {  # of the two others
-    "data_train": their_flag("--data-train", help="FILE.rec"),
-    "data_train_idx": their_flag("--data-train-idx", ""),
-    "data_val": their_flag("--data-val", help="FILE.rec; without it nothing is validated"),
-    "data_val_idx": their_flag("--data-val-idx", ""),
-    "data_nthreads": their_flag(
+_OF_RECORDS: FlagTable = {  # of the two others
+    "data_train": compat_flag("--data-train", help="FILE.rec"),
+    "data_train_idx": compat_flag("--data-train-idx", ""),
+    "data_val": compat_flag("--data-val", help="FILE.rec; without it nothing is validated"),
+    "data_val_idx": compat_flag("--data-val-idx", ""),
+    "data_nthreads": compat_flag(
         "--data-nthreads", 4, least=0, help="processes that read, as far as there are cores for them"
     ),
-    "benchmark": their_flag("--benchmark", 0, help="1: 500 batches of made-up images an epoch, or --num-examples"),
-    "rgb_mean": their_flag("--rgb-mean", "123.68,116.779,103.939"),
-    "rgb_std": their_flag("--rgb-std", "1,1,1"),
-    "pad_size": their_flag("--pad-size", 0, help="pixels round the image, before it is cropped"),
-    "fill_value": their_flag("--fill-value", 127, help="of these pixels"),
-    "use_imagenet_data_augmentation": their_flag(
+    "benchmark": compat_flag("--benchmark", 0, help="1: 500 batches of made-up images an epoch, or --num-examples"),
+    "rgb_mean": compat_flag("--rgb-mean", "123.68,116.779,103.939"),
+    "rgb_std": compat_flag("--rgb-std", "1,1,1"),
+    "pad_size": compat_flag("--pad-size", 0, help="pixels round the image, before it is cropped"),
+    "fill_value": compat_flag("--fill-value", 127, help="of these pixels"),
+    "use_imagenet_data_augmentation": compat_flag(
         "--use-imagenet-data-augmentation", 0, help="1: that of later versions"
     ),
-    "random_crop": their_flag("--random-crop", 1),
-    "random_mirror": their_flag("--random-mirror", 1),
-    "max_random_h": their_flag("--max-random-h", 0, help="hue, of 180"),
-    "max_random_s": their_flag("--max-random-s", 0, help="saturation, of 255"),
-    "max_random_l": their_flag("--max-random-l", 0, help="lightness, of 255"),
-    "min_random_aspect_ratio": their_flag("--min-random-aspect-ratio", kind=float),
-    "max_random_aspect_ratio": their_flag("--max-random-aspect-ratio", 0.0),
-    "max_random_rotate_angle": their_flag("--max-random-rotate-angle", 0, help="degrees"),
-    "max_random_shear_ratio": their_flag("--max-random-shear-ratio", 0.0),
-    "min_random_scale": their_flag("--min-random-scale", 1.0),
-    "max_random_scale": their_flag("--max-random-scale", 1.0),
-    "min_random_area": their_flag("--min-random-area", 1.0),
-    "max_random_area": their_flag("--max-random-area", 1.0),
-    "min_crop_size": their_flag("--min-crop-size", -1),
-    "max_crop_size": their_flag("--max-crop-size", -1),
-    "brightness": their_flag("--brightness", 0.0),
-    "contrast": their_flag("--contrast", 0.0),
-    "saturation": their_flag("--saturation", 0.0),
-    "pca_noise": their_flag("--pca-noise", 0.0),
-    "random_resized_crop": their_flag("--random-resized-crop", 0),
+    "random_crop": compat_flag("--random-crop", 1),
+    "random_mirror": compat_flag("--random-mirror", 1),
+    "max_random_h": compat_flag("--max-random-h", 0, help="hue, of 180"),
+    "max_random_s": compat_flag("--max-random-s", 0, help="saturation, of 255"),
+    "max_random_l": compat_flag("--max-random-l", 0, help="lightness, of 255"),
+    "min_random_aspect_ratio": compat_flag("--min-random-aspect-ratio", kind=float),
+    "max_random_aspect_ratio": compat_flag("--max-random-aspect-ratio", 0.0),
+    "max_random_rotate_angle": compat_flag("--max-random-rotate-angle", 0, help="degrees"),
+    "max_random_shear_ratio": compat_flag("--max-random-shear-ratio", 0.0),
+    "min_random_scale": compat_flag("--min-random-scale", 1.0),
+    "max_random_scale": compat_flag("--max-random-scale", 1.0),
+    "min_random_area": compat_flag("--min-random-area", 1.0),
+    "max_random_area": compat_flag("--max-random-area", 1.0),
+    "min_crop_size": compat_flag("--min-crop-size", -1),
+    "max_crop_size": compat_flag("--max-crop-size", -1),
+    "brightness": compat_flag("--brightness", 0.0),
+    "contrast": compat_flag("--contrast", 0.0),
+    "saturation": compat_flag("--saturation", 0.0),
+    "pca_noise": compat_flag("--pca-noise", 0.0),
+    "random_resized_crop": compat_flag("--random-resized-crop", 0),
 }
-FLAGS: Table = {**_COMMON, **_OF_MNIST, **_OF_RECORDS}
+FLAGS: FlagTable = {**_COMMON, **_OF_MNIST, **_OF_RECORDS}
 
 _TINTED: Mapping[str, Any] = {"max_random_h": 36, "max_random_s": 50, "max_random_l": 50}
 SCRIPTS: Mapping[str, Mapping[str, Any]] = {  # what is unlike the table above
@@ -136,7 +136,9 @@ SCRIPTS: Mapping[str, Mapping[str, Any]] = {  # what is unlike the table above
         "image_shape": "1,28,28",
     },
 }
-LATER: Mapping[str, Any] = {  # --use-imagenet-data-augmentation 1; what was given on the command line stays
+IMAGENET_AUGMENTATION: Mapping[
+    str, Any
+] = {  # --use-imagenet-data-augmentation 1; what was given on the command line stays
     "random_crop": 0,
     "random_resized_crop": 1,
     "min_random_area": 0.08,
@@ -153,14 +155,14 @@ LATER: Mapping[str, Any] = {  # --use-imagenet-data-augmentation 1; what was giv
 }
 
 
-def flags_of(script: str) -> Table:
+def flags_of(script: str) -> FlagTable:
     """Those that it has, with its own defaults."""
     own = {**_COMMON, **(_OF_MNIST if script == MNIST else _OF_RECORDS)}
     return {name: replace(flag, default=SCRIPTS[script].get(name, flag.default)) for name, flag in own.items()}
 
 
 @dataclass(frozen=True)
-class MxAsked(Asked):
+class MxArgs(ParsedArgs):
     """What a command line of this script asks for."""
 
     script: str = IMAGENET
@@ -170,7 +172,7 @@ class MxAsked(Asked):
         return argparse.Namespace(**{name: self[name] for name in flags_of(self.script)})
 
 
-def parse(argv: Sequence[str], *, script: str = IMAGENET) -> MxAsked:
+def parse(argv: Sequence[str], *, script: str = IMAGENET) -> MxArgs:
     """Reads a command line; a mistake prints one line and exits with status 2.
 
     A flag may be cut short where it stays clear which one is meant, as there.
@@ -179,5 +181,5 @@ def parse(argv: Sequence[str], *, script: str = IMAGENET) -> MxAsked:
     parser = OneLineParser(prog=script, description="MXNet's image classification, on heturun.")
     add_flags(parser, table)
     given = vars(parser.parse_args(list(argv)))
-    later = LATER if given.get("use_imagenet_data_augmentation") else {}
-    return MxAsked({**defaults_of(FLAGS), **defaults_of(table), **later, **given}, frozenset(given), script)
+    later = IMAGENET_AUGMENTATION if given.get("use_imagenet_data_augmentation") else {}
+    return MxArgs({**default_values(FLAGS), **default_values(table), **later, **given}, frozenset(given), script)

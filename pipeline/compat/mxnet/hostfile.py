@@ -79,10 +79,10 @@ def cluster_file(cluster: Mapping[str, Any]) -> str:
     return json.dumps(cluster, indent=1)
 
 
-def gpus_named(command: Sequence[str]) -> int:
+def count_requested_gpus(command: Sequence[str]) -> int:
     """How many GPUs a worker's --gpus names; 0 without it.
 
-    >>> gpus_named(["python3", "train_imagenet.py", "--gpus", "0,1,2,3"])
+    >>> count_requested_gpus(["python3", "train_imagenet.py", "--gpus", "0,1,2,3"])
     4
     """
     given = [word.partition("=")[2] for word in command if word.startswith("--gpus=")]

@@ -20,7 +20,7 @@ from pipeline.settings import Settings
 PREFIX = "INFO:root:"
 
 
-class EachOf:
+class FanOutWriter:
     """Several who hear what a process notes."""
 
     def __init__(self, *writers: ScalarWriter) -> None:
@@ -42,7 +42,7 @@ def large_batch_lines(settings: Settings, *, scale: int, batches_per_epoch: int)
     return ["Running Large-Batch SGD Algorithm", f"({told}, updates_per_epoch={batches_per_epoch})"]
 
 
-def reading_lines(
+def io_benchmark_lines(
     batches: Iterable[object], *, batch_size: int, disp_batches: int, now: Callable[[], float]
 ) -> Iterator[str]:
     """What --test-io says while it reads; batches are counted from 0 there."""
@@ -54,7 +54,7 @@ def reading_lines(
             since = time
 
 
-class MxLines:
+class MxLogger:
     """Hears what one process notes, and says its lines.
 
     Args:

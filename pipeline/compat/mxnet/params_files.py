@@ -14,7 +14,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from pipeline.compat.mxnet.flags import MxAsked
+from pipeline.compat.mxnet.flags import MxArgs
 from pipeline.compat.mxnet.translate import weights_file
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.encoding import write_line
@@ -23,12 +23,12 @@ from pipeline.errors import UserError
 from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.output_paths import Output, check_outputs_writable
 
-DESCRIBES = ("network", "num_layers", "num_classes", "image_shape", "dtype")
+DESCRIBED_FLAGS = ("network", "num_layers", "num_classes", "image_shape", "dtype")
 OURS = "heturun"  # what our description stands under
 
 
-def description(asked: MxAsked) -> dict[str, object]:
-    return {name: asked[name] for name in DESCRIBES}
+def description(asked: MxArgs) -> dict[str, object]:
+    return {name: asked[name] for name in DESCRIBED_FLAGS}
 
 
 def _may_replace(path: Path) -> bool:
@@ -42,7 +42,7 @@ def _may_replace(path: Path) -> bool:
     return isinstance(found, dict) and found.keys() == {OURS}
 
 
-def check_description(asked: MxAsked) -> None:
+def check_description(asked: MxArgs) -> None:
     """Whether PREFIX-symbol.json is of the network that is asked for.
 
     Raises:
@@ -72,7 +72,7 @@ class ParamsFiles:
         UserError: they could not be written.
     """
 
-    def __init__(self, asked: MxAsked, *, first_epoch: int, say: Callable[[str], None]) -> None:
+    def __init__(self, asked: MxArgs, *, first_epoch: int, say: Callable[[str], None]) -> None:
         self._prefix, self._period = asked["model_prefix"], asked["save_period"]
         self._description, self._first_epoch, self._say = description(asked), first_epoch, say
         if asked["network"] == "googlenet":

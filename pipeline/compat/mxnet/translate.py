@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from pipeline.compat.flag_table import fields_of, in_words_of, remarks_of
-from pipeline.compat.mxnet.flags import FLAGS, MxAsked
+from pipeline.compat.flag_table import check_flags, rename_options, settings_fields
+from pipeline.compat.mxnet.flags import FLAGS, MxArgs
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.models.registry import find_model
@@ -51,11 +51,11 @@ OPTIMIZERS: Mapping[str, Mapping[str, Any]] = MappingProxyType(
     }
 )
 INITIALIZERS = ("xavier", "msra", "orthogonal", "normal", "uniform", "one", "zero")
-OF_LARGE_BATCHES = ("macrobatch_size", "warmup_epochs", "warmup_strategy")
+LARGE_BATCH_FLAGS = ("macrobatch_size", "warmup_epochs", "warmup_strategy")
 LOSSES: Mapping[str, str] = MappingProxyType({"ce": "cross-entropy", "nll-loss": "nll-loss", "nll_loss": "nll-loss"})
 
 
-class MxPictures(NamedTuple):
+class ImageShape(NamedTuple):
     """What --image-shape says."""
 
     channels: int
@@ -73,14 +73,14 @@ class MxJob(NamedTuple):
     """
 
     settings: Settings
-    pictures: MxPictures
+    pictures: ImageShape
     initializer: str
     metrics: tuple[tuple[str, str], ...]
     first_epoch: int
     remarks: tuple[str, ...]
 
 
-def translate(asked: MxAsked, *, cores: int, gpus: int = 0, processes: int = 1) -> MxJob:
+def translate(asked: MxArgs, *, cores: int, gpus: int = 0, processes: int = 1) -> MxJob:
     """The run that a command line asks for.
 
     Args:
@@ -89,15 +89,15 @@ def translate(asked: MxAsked, *, cores: int, gpus: int = 0, processes: int = 1) 
     Raises:
         UserError: a value that asks for what is not done here, in the words of MXNet's flags.
     """
-    said = remarks_of(FLAGS, asked.values)
-    pictures = pictures_of(asked)
-    first = begun_epochs(asked)
-    values: dict[str, Any] = fields_of(FLAGS, asked.values) | {
+    said = check_flags(FLAGS, asked.values)
+    pictures = parse_image_shape(asked)
+    first = completed_epochs(asked)
+    values: dict[str, Any] = settings_fields(FLAGS, asked.values) | {
         "model": model_of(asked["network"], asked["num_layers"], side=pictures.height),
         "dataset": "recordio",
         "epochs": asked["num_epochs"] - first,
         "seed": asked["seed"] + first,  # else the first epochs' order would come again
-        "batch_size": batch_size_of(asked, sharing=min(processes, gpus_of(asked, gpus=gpus))),
+        "batch_size": batch_size_of(asked, sharing=min(processes, num_usable_gpus(asked, gpus=gpus))),
         "workers": min(asked["data_nthreads"], max(0, cores - 1)),
         "no_decay_norm_bias": True,
         "init": None if not first else weights_file(asked["model_prefix"], first),
@@ -109,18 +109,18 @@ def translate(asked: MxAsked, *, cores: int, gpus: int = 0, processes: int = 1) 
     try:
         settings = Settings(pipeline="dp", **values)
     except UserError as error:
-        raise UserError(in_their_words(str(error))) from None
+        raise UserError(translate_error(str(error))) from None
     remarks = (*said, *_remarks(asked, gpus=gpus))
     return MxJob(settings, pictures, initializer_of(asked), metrics_of(asked), first, remarks)
 
 
-def pictures_of(asked: MxAsked) -> MxPictures:
+def parse_image_shape(asked: MxArgs) -> ImageShape:
     """--image-shape in numbers."""
     given = asked["image_shape"]
     numbers = [int(word) if word.strip().isdecimal() else 0 for word in given.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
         raise UserError(f"--image-shape {given}: expected channels, height and the same width; give e.g. 3,224,224")
-    return MxPictures(*numbers)
+    return ImageShape(*numbers)
 
 
 def model_of(network: str, depth: int, *, side: int) -> str:
@@ -140,7 +140,7 @@ def model_of(network: str, depth: int, *, side: int) -> str:
     return name
 
 
-def begun_epochs(asked: MxAsked) -> int:
+def completed_epochs(asked: MxArgs) -> int:
     """Those that --load-epoch says are made."""
     done: int | None = asked["load_epoch"]
     if done is None:
@@ -160,7 +160,7 @@ def weights_file(prefix: str, epoch: int) -> str:
     return f"{prefix}-{epoch:04d}.params"
 
 
-def devices_of(asked: MxAsked) -> int:
+def num_requested_gpus(asked: MxArgs) -> int:
     """How many GPUs --gpus names."""
     given = asked["gpus"] or ""
     words = [word for word in given.split(",") if word]
@@ -169,12 +169,12 @@ def devices_of(asked: MxAsked) -> int:
     return len(words)
 
 
-def gpus_of(asked: MxAsked, *, gpus: int) -> int:
+def num_usable_gpus(asked: MxArgs, *, gpus: int) -> int:
     """How many of this machine's GPUs take part."""
-    return min(devices_of(asked), gpus)
+    return min(num_requested_gpus(asked), gpus)
 
 
-def batch_size_of(asked: MxAsked, *, sharing: int) -> int:
+def batch_size_of(asked: MxArgs, *, sharing: int) -> int:
     """Samples of a process: the GPUs of a machine, with a process each, share its batch."""
     batch: int = asked["batch_size"]
     if sharing > 1 and batch % sharing:
@@ -182,7 +182,7 @@ def batch_size_of(asked: MxAsked, *, sharing: int) -> int:
     return batch // max(1, sharing)
 
 
-def _rate(asked: MxAsked, begun: int) -> dict[str, Any]:
+def _rate(asked: MxArgs, begun: int) -> dict[str, Any]:
     """When it falls, counted from the epoch with which the run begins."""
     steps, factor, rate = asked["lr_step_epochs"], asked["lr_factor"], asked["lr"]
     if factor >= 1:
@@ -201,7 +201,7 @@ def _rate(asked: MxAsked, begun: int) -> dict[str, Any]:
     return {"lr_schedule": "step", "learning_rate": fallen, "lr_milestones": left, "lr_factor": factor}
 
 
-def _rule(asked: MxAsked, begun: int) -> dict[str, Any]:
+def _rule(asked: MxArgs, begun: int) -> dict[str, Any]:
     """What an update does with a gradient."""
     name = asked["optimizer"]
     if name not in OPTIMIZERS:
@@ -219,7 +219,7 @@ def _rule(asked: MxAsked, begun: int) -> dict[str, Any]:
     }
 
 
-def _together(asked: MxAsked) -> dict[str, Any]:
+def _together(asked: MxArgs) -> dict[str, Any]:
     """What machines and GPUs do with each other."""
     store = asked["kv_store"]
     if asked["gc_type"] != "none" and not any(word in store.lower() for word in ("device", "dist")):
@@ -230,7 +230,7 @@ def _together(asked: MxAsked) -> dict[str, Any]:
     return {"kvstore": store, "async_rule": "dc-asgd" if late else "plain"}
 
 
-def _arithmetic(asked: MxAsked, *, gpus: int) -> dict[str, Any]:
+def _arithmetic(asked: MxArgs, *, gpus: int) -> dict[str, Any]:
     """float16 needs a scaled loss, which replicas that may be lost do not agree on; bfloat16 does without."""
     kinds = {"float32": "off", "float16": "fp16" if _on_gpus(asked, gpus) and not _elastic(asked) else "bf16"}
     if asked["dtype"] not in kinds:
@@ -238,23 +238,23 @@ def _arithmetic(asked: MxAsked, *, gpus: int) -> dict[str, Any]:
     return {"amp": kinds[asked["dtype"]]}
 
 
-def _on_gpus(asked: MxAsked, gpus: int) -> bool:
-    return gpus_of(asked, gpus=gpus) > 0
+def _on_gpus(asked: MxArgs, gpus: int) -> bool:
+    return num_usable_gpus(asked, gpus=gpus) > 0
 
 
-def _synchroniser(asked: MxAsked) -> str:
+def _synchroniser(asked: MxArgs) -> str:
     return sync_for_kvstore(asked["kv_store"], compressed=asked["gc_type"] != "none")
 
 
-def needs_servers(asked: MxAsked) -> bool:
+def needs_servers(asked: MxArgs) -> bool:
     return _synchroniser(asked) in SERVED
 
 
-def _elastic(asked: MxAsked) -> bool:
+def _elastic(asked: MxArgs) -> bool:
     return _synchroniser(asked) != "allreduce"
 
 
-def initializer_of(asked: MxAsked) -> str:
+def initializer_of(asked: MxArgs) -> str:
     """Its name, or nothing for the network's own."""
     name: str = asked["initializer"]
     if name == "default":
@@ -267,7 +267,7 @@ def initializer_of(asked: MxAsked) -> str:
     return name
 
 
-def metrics_of(asked: MxAsked) -> tuple[tuple[str, str], ...]:
+def metrics_of(asked: MxArgs) -> tuple[tuple[str, str], ...]:
     """What --top-k and --loss add to the accuracy."""
     k, losses = asked["top_k"], [word for word in asked["loss"].split(",") if word]
     if k < 0 or k == 1:
@@ -279,15 +279,15 @@ def metrics_of(asked: MxAsked) -> tuple[tuple[str, str], ...]:
     return ("accuracy", "acc"), *best, *((LOSSES[word], "loss") for word in losses)
 
 
-def counted(asked: MxAsked, samples: int) -> Iterator[str]:
+def counted(asked: MxArgs, samples: int) -> Iterator[str]:
     """What is said of --num-examples when the images are counted."""
     told = asked["num_examples"]
     if "num_examples" in asked.given and told != samples:
         yield f"--num-examples {told}: there are {samples}, which make an epoch"
 
 
-def _remarks(asked: MxAsked, *, gpus: int) -> Iterator[str]:
-    named, on_gpus = devices_of(asked), _on_gpus(asked, gpus)
+def _remarks(asked: MxArgs, *, gpus: int) -> Iterator[str]:
+    named, on_gpus = num_requested_gpus(asked), _on_gpus(asked, gpus)
     if named > gpus:
         where = "the CPU computes" if not gpus else f"{gpus} of them"
         yield f"--gpus {asked['gpus']}: there {'is no GPU' if not gpus else f'are {gpus}'} here; {where}"
@@ -296,16 +296,16 @@ def _remarks(asked: MxAsked, *, gpus: int) -> Iterator[str]:
         yield f"--dtype float16: bfloat16 {why}"
     if asked["optimizer"] == "dcasgd" and _synchroniser(asked) != "dist_async":
         yield f"--optimizer dcasgd: no gradient is late with --kv-store {asked['kv_store']}, so it is sgd"
-    idle = [f"--{name.replace('_', '-')}" for name in OF_LARGE_BATCHES if name in asked.given]
+    idle = [f"--{name.replace('_', '-')}" for name in LARGE_BATCH_FLAGS if name in asked.given]
     if idle and asked["optimizer"] != "lbsgd":
         yield f"{', '.join(idle)}: no effect with --optimizer {asked['optimizer']}; it is of lbsgd"
 
 
-def in_their_words(text: str) -> str:
+def translate_error(text: str) -> str:
     """A complaint with our options called as MXNet calls them.
 
-    >>> in_their_words("--momentum 1: expected a number from 0 to below 1")
+    >>> translate_error("--momentum 1: expected a number from 0 to below 1")
     '--mom 1: expected a number from 0 to below 1'
     """
     more = {"--epochs": "--num-epochs", "--kvstore": "--kv-store", "--init": "--load-epoch"}
-    return in_words_of(FLAGS, text, more)
+    return rename_options(FLAGS, text, more)

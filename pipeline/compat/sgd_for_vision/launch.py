@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 from pipeline.errors import UserError
 
 HERE = "127.0.0.1"
-WITHOUT_GPUS = 2  # processes, or there would be nobody to average with
+DEFAULT_CPU_PROCESSES = 2  # processes, or there would be nobody to average with
 
 
-class Start(NamedTuple):
+class LaunchPlan(NamedTuple):
     """Processes `first`, `first` + 1 ... of `size` begin here, `here` of them; all meet at `host`.
 
     Attributes:
@@ -43,7 +43,7 @@ class Start(NamedTuple):
         return {"MASTER_ADDR": self.host, **{name: str(value) for name, value in told.items()}}
 
 
-def start_of(asked: Mapping[str, Any], *, gpus: int, environment: Mapping[str, str]) -> Start:
+def plan_launch(asked: Mapping[str, Any], *, gpus: int, environment: Mapping[str, str]) -> LaunchPlan:
     """What a command line starts on a node with so many GPUs.
 
     Args:
@@ -65,22 +65,22 @@ def start_of(asked: Mapping[str, Any], *, gpus: int, environment: Mapping[str, s
     if by_environment:
         host, port = environment.get("MASTER_ADDR", HERE), int(environment.get("MASTER_PORT", 0))
     else:
-        host, port = place_of(asked["dist_url"])
+        host, port = parse_dist_url(asked["dist_url"])
     if nodes > 1 and not port:
         raise UserError(
             f"--world-size {nodes} needs --dist-url tcp://HOST:PORT: where does node 0 wait for the others?"
         )
     spread = asked["multiprocessing_distributed"]
     if not spread and (nodes > 1 or asked["gpu"] is not None):
-        return Start(node, 1, nodes, host, port, asked["gpu"], apart=nodes > 1)
-    here = asked["nprocs"] or gpus or (WITHOUT_GPUS if spread or asked["local_sgd"] else 1)
-    return Start(node * here, here, nodes * here, host, port)
+        return LaunchPlan(node, 1, nodes, host, port, asked["gpu"], apart=nodes > 1)
+    here = asked["nprocs"] or gpus or (DEFAULT_CPU_PROCESSES if spread or asked["local_sgd"] else 1)
+    return LaunchPlan(node * here, here, nodes * here, host, port)
 
 
-def place_of(url: str | None) -> tuple[str, int]:
+def parse_dist_url(url: str | None) -> tuple[str, int]:
     """Host and port of a --dist-url; a multicast address, the old default, means any free port of this machine.
 
-    >>> place_of("tcp://127.0.0.1:23453"), place_of("tcp://224.66.41.62:23457"), place_of("tcp://[fd00::1]:80")
+    >>> parse_dist_url("tcp://127.0.0.1:23453"), parse_dist_url("tcp://224.66.41.62:23457"), parse_dist_url("tcp://[fd00::1]:80")
     (('127.0.0.1', 23453), ('127.0.0.1', 0), ('fd00::1', 80))
     """
     if url is None:

@@ -24,7 +24,7 @@ SHOWN: Mapping[str, tuple[str, str]] = {  # what is measured -> what it is calle
 }
 
 
-class ScriptWording(NamedTuple):
+class LogFormat(NamedTuple):
     """Where the two scripts differ."""
 
     names: Mapping[str, str]
@@ -32,16 +32,16 @@ class ScriptWording(NamedTuple):
     times: bool  # whether every rank says how long its steps took
 
 
-CIFAR_WORDING = ScriptWording(
+CIFAR_FORMAT = LogFormat(
     {"Time": "Training Time", "Data": "Data Time"}, "*Acc@1 {acc:.3f} Acc@5 {acc5:.3f}\n ", times=True
 )
-IMAGENET_WORDING = ScriptWording({}, " * Acc@1 {acc:.3f} Acc@5 {acc5:.3f}", times=False)
+IMAGENET_FORMAT = LogFormat({}, " * Acc@1 {acc:.3f} Acc@5 {acc5:.3f}", times=False)
 
 
-class MeansSoFar:
+class RunningMeans:
     """Means of the last steps, and of all steps so far.
 
-    >>> epoch = MeansSoFar()
+    >>> epoch = RunningMeans()
     >>> epoch.add({"loss": 3.0}, of=1), epoch.add({"loss": 1.0}, of=3)
     ({'loss': (3.0, 3.0)}, {'loss': (1.0, 1.5)})
     """
@@ -58,7 +58,7 @@ class MeansSoFar:
 
 
 def progress_line(
-    wording: ScriptWording, epoch: int, batch: int, batches: int, means: Mapping[str, tuple[float, float]]
+    wording: LogFormat, epoch: int, batch: int, batches: int, means: Mapping[str, tuple[float, float]]
 ) -> str:
     """What is said of an epoch on its way, after `batch` of its `batches`."""
     parts = [f"Epoch: [{epoch}][{batch:>{len(str(batches))}}/{batches}]"]
@@ -68,7 +68,7 @@ def progress_line(
     return "\t".join(parts)
 
 
-class ScriptLines:
+class VisionLogger:
     """Hears what one rank notes, and says its lines.
 
     Args:
@@ -78,14 +78,14 @@ class ScriptLines:
     def __init__(
         self,
         rank: int,
-        wording: ScriptWording,
+        wording: LogFormat,
         *,
         batches: int,
         say: Callable[[str], None],
         beside: ScalarWriter | None = None,
     ) -> None:
         self._rank, self._wording, self._batches, self._say, self._beside = rank, wording, batches, say, beside
-        self._epoch = MeansSoFar()
+        self._epoch = RunningMeans()
         self._shown = self._trained = 0  # updates at the last line, and at the end of the last epoch
         self._steps, self._seconds = 0, 0.0  # of this run
         self._best = {"acc": 0.0, "acc5": 0.0}  # in percent
@@ -123,7 +123,7 @@ class ScriptLines:
 
     def _ended(self, values: Mapping[str, Any]) -> None:
         steps = max(1, values["update"] - self._trained)
-        self._epoch, self._trained = MeansSoFar(), values["update"]
+        self._epoch, self._trained = RunningMeans(), values["update"]
         self._steps, self._seconds = self._steps + steps, self._seconds + values["seconds"]
         if self._wording.times:
             mean = 1000 * values["seconds"] / steps

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
 
-from pipeline.compat.cifar_zoo.translate import DEFAULT_FOLDER, FILES, ZooJob, folder_of
-from pipeline.compat.flag_table import fields_of, in_words_of, remarks_of
+from pipeline.compat.cifar_zoo.translate import DEFAULT_DIRECTORY, FILES, ZooJob, run_directory
+from pipeline.compat.flag_table import check_flags, rename_options, settings_fields
 from pipeline.compat.sgd_for_vision.flags import FLAGS
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 
-OF_LOCAL_SGD = ("local_steps", "initial_steps", "initial_step_method")
-LOWERED_EVERY = 30  # epochs
+LOCAL_SGD_FIELDS = ("local_steps", "initial_steps", "initial_step_method")
+LR_DECAY_EPOCHS = 30  # epochs
 
 
 def translate(
@@ -27,14 +27,14 @@ def translate(
     Raises:
         UserError: a value that asks for what is not done here.
     """
-    resumed = resumed_from(asked["resume"]) if asked["resume"] else None
+    resumed = resume_directory(asked["resume"]) if asked["resume"] else None
     if asked["evaluate"] and resumed is None and not asked["pretrained"]:
         raise UserError("--evaluate needs --resume DIR, or --pretrained: which weights should be tested?")
     if asked["batch_size"] < processes:
         raise UserError(f"--batch-size {asked['batch_size']}: {processes} processes share it; give as many or more")
     local = asked["local_sgd"] and not asked["evaluate"]
-    folder = folder_of(resumed) if resumed else PurePath(DEFAULT_FOLDER)
-    values = fields_of(FLAGS, asked)
+    folder = run_directory(resumed) if resumed else PurePath(DEFAULT_DIRECTORY)
+    values = settings_fields(FLAGS, asked)
     values |= {
         "model": f"{networks}:{'pretrained_' if asked['pretrained'] else ''}{asked['arch']}",
         "dataset": dataset,
@@ -42,7 +42,7 @@ def translate(
         "batch_size": asked["batch_size"] // processes,
         "workers": min(-(-asked["workers"] // processes), max(0, cores - 1)),
         "seed": asked["seed"] or 0,
-        "lr_milestones": tuple(range(LOWERED_EVERY, max(asked["epochs"], LOWERED_EVERY + 1), LOWERED_EVERY)),
+        "lr_milestones": tuple(range(LR_DECAY_EPOCHS, max(asked["epochs"], LR_DECAY_EPOCHS + 1), LR_DECAY_EPOCHS)),
         "checkpoint": None if asked["evaluate"] else str(folder),
         "resume": None if resumed is None else str(resumed),
         "out": str(folder / "report"),
@@ -50,24 +50,24 @@ def translate(
         "local_sgd": local,
         "sync_buffers": local,  # what is tested has the statistics of all, too
     }
-    kept = {name: value for name, value in values.items() if local or name not in OF_LOCAL_SGD}
+    kept = {name: value for name, value in values.items() if local or name not in LOCAL_SGD_FIELDS}
     try:
         settings = Settings(pipeline="dp", lr_schedule="step", warmup_epochs=0.0, keep=1, **kept)
     except UserError as error:
-        raise UserError(in_their_words(str(error))) from None
-    return ZooJob(settings, folder, tuple(remarks_of(FLAGS, asked)))
+        raise UserError(translate_error(str(error))) from None
+    return ZooJob(settings, folder, tuple(check_flags(FLAGS, asked)))
 
 
-def in_their_words(text: str) -> str:
+def translate_error(text: str) -> str:
     """A complaint with our options called as they are there."""
-    return in_words_of(FLAGS, text).replace("MASTER_PORT", "the port of --dist-url")
+    return rename_options(FLAGS, text).replace("MASTER_PORT", "the port of --dist-url")
 
 
-def resumed_from(given: str) -> PurePath:
+def resume_directory(given: str) -> PurePath:
     """The folder to go on from; names of files that theirs leaves mean what lies in our folder beside them.
 
-    >>> [str(resumed_from(name)) for name in ("checkpoint.pth.tar", "a/model_best.pth.tar", "checkpoint")]
+    >>> [str(resume_directory(name)) for name in ("checkpoint.pth.tar", "a/model_best.pth.tar", "checkpoint")]
     ['checkpoint', 'a/checkpoint/best', 'checkpoint']
     """
     path = PurePath(given)
-    return path.parent / DEFAULT_FOLDER / FILES[path.name] if path.name in FILES else path
+    return path.parent / DEFAULT_DIRECTORY / FILES[path.name] if path.name in FILES else path
