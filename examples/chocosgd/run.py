@@ -47,87 +47,87 @@ REPEATED = "\tSpeed: "  # in our own lines of which `runtime:` says the same
 
 def main(argv: Sequence[str]) -> int:
     """The exit status of the job; 2 for a mistake, which is said in one line."""
-    asked = parse(argv)
+    args = parse(argv)
     try:
-        options_of(asked)  # what cannot be is refused before data are read
-        os.chdir(asked["work_dir"] or ".")
-        hosts, data = hosts_of(asked), data_folder(asked)
-        gpus = num_gpus(os.environ) if asked["on_cuda"] else 0
+        options_of(args)  # what cannot be is refused before data are read
+        os.chdir(args["work_dir"] or ".")
+        hosts, data = hosts_of(args), data_folder(args)
+        gpus = num_gpus(os.environ) if args["on_cuda"] else 0
         far = any(host != LOCAL for host in hosts)
         started = str(int(datetime.now().timestamp()))
-        splits = load(asked, data)
+        splits = load(args, data)
         job = translate(
-            asked, samples=splits.train.size, started=started, cores=len(available_cores()), gpus=gpus, far=far
+            args, samples=splits.train.size, started=started, cores=len(available_cores()), gpus=gpus, far=far
         )
-        command = command_of(asked, job, hosts, gpus=gpus, data=data)
+        command = command_of(args, job, hosts, gpus=gpus, data=data)
     except (UserError, OSError) as error:
         print(f"run.py: error: {error}", file=sys.stderr)
         return 2
-    say(*log_format.parameter_lines(asked.values.items()), *job.remarks)
-    if asked["on_cuda"] and not gpus and not far:
+    say(*log_format.parameter_lines(args.values.items()), *job.remarks)
+    if args["on_cuda"] and not gpus and not far:
         say("--on_cuda True: there is no GPU; workers compute on CPUs")
     say(f"\nRun the following cmd:\n{shlex.join(command)}\n")
-    near = graph(asked)[0][0]
-    world = hostfile.read_world(asked["world"], len(hosts)) or [0] * len(hosts)
+    near = graph(args)[0][0]
+    world = hostfile.read_world(args["world"], len(hosts)) or [0] * len(hosts)
     say(*log_format.platform_lines(hosts[0], gpus=world[:1] if gpus else (), world=world, near=near))
-    return run(asked, job, command, splits)
+    return run(args, job, command, splits)
 
 
-def data_folder(asked: ParsedArgs) -> Path:
+def data_folder(args: ParsedArgs) -> Path:
     """--data_dir, or the folder in it that has the data set's name, which is where ChocoSGD looks."""
-    given = Path(asked["data_dir"])
+    given = Path(args["data_dir"])
     if not given.is_dir():
-        raise UserError(f"--data_dir {given}: no such folder; give one with {asked['data']}/ in it")
-    inside = given / asked["data"]
+        raise UserError(f"--data_dir {given}: no such folder; give one with {args['data']}/ in it")
+    inside = given / args["data"]
     return inside if inside.is_dir() else given
 
 
-def load(asked: ParsedArgs, folder: Path) -> Splits:
+def load(args: ParsedArgs, folder: Path) -> Splits:
     sys.path.append(str(ROOT))
     from pipeline import datasets
 
     options: dict[str, Any] = {}
-    if is_text(asked):
-        options = {"kind": "tokens", "sequence_length": asked["rnn_bptt_len"]}
-        options |= {"batch_size": asked["batch_size"], "pipelines": asked["n_mpi_process"]}
-    return datasets.load(dataset_name(asked), data_dir=folder, seed=0, **options)
+    if is_text(args):
+        options = {"kind": "tokens", "sequence_length": args["rnn_bptt_len"]}
+        options |= {"batch_size": args["batch_size"], "pipelines": args["n_mpi_process"]}
+    return datasets.load(dataset_name(args), data_dir=folder, seed=0, **options)
 
 
-def hosts_of(asked: ParsedArgs) -> list[str]:
+def hosts_of(args: ParsedArgs) -> list[str]:
     """Where every process runs, those of a worker side by side; this machine is called localhost."""
-    workers = asked["n_mpi_process"]
+    workers = args["n_mpi_process"]
     if workers < 1:
         raise UserError(f"--n_mpi_process {workers}: expected 1 or more; give e.g. 4")
     check_limit("--n_mpi_process", workers, MAX_WORKERS)
-    check_limit("--n_mpi_process times --n_sub_process is", processes(asked), MAX_WORKERS)
-    if asked["hostfile"] is None:
-        return [LOCAL] * processes(asked)
-    text = read_text(asked["hostfile"], option="--hostfile")
+    check_limit("--n_mpi_process times --n_sub_process is", processes(args), MAX_WORKERS)
+    if args["hostfile"] is None:
+        return [LOCAL] * processes(args)
+    text = read_text(args["hostfile"], option="--hostfile")
     found = hostfile.hosts_of(
         hostfile.read_hostfile(text, cores=len(available_cores())), workers
     )  # hosts are taken to be alike
     here = {host: is_here(host) for host in set(found)}
-    return [LOCAL if all(here.values()) else host for host in found for _ in range(asked["n_sub_process"])]
+    return [LOCAL if all(here.values()) else host for host in found for _ in range(args["n_sub_process"])]
 
 
-def command_of(asked: ParsedArgs, job: ChocoJob, hosts: Sequence[str], *, gpus: int, data: Path) -> list[str]:
+def command_of(args: ParsedArgs, job: ChocoJob, hosts: Sequence[str], *, gpus: int, data: Path) -> list[str]:
     """heturun's command line; the layout and the cluster file that it names are written beside what the run leaves."""
     folder, workers = Path(job.folder), len(hosts)
     folder.mkdir(parents=True, exist_ok=True)
     layout = folder / "workers.py"
-    layout.write_text(hostfile.layout(hosts, hostfile.read_world(asked["world"], workers), gpus=gpus), encoding="utf-8")
-    (folder / "arguments.json").write_text(to_json(dict(asked.values), indent=1), encoding="utf-8")
-    where, script = ["-w", str(workers)], "train_bert.py" if is_text(asked) else "train_resnet.py"
+    layout.write_text(hostfile.layout(hosts, hostfile.read_world(args["world"], workers), gpus=gpus), encoding="utf-8")
+    (folder / "arguments.json").write_text(to_json(dict(args.values), indent=1), encoding="utf-8")
+    where, script = ["-w", str(workers)], "train_bert.py" if is_text(args) else "train_resnet.py"
     if any(host != LOCAL for host in hosts):
         (folder / "cluster.yml").write_text(hostfile.cluster(hosts), encoding="utf-8")
         where = ["-c", str(folder / "cluster.yml")]
     return [
         *(sys.executable, "-m", "heturun", *where, *job.launching, sys.executable, str(ROOT / script)),
-        *("--placement", f"{layout}:workers", "--data", str(data), *job.options, *after_epochs(asked)),
+        *("--placement", f"{layout}:workers", "--data", str(data), *job.options, *after_epochs(args)),
     ]
 
 
-def run(asked: ParsedArgs, job: ChocoJob, command: Sequence[str], splits: Splits) -> int:
+def run(args: ParsedArgs, job: ChocoJob, command: Sequence[str], splits: Splits) -> int:
     """Runs the job to its end, saying what happens as ChocoSGD does."""
     folder = Path(job.folder)
     metrics = folder / "metrics.jsonl"
@@ -135,7 +135,7 @@ def run(asked: ParsedArgs, job: ChocoJob, command: Sequence[str], splits: Splits
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, encoding="utf-8", errors="replace") as process:
         signal.signal(signal.SIGTERM, lambda *_: process.terminate())
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal tells heturun, too, whose end is waited for
-        log = begin(asked, job, splits)
+        log = begin(args, job, splits)
         position = 0
         assert process.stdout is not None
         for line in process.stdout:
@@ -143,28 +143,26 @@ def run(asked: ParsedArgs, job: ChocoJob, command: Sequence[str], splits: Splits
                 say(line.rstrip("\n"))
             position = follow(metrics, position, log)
     follow(metrics, position, log)
-    leave(asked, folder, log)
+    leave(args, folder, log)
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 
-def begin(asked: ParsedArgs, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
+def begin(args: ParsedArgs, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
     """Says what is trained, and how large its messages are."""
     from pipeline.compat.chocosgd.model_size import message_bytes, parameter_sizes
 
     options, train = dict(zip(job.options, job.options[1:], strict=False)), splits.train
-    known = {"vocab_size": train.vocab_size} if is_text(asked) else {"num_classes": train.num_classes or 10}
+    known = {"vocab_size": train.vocab_size} if is_text(args) else {"num_classes": train.num_classes or 10}
     sizes = parameter_sizes(options["--model"], **known)
-    workers, batch_size, iterations = asked["n_mpi_process"], job.batch_size, job.iterations
-    say(
-        *log_format.data_lines(asked["data"], train.size, workers=workers, batch_size=batch_size, iterations=iterations)
-    )
-    say(log_format.model_line(asked["arch"], sum(sizes)))
-    if asked["lr_scaleup"] and asked["lr_scaleup_type"] == "linear":
-        say(log_format.lr_scaling_line(scale(asked), learning_rate(asked)))
-    say(log_format.scheduler_line(curve(asked)))
+    workers, batch_size, iterations = args["n_mpi_process"], job.batch_size, job.iterations
+    say(*log_format.data_lines(args["data"], train.size, workers=workers, batch_size=batch_size, iterations=iterations))
+    say(log_format.model_line(args["arch"], sum(sizes)))
+    if args["lr_scaleup"] and args["lr_scaleup_type"] == "linear":
+        say(log_format.lr_scaling_line(scale(args), learning_rate(args)))
+    say(log_format.scheduler_line(curve(args)))
     say(f"write --> data to path: {job.folder}\n")
     tests = 0 if splits.val is None else math.ceil(splits.val.size / (workers * batch_size))
-    return log_format.ChocoLog(message_bytes(sizes, equivalent_compressor(asked)), batch_size, iterations, tests)
+    return log_format.ChocoLog(message_bytes(sizes, equivalent_compressor(args)), batch_size, iterations, tests)
 
 
 def follow(metrics: Path, position: int, log: log_format.ChocoLog) -> int:
@@ -184,13 +182,13 @@ def whole_lines(file: IO[bytes]) -> Iterator[dict[str, Any]]:
         yield json.loads(line)
 
 
-def leave(asked: ParsedArgs, folder: Path, log: log_format.ChocoLog) -> None:
+def leave(args: ParsedArgs, folder: Path, log: log_format.ChocoLog) -> None:
     """The log as a file, and the table of the timer."""
-    if asked["save_some_models"]:
-        forget(folder / "checkpoints", asked["save_some_models"])
+    if args["save_some_models"]:
+        forget(folder / "checkpoints", args["save_some_models"])
     (folder / "log-1.json").write_text(to_json(log.records), encoding="utf-8")
     trace = folder / "report" / "trace.json"
-    if asked["track_time"] and asked["display_tracked_time"] and not asked["train_fast"] and trace.is_file():
+    if args["track_time"] and args["display_tracked_time"] and not args["train_fast"] and trace.is_file():
         say(*log_format.timer_summary(json.loads(trace.read_text(encoding="utf-8"))))
 
 
@@ -202,15 +200,15 @@ def forget(folder: Path, epochs: Sequence[int]) -> None:
                 shutil.rmtree(each)
 
 
-def after_epochs(asked: ParsedArgs) -> list[str]:
+def after_epochs(args: ParsedArgs) -> list[str]:
     """Goes on from the checkpoint that --checkpoint_index names."""
-    index = asked["checkpoint_index"]
-    if index is None or asked["resume"] is None:
+    index = args["checkpoint_index"]
+    if index is None or args["resume"] is None:
         return []
-    found = {epochs_before(path): path for path in checkpoints(Path(asked["resume"], "checkpoints"))}
+    found = {epochs_before(path): path for path in checkpoints(Path(args["resume"], "checkpoints"))}
     if index not in found:
         there = ", ".join(str(epoch) for epoch in found if epoch is not None) or "none"
-        raise UserError(f"--checkpoint_index {index}: {asked['resume']} has checkpoints after epoch {there}; give one")
+        raise UserError(f"--checkpoint_index {index}: {args['resume']} has checkpoints after epoch {there}; give one")
     return ["--resume", str(found[index])]
 
 

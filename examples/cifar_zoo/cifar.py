@@ -48,10 +48,10 @@ NORMALISE = Normalise((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))  # the
 def main(argv: Sequence[str], *, script: str) -> None:
     """One process of the job."""
     started = perf_counter()
-    asked = parse(argv, script=script)
+    args = parse(argv, script=script)
     with report_failures(), complaining_as_the_zoo():
         me = identify(os.environ, hostname=socket.gethostname())
-        job = translate(asked, cores=threads_per_worker(me.local_size), data=os.environ.get("DATASET_DIR"))
+        job = translate(args, cores=threads_per_worker(me.local_size), data=os.environ.get("DATASET_DIR"))
         layout = replicas(me, gpus=torch.cuda.device_count())
         world = World(me, layout, timeout_s=deadline(job.settings), control=control_channel())
         use_threads(world)
@@ -59,7 +59,7 @@ def main(argv: Sequence[str], *, script: str) -> None:
         job = fit_batch_size(job, samples=splits.train.size, processes=world.size)
         model = make_model(job.settings.model, num_classes=splits.train.num_classes, **job.settings.model_options)
         if world.rank == 0:
-            begin(asked, job, model, world)
+            begin(args, job, model, world)
         work(job, model, splits, world)
         say_on_rank_zero(world)(f"Time elapsed: {perf_counter() - started:.0f} s.")
 
@@ -79,13 +79,13 @@ def load(job: ZooJob) -> Splits:
     return load_variant(replace(variant, normalise=NORMALISE), options)
 
 
-def begin(asked: ParsedArgs, job: ZooJob, model: LayeredModel, world: World) -> None:
+def begin(args: ParsedArgs, job: ZooJob, model: LayeredModel, world: World) -> None:
     """Says what is trained where, and makes room for what it leaves."""
     gpus = torch.cuda.device_count()
     print_line(log_format.backend_line(gpus=gpus, visible=os.environ.get("CUDA_VISIBLE_DEVICES")))
     with torch.device("meta"):  # only to be counted
         parameters = sum(parameter.numel() for parameter in build_whole(model, seed=0).parameters())
-    opening = log_format.opening_lines(asked["dataset"], asked["arch"], parameters=parameters, device=str(world.device))
+    opening = log_format.opening_lines(args["dataset"], args["arch"], parameters=parameters, device=str(world.device))
     for line in (*opening, *job.remarks):
         print_line(line)
     if job.settings.checkpoint is not None and job.settings.resume is None:

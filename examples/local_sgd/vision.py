@@ -49,17 +49,17 @@ HALVES = Normalise((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
 
 def main(argv: Sequence[str], *, script: str) -> None:
     """Starts the processes of this node and waits for them; the exit status is that of the first that failed."""
-    asked = parse(argv, script=script)
+    args = parse(argv, script=script)
     with report_failures():
-        start = plan_launch(asked, gpus=torch.cuda.device_count(), environment=os.environ)
-        job_of(asked, start, script)  # a mistake is said once
+        start = plan_launch(args, gpus=torch.cuda.device_count(), environment=os.environ)
+        job_of(args, start, script)  # a mistake is said once
     if start.here == 1 and start.gpu is None:  # another process would load all that this one has loaded
-        work(0, asked, start, script)
+        work(0, args, start, script)
         return
     if not start.port:
         start = start._replace(port=free_port())
     try:
-        multiprocessing.spawn(work, (asked, start, script), nprocs=start.here)
+        multiprocessing.spawn(work, (args, start, script), nprocs=start.here)
     except multiprocessing.ProcessExitedException as error:  # it has said why
         sys.exit(error.exit_code if error.exit_code > 0 else 128 - error.exit_code)
 
@@ -71,18 +71,18 @@ def free_port() -> int:
         return port
 
 
-def job_of(asked: Mapping[str, Any], start: LaunchPlan, script: str) -> ZooJob:
+def job_of(args: Mapping[str, Any], start: LaunchPlan, script: str) -> ZooJob:
     data, cores = "cifar10" if script == CIFAR else "imagenet", threads_per_worker(start.here)
-    return translate(asked, processes=start.size, cores=cores, networks=str(NETWORKS), dataset=data)
+    return translate(args, processes=start.size, cores=cores, networks=str(NETWORKS), dataset=data)
 
 
-def work(number: int, asked: Mapping[str, Any], start: LaunchPlan, script: str) -> None:
+def work(number: int, args: Mapping[str, Any], start: LaunchPlan, script: str) -> None:
     """Process `number` of those here."""
     if start.size > 1 or start.gpu is not None:
         os.environ.update(start.variables(number))
     with report_failures(), complaining_as_theirs():
         me = identify(os.environ, hostname=socket.gethostname())
-        job = job_of(asked, start, script)
+        job = job_of(args, start, script)
         world = World(me, replicas(me, gpus=torch.cuda.device_count()), timeout_s=deadline(job.settings))
         use_threads(world)
         splits = load(job, script)

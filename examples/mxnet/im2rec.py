@@ -27,9 +27,9 @@ SAID_EVERY = 1000  # records
 
 def main(argv: Sequence[str]) -> int:
     """Return the exit status: 1 if there is no list, 2 for bad input, such as a list of which nothing is packed."""
-    asked = parse(argv)
+    args = parse(argv)
     try:
-        return make_lists(asked) if asked.list else pack_lists(asked)
+        return make_lists(args) if args.list else pack_lists(args)
     except (UserError, OSError) as error:
         return report(error)
 
@@ -65,35 +65,35 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def make_lists(asked: argparse.Namespace) -> int:
-    if asked.chunks < 1:
-        raise UserError(f"--chunks is {asked.chunks}; give 1 or more")
-    for option, share in (("--train-ratio", asked.train_ratio), ("--test-ratio", asked.test_ratio)):
+def make_lists(args: argparse.Namespace) -> int:
+    if args.chunks < 1:
+        raise UserError(f"--chunks is {args.chunks}; give 1 or more")
+    for option, share in (("--train-ratio", args.train_ratio), ("--test-ratio", args.test_ratio)):
         if not 0 <= share <= 1:
             raise UserError(f"{option} is {share:g}; give a share from 0 to 1")
-    images, folders = list_images(asked.root, [suffix.lower() for suffix in asked.exts], recursive=asked.recursive)
+    images, folders = list_images(args.root, [suffix.lower() for suffix in args.exts], recursive=args.recursive)
     if not images:
-        raise UserError(f"{asked.root}: no images ({' '.join(asked.exts)}) in it; --recursive looks in folders below")
-    if asked.recursive:
+        raise UserError(f"{args.root}: no images ({' '.join(args.exts)}) in it; --recursive looks in folders below")
+    if args.recursive:
         for label, folder in enumerate(folders):
             print(folder, label)
-    images = shuffled(images) if asked.shuffle else images
-    for name, listed in split_lists(images, chunks=asked.chunks, train=asked.train_ratio, test=asked.test_ratio):
-        path = Path(f"{os.path.abspath(asked.prefix)}{name}.lst")
+    images = shuffled(images) if args.shuffle else images
+    for name, listed in split_lists(images, chunks=args.chunks, train=args.train_ratio, test=args.test_ratio):
+        path = Path(f"{os.path.abspath(args.prefix)}{name}.lst")
         path.write_text("".join(map(list_line, listed)), encoding="utf-8", errors="surrogateescape")
     return 0
 
 
-def pack_lists(asked: argparse.Namespace) -> int:
-    lists, status = find_lists(asked.prefix), 0
+def pack_lists(args: argparse.Namespace) -> int:
+    lists, status = find_lists(args.prefix), 0
     for path in lists:
         print(f"Creating .rec file from {path} in {path.parent}")
         try:
-            pack_list(path, asked)
+            pack_list(path, args)
         except UserError as error:  # the other lists may be fine
             status = report(error)
     if not lists:
-        print(f"Did not find and list file with prefix {asked.prefix}")
+        print(f"Did not find and list file with prefix {args.prefix}")
     return status if lists else 1
 
 
@@ -105,15 +105,15 @@ def find_lists(prefix: Path) -> list[Path]:
     return sorted(inside or beside)
 
 
-def pack_list(path: Path, asked: argparse.Namespace) -> None:
+def pack_list(path: Path, args: argparse.Namespace) -> None:
     """Write the .rec and .idx of a list; if no image is packed, raise `UserError` and leave existing ones alone."""
     encoding = Encoding(
-        pass_through=asked.pass_through,
-        center_crop=asked.center_crop,
-        resize=asked.resize,
-        color=asked.color,
-        quality=asked.quality,
-        suffix=asked.encoding,
+        pass_through=args.pass_through,
+        center_crop=args.center_crop,
+        resize=args.resize,
+        color=args.color,
+        quality=args.quality,
+        suffix=args.encoding,
     )
     begin, count = time.time(), 0
     malformed: list[str] = []
@@ -131,7 +131,7 @@ def pack_list(path: Path, asked: argparse.Namespace) -> None:
         images = list(read_list(lines, skip_line))
     with RecordWriter(path.with_suffix("")) as writer:
         made = encode_records(
-            images, asked.root, encoding, all_labels=asked.pack_label, processes=asked.num_thread, say=skip_image
+            images, args.root, encoding, all_labels=args.pack_label, processes=args.num_thread, say=skip_image
         )
         for number, record in made:
             writer.write(number, record)
@@ -142,7 +142,7 @@ def pack_list(path: Path, asked: argparse.Namespace) -> None:
         if not count:
             why = "it is empty"
             if unreadable:
-                why = f"none of its images can be read; is {asked.root} the folder that its paths start from?"
+                why = f"none of its images can be read; is {args.root} the folder that its paths start from?"
             elif malformed:
                 why = f"none of its lines can be read ({malformed[0]})"
             raise UserError(f"{path}: no records were written: {why}")

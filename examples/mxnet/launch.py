@@ -37,12 +37,12 @@ SHELL_JAR = "hadoop-yarn-applications-distributedshell*.jar"
 
 def main(argv: Sequence[str]) -> int:
     """The exit status: that of the worker that failed first, 128 + signal, or 2 for a mistake, said in one line."""
-    asked = parse(argv)
+    args = parse(argv)
     try:
-        check(asked)
-        if asked.launcher in BATCH_SCHEDULERS:
-            return hand_in(asked)
-        return start_here(asked) if asked.hostfile is None else start_there(asked)
+        check(args)
+        if args.launcher in BATCH_SCHEDULERS:
+            return hand_in(args)
+        return start_here(args) if args.hostfile is None else start_there(args)
     except UserError as error:
         print(f"launch.py: {error}", file=sys.stderr)
         return 2
@@ -61,56 +61,56 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add("-i", "--identity", type=Path, metavar="KEYFILE", help="new here: ssh key for the other hosts")
     add("--queue-options", default="", metavar="WORDS", help="new here: for qsub, sbatch or yarn, as in '-q gpu'")
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what to run, with its own options")
-    asked = parser.parse_args(argv)
-    asked.num_servers = asked.num_workers if asked.num_servers is None else asked.num_servers
-    return asked
+    args = parser.parse_args(argv)
+    args.num_servers = args.num_workers if args.num_servers is None else args.num_servers
+    return args
 
 
-def check(asked: argparse.Namespace) -> None:
+def check(args: argparse.Namespace) -> None:
     """Raises `UserError` for flags that make no sense together."""
-    launcher, files = asked.launcher, asked.hostfile is not None
-    if asked.num_workers < 1 or asked.num_servers < 0:
-        raise UserError(f"-n {asked.num_workers} -s {asked.num_servers}: expected a worker or more, and no less than 0")
-    check_limit("-n", asked.num_workers, MAX_WORKERS)
-    check_limit("-s", asked.num_servers, MAX_WORKERS)
-    if not asked.command:
+    launcher, files = args.launcher, args.hostfile is not None
+    if args.num_workers < 1 or args.num_servers < 0:
+        raise UserError(f"-n {args.num_workers} -s {args.num_servers}: expected a worker or more, and no less than 0")
+    check_limit("-n", args.num_workers, MAX_WORKERS)
+    check_limit("-s", args.num_servers, MAX_WORKERS)
+    if not args.command:
         raise UserError("nothing to run; put the command after the flags, e.g. python3 train_imagenet.py")
     if launcher == "ssh" and not files:
         raise UserError("on which hosts? give --hostfile FILE with one a line, or --launcher local")
     if files and launcher not in ("ssh", "mpi"):
         who = "runs on this machine" if launcher == "local" else "has its hosts from the queue"
-        raise UserError(f"--hostfile {asked.hostfile}: --launcher {launcher} {who}; leave one of them out")
-    if asked.sync_dst_dir is not None and (launcher in ("local", "yarn") or (launcher == "mpi" and not files)):
-        raise UserError(f"--sync-dst-dir {asked.sync_dst_dir}: --launcher {launcher} copies nothing; leave it out")
+        raise UserError(f"--hostfile {args.hostfile}: --launcher {launcher} {who}; leave one of them out")
+    if args.sync_dst_dir is not None and (launcher in ("local", "yarn") or (launcher == "mpi" and not files)):
+        raise UserError(f"--sync-dst-dir {args.sync_dst_dir}: --launcher {launcher} copies nothing; leave it out")
 
 
 # ---------------------------------------------------------------- here, and on other hosts
 
 
-def start_here(asked: argparse.Namespace) -> int:
-    processes = asked.num_workers * max(1, min(count_requested_gpus(asked.command), num_gpus(os.environ)))
-    sizes = ["-w", str(processes), "-s", str(asked.num_servers)]
-    return heturun([*sizes, "--launcher", asked.launcher, *asked.command])
+def start_here(args: argparse.Namespace) -> int:
+    processes = args.num_workers * max(1, min(count_requested_gpus(args.command), num_gpus(os.environ)))
+    sizes = ["-w", str(processes), "-s", str(args.num_servers)]
+    return heturun([*sizes, "--launcher", args.launcher, *args.command])
 
 
-def start_there(asked: argparse.Namespace) -> int:
+def start_there(args: argparse.Namespace) -> int:
     """Writes a cluster file, brings the folder to its hosts if that is asked for, and runs heturun."""
     try:
-        turns = read_hosts(read_text(asked.hostfile, option="--hostfile"))
+        turns = read_hosts(read_text(args.hostfile, option="--hostfile"))
     except UnreadableFile as error:
-        raise UserError(f"--hostfile {asked.hostfile}: cannot be read ({error.reason}); give a text file") from error
-    jobs = {"servers": asked.num_servers, "workers": asked.num_workers, "interface": os.environ.get("DMLC_INTERFACE")}
+        raise UserError(f"--hostfile {args.hostfile}: cannot be read ({error.reason}); give a text file") from error
+    jobs = {"servers": args.num_servers, "workers": args.num_workers, "interface": os.environ.get("DMLC_INTERFACE")}
     nodes = parse_cluster(cluster_of(turns, processes={}, **jobs)).nodes
-    identity = [] if asked.identity is None else ["-i", str(asked.identity.absolute())]
+    identity = [] if args.identity is None else ["-i", str(args.identity.absolute())]
     with tempfile.TemporaryDirectory(prefix="heturun-") as folder:
         config, file = Path(folder, "ssh_config"), Path(folder, "cluster.yml")
         far = [node for node in nodes if not is_here(node.host, node.address)]
-        ssh.write_config(config, far, identity=asked.identity)
-        if asked.sync_dst_dir is not None:
-            bring(asked.sync_dst_dir.absolute(), far, config)
-        processes = of_workers(count_requested_gpus(asked.command), nodes, far, config)
+        ssh.write_config(config, far, identity=args.identity)
+        if args.sync_dst_dir is not None:
+            bring(args.sync_dst_dir.absolute(), far, config)
+        processes = of_workers(count_requested_gpus(args.command), nodes, far, config)
         file.write_text(cluster_file(cluster_of(turns, processes=processes, **jobs)), encoding="utf-8")
-        return heturun(["-c", str(file), "--launcher", asked.launcher, *identity, *asked.command])
+        return heturun(["-c", str(file), "--launcher", args.launcher, *identity, *args.command])
 
 
 def of_workers(named: int, nodes: Sequence[Node], far: Sequence[Node], config: Path) -> dict[str, int]:
@@ -162,24 +162,24 @@ def on_all(commands: Mapping[str, Sequence[str]], what: str) -> dict[str, str]:
 # ---------------------------------------------------------------- queues
 
 
-def hand_in(asked: argparse.Namespace) -> int:
+def hand_in(args: argparse.Namespace) -> int:
     """Writes the queue's script, and hands it in where that is possible."""
-    queue, file = BATCH_SCHEDULERS[asked.launcher], Path(f"heturun-{asked.launcher}.sh")
-    if asked.launcher == "yarn" and count_requested_gpus(asked.command) > 1:
+    queue, file = BATCH_SCHEDULERS[args.launcher], Path(f"heturun-{args.launcher}.sh")
+    if args.launcher == "yarn" and count_requested_gpus(args.command) > 1:
         raise UserError(
             "--launcher yarn: a worker is one process, with one GPU; give -n as many as GPUs, and no --gpus"
         )
-    flags = ["-n", str(asked.num_workers), "-s", str(asked.num_servers)]
-    flags += [] if asked.identity is None else ["-i", str(asked.identity.absolute())]
-    flags += [] if asked.sync_dst_dir is None else ["--sync-dst-dir", str(asked.sync_dst_dir.absolute())]
+    flags = ["-n", str(args.num_workers), "-s", str(args.num_servers)]
+    flags += [] if args.identity is None else ["-i", str(args.identity.absolute())]
+    flags += [] if args.sync_dst_dir is None else ["--sync-dst-dir", str(args.sync_dst_dir.absolute())]
     launcher = [sys.executable, str(Path(__file__).resolve()), *flags]
-    text = script(queue, asked.command, launcher=launcher, hosts=asked.num_workers, folder=os.getcwd())
+    text = script(queue, args.command, launcher=launcher, hosts=args.num_workers, folder=os.getcwd())
     file.write_text(text, encoding="utf-8")
     if shutil.which(queue.program) is None:
-        raise UserError(f"--launcher {asked.launcher}: no {queue.program} here; hand {file} in where there is one")
-    options, jar = shlex.split(asked.queue_options), shell_jar() if asked.launcher == "yarn" else ""
+        raise UserError(f"--launcher {args.launcher}: no {queue.program} here; hand {file} in where there is one")
+    options, jar = shlex.split(args.queue_options), shell_jar() if args.launcher == "yarn" else ""
     return subprocess.run(
-        submission(queue, options=options, file=str(file), hosts=asked.num_workers, jar=jar)
+        submission(queue, options=options, file=str(file), hosts=args.num_workers, jar=jar)
     ).returncode
 
 

@@ -35,20 +35,20 @@ from pipeline.train.run import deadline, say_on_rank_zero, use_threads
 
 def main(argv: Sequence[str]) -> None:
     """One process among those that exchange."""
-    asked = parse(argv)
+    args = parse(argv)
     with report_failures():
-        settings, pictures = settings_of(asked), parse_image_shape(vars(asked))
-        named = len([word for word in asked.gpus.split(",") if word.strip()])
+        settings, pictures = settings_of(args), parse_image_shape(vars(args))
+        named = len([word for word in args.gpus.split(",") if word.strip()])
         me = identify(os.environ, hostname=socket.gethostname())
         if me.launcher == "nobody" and (named > 1 or settings.synchroniser != ALLREDUCE):
             begin = [sys.executable, "-m", "heturun", "-w", str(max(1, named))]
             os.execv(sys.executable, [*begin, sys.executable, os.path.abspath(__file__), *argv])
-        name = model_of(asked.network, asked.num_layers, side=pictures.height)
-        model = make_model(name, num_classes=asked.num_classes, image_size=pictures.height, channels=pictures.channels)
+        name = model_of(args.network, args.num_layers, side=pictures.height)
+        model = make_model(name, num_classes=args.num_classes, image_size=pictures.height, channels=pictures.channels)
         gpus = min(named, torch.cuda.device_count())
         world = World(me, replicas(me, gpus=gpus), timeout_s=deadline(settings), control=control_channel())
         use_threads(world)
-        work(asked, settings, world, list(shapes_of(model).values()))
+        work(args, settings, world, list(shapes_of(model).values()))
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -68,22 +68,22 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def settings_of(asked: argparse.Namespace) -> Settings:
+def settings_of(args: argparse.Namespace) -> Settings:
     """A training that exchanges in this way, whose updates are w <- w - g."""
-    if asked.optimizer != "None":
-        raise UserError(f"--optimizer {asked.optimizer}: only exchanges are measured; leave it out")
-    if asked.num_batches < 1 or asked.disp_batches < 1:
-        raise UserError(f"--num-batches {asked.num_batches} --disp-batches {asked.disp_batches}: expected 1 or more")
+    if args.optimizer != "None":
+        raise UserError(f"--optimizer {args.optimizer}: only exchanges are measured; leave it out")
+    if args.num_batches < 1 or args.disp_batches < 1:
+        raise UserError(f"--num-batches {args.num_batches} --disp-batches {args.disp_batches}: expected 1 or more")
     update = {"optimizer": "sgd", "learning_rate": 1.0, "momentum": 0.0, "weight_decay": 0.0}
     try:
-        return Settings(pipeline="dp", kvstore=asked.kv_store, gc_type=asked.gc_type, batch_size=1, **update)
+        return Settings(pipeline="dp", kvstore=args.kv_store, gc_type=args.gc_type, batch_size=1, **update)
     except UserError as error:
         raise UserError(translate_error(str(error))) from None
 
 
-def work(asked: argparse.Namespace, settings: Settings, world: World, shapes: list[torch.Size]) -> None:
+def work(args: argparse.Namespace, settings: Settings, world: World, shapes: list[torch.Size]) -> None:
     say, size_mb = say_on_rank_zero(world), sum(shape.numel() for shape in shapes) * 4 / 1e6
-    say(f"{PREFIX}{asked}")
+    say(f"{PREFIX}{args}")
     say(f"{PREFIX}num of arrays = {len(shapes)}, total size = {size_mb:f} MB")
     plain, served = settings.synchroniser == ALLREDUCE, settings.synchroniser in SERVED
     others = StaticCollectives(world) if plain else ElasticCollectives(world, settings)
@@ -92,15 +92,15 @@ def work(asked: argparse.Namespace, settings: Settings, world: World, shapes: li
         open_store(shapes, settings, others),
         shapes,
         others,
-        iterations=asked.num_batches + 1,
-        checks=bool(asked.test_results),
+        iterations=args.num_batches + 1,
+        checks=bool(args.test_results),
         now=perf_counter,
     )
 
     def rate(seconds: float) -> float:
         return gigabytes_per_s(size_mb, seconds, processes=world.num_pipelines, served=served)
 
-    for line in lines(measured, every=asked.disp_batches, rate=rate):
+    for line in lines(measured, every=args.disp_batches, rate=rate):
         say(PREFIX + line)
     others.close()
 

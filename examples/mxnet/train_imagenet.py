@@ -57,25 +57,25 @@ BENCHMARK_BATCHES = 500
 
 def main(argv: Sequence[str], *, script: str = "train_imagenet.py") -> None:
     """One process of the job."""
-    asked = parse(argv, script=script)
+    args = parse(argv, script=script)
     with report_failures(), complaining_as_mxnet():
         me = identify(os.environ, hostname=socket.gethostname())
-        gpus = num_usable_gpus(asked, gpus=torch.cuda.device_count())
-        if me.launcher == "nobody" and (gpus > 1 or needs_servers(asked)):
+        gpus = num_usable_gpus(args, gpus=torch.cuda.device_count())
+        if me.launcher == "nobody" and (gpus > 1 or needs_servers(args)):
             start_for_each(max(1, gpus), argv)
-        job = translate(asked, cores=threads_per_worker(me.local_size), gpus=gpus, processes=me.local_size)
+        job = translate(args, cores=threads_per_worker(me.local_size), gpus=gpus, processes=me.local_size)
         world = join(me, job, gpus=gpus)
-        say = teller(asked["log_file"])
-        say(f"start with arguments {asked.arguments()}")
+        say = teller(args["log_file"])
+        say(f"start with arguments {args.arguments()}")
         for remark in job.remarks if world.rank == 0 else ():
             say(remark)
-        splits = load(asked, job)
-        for remark in counted(asked, splits.train.size) if world.rank == 0 else ():
+        splits = load(args, job)
+        for remark in counted(args, splits.train.size) if world.rank == 0 else ():
             say(remark)
-        if asked["test_io"]:
+        if args["test_io"]:
             read(splits.train, job, say)
         else:
-            work(asked, job, splits, world, say)
+            work(args, job, splits, world, say)
 
 
 @contextmanager
@@ -116,30 +116,30 @@ def teller(log_file: str | None) -> Say:
 # ---------------------------------------------------------------- data
 
 
-def load(asked: MxArgs, job: MxJob) -> Splits:
+def load(args: MxArgs, job: MxJob) -> Splits:
     """What is trained and validated on."""
-    if asked.script == MNIST:
-        folder = Path(asked["data_dir"])
+    if args.script == MNIST:
+        folder = Path(args["data_dir"])
         return Splits(*(digits(folder, name, seed=job.settings.seed) for name in ("train", "t10k")))
-    if asked["benchmark"]:
-        made_up = asked["num_examples"] if "num_examples" in asked.given else BENCHMARK_BATCHES * asked["batch_size"]
-        size, classes = job.pictures.height, asked["num_classes"]
+    if args["benchmark"]:
+        made_up = args["num_examples"] if "num_examples" in args.given else BENCHMARK_BATCHES * args["batch_size"]
+        size, classes = job.pictures.height, args["num_classes"]
         return datasets.load("synthetic", samples=made_up, image_size=size, num_classes=classes, validation=False)
-    if asked["data_train"] is None:
+    if args["data_train"] is None:
         raise UserError("--data-train: what is trained on? give FILE.rec, which im2rec.py makes, or --benchmark 1")
-    train = records(asked, job, "data_train", Augmentation(**augmentation.for_training(asked)))
-    if asked["data_val"] is None:
+    train = records(args, job, "data_train", Augmentation(**augmentation.for_training(args)))
+    if args["data_val"] is None:
         return Splits(train, None)
-    return Splits(train, records(asked, job, "data_val", Augmentation(**augmentation.for_validation(asked))))
+    return Splits(train, records(args, job, "data_val", Augmentation(**augmentation.for_validation(args))))
 
 
-def records(asked: MxArgs, job: MxJob, name: str, treatment: Augmentation) -> Split:
+def records(args: MxArgs, job: MxJob, name: str, treatment: Augmentation) -> Split:
     """The images of --data-train or --data-val."""
-    index = asked[f"{name}_idx"]
+    index = args[f"{name}_idx"]
     if index and not Path(index).is_file():
         raise UserError(f"--{name.replace('_', '-')}-idx {index}: no such file; leave it out, for records are found")
-    found = open_records(find_files(asked[name]))
-    return record_split(found, treatment.chain(), seed=job.settings.seed, num_classes=asked["num_classes"])
+    found = open_records(find_files(args[name]))
+    return record_split(found, treatment.chain(), seed=job.settings.seed, num_classes=args["num_classes"])
 
 
 def digits(folder: Path, name: str, *, seed: int) -> Split:
@@ -166,28 +166,28 @@ def read(split: Split, job: MxJob, say: Say) -> None:
 # ---------------------------------------------------------------- training
 
 
-def network(asked: MxArgs, job: MxJob) -> LayeredModel:
+def network(args: MxArgs, job: MxJob) -> LayeredModel:
     channels, size = job.pictures.channels, job.pictures.height
-    model = make_model(job.settings.model, num_classes=asked["num_classes"], image_size=size, channels=channels)
+    model = make_model(job.settings.model, num_classes=args["num_classes"], image_size=size, channels=channels)
     return with_initializer(model, job.initializer) if job.initializer else model
 
 
-def work(asked: MxArgs, job: MxJob, splits: Splits, world: World, say: Say) -> None:
+def work(args: MxArgs, job: MxJob, splits: Splits, world: World, say: Say) -> None:
     """Trains, from the weights of --load-epoch if it is given."""
     criterion = Classification(
-        top_k=(1, asked["top_k"] or 1), wording=NO_LOG_LINES, ignore_index=None
+        top_k=(1, args["top_k"] or 1), wording=NO_LOG_LINES, ignore_index=None
     )  # `MxLogger` say it
-    settings, model = job.settings, network(asked, job)
-    monitor = Monitor(asked["monitor"], say=say) if asked["monitor"] else None
+    settings, model = job.settings, network(args, job)
+    monitor = Monitor(args["monitor"], say=say) if args["monitor"] else None
     if settings.optimizer == "lbsgd":
         plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.num_pipelines)
         scale = batches_per_update(settings, pipelines=world.num_pipelines)
         for line in large_batch_lines(settings, scale=max(1, scale), batches_per_epoch=plan.batches_per_epoch):
             say(line)
     if job.first_epoch:
-        check_description(asked)
-        say(f"Loaded model {asked['model_prefix']}_{job.first_epoch:04d}.params")
-        if settings.learning_rate != asked["lr"]:
+        check_description(args)
+        say(f"Loaded model {args['model_prefix']}_{job.first_epoch:04d}.params")
+        if settings.learning_rate != args["lr"]:
             say(f"Adjust learning rate to {settings.learning_rate:e} for epoch {job.first_epoch}")
 
     def listen(pipeline: int) -> FanOutWriter:
@@ -203,7 +203,7 @@ def work(asked: MxArgs, job: MxJob, splits: Splits, world: World, say: Say) -> N
         )
         return FanOutWriter(lines) if monitor is None else FanOutWriter(monitor, lines)
 
-    files = ParamsFiles(asked, first_epoch=job.first_epoch, say=say) if asked["model_prefix"] else None
+    files = ParamsFiles(args, first_epoch=job.first_epoch, say=say) if args["model_prefix"] else None
     task = Task(
         model=model if monitor is None else monitor.watched(model),
         criterion=criterion,

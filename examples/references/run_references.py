@@ -58,16 +58,16 @@ class Outcome(NamedTuple):
 
 def main(argv: Sequence[str]) -> int:
     """0 if all that was asked for went well, now or earlier; 130 when interrupted."""
-    asked = parse(argv)
-    chosen = [each for each in REFERENCES if not asked.names or {each.name, each.system} & set(asked.names)]
-    data = (asked.data or asked.out / "data").resolve()
+    args = parse(argv)
+    chosen = [each for each in REFERENCES if not args.names or {each.name, each.system} & set(args.names)]
+    data = (args.data or args.out / "data").resolve()
     if not data.is_dir():
-        if asked.data is not None:
+        if args.data is not None:
             print(f"--data {data}: no such folder; without --data one is made", file=sys.stderr)
             return 2
         small_data.make(data)
     try:
-        failed = [each.name for each in chosen if not went_well(each, data, asked.out / each.name, asked.limit)]
+        failed = [each.name for each in chosen if not went_well(each, data, args.out / each.name, args.limit)]
     except KeyboardInterrupt:
         print("interrupted; the same command goes on from here")
         return 130
@@ -81,12 +81,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--data", type=Path, metavar="DIR", help="inputs (default: made in --out)")
     parser.add_argument("--out", type=Path, default=Path("out/references"), metavar="DIR", help="outputs")
     parser.add_argument("--limit", type=float, default=900.0, metavar="S", help="seconds that a command may take")
-    asked = parser.parse_args(argv)
+    args = parser.parse_args(argv)
     known = {name for each in REFERENCES for name in (each.name, each.system)}
-    unknown = set(asked.names) - known
+    unknown = set(args.names) - known
     if unknown:
         parser.error(f"{min(unknown)}: no such command; there are {', '.join(sorted(known))}")
-    return asked
+    return args
 
 
 def went_well(reference: Reference, data: Path, folder: Path, limit_s: float) -> bool:

@@ -94,7 +94,7 @@ def add_flags(parser: argparse.ArgumentParser, table: FlagTable) -> None:
         parser.add_argument(*flag.names, **known, help=f"{meaning} {shown}".strip())
 
 
-def check_flags(table: FlagTable, asked: Mapping[str, Any]) -> list[str]:
+def check_flags(table: FlagTable, args: Mapping[str, Any]) -> list[str]:
     """What is said once about flags that change nothing.
 
     Raises:
@@ -102,7 +102,7 @@ def check_flags(table: FlagTable, asked: Mapping[str, Any]) -> list[str]:
     """
     said = []
     for name, flag in table.items():
-        value = asked[name]
+        value = args[name]
         shown = flag.long if flag.kind is bool else f"{flag.long} {value}"
         if flag.refused and value != flag.default:
             raise UserError(f"{shown}: {flag.refused}")
@@ -113,9 +113,9 @@ def check_flags(table: FlagTable, asked: Mapping[str, Any]) -> list[str]:
     return said
 
 
-def settings_fields(table: FlagTable, asked: Mapping[str, Any]) -> dict[str, Any]:
+def settings_fields(table: FlagTable, args: Mapping[str, Any]) -> dict[str, Any]:
     """The values of our settings that flags give as they are."""
-    return {flag.field: asked[name] for name, flag in table.items() if flag.field}
+    return {flag.field: args[name] for name, flag in table.items() if flag.field}
 
 
 def rename_options(table: FlagTable, text: str, more: Mapping[str, str] = NO_RENAMES) -> str:

@@ -84,62 +84,62 @@ DATA: dict[str, Data] = {
 }
 
 
-def find_architecture(asked: ParsedArgs) -> Architecture:
+def find_architecture(args: ParsedArgs) -> Architecture:
     """The family that --arch is of, among those for such data.
 
     Raises:
         UserError: there is none of that name, or it is not here.
     """
-    arch, of = asked["arch"], find_dataset(asked).of
+    arch, of = args["arch"], find_dataset(args).of
     for network in NETWORKS.values():
         if network.of == of and network.model and re.fullmatch(network.pattern, arch):
             return network
     here = [name for name, network in NETWORKS.items() if network.model and network.of == of]
     known = any(re.fullmatch(network.pattern, arch) for network in NETWORKS.values())
     raise UserError(
-        f"--arch {arch}: {UNSUPPORTED if known else 'unknown'} for --data {asked['data']}; give {'; or '.join(here)}"
+        f"--arch {arch}: {UNSUPPORTED if known else 'unknown'} for --data {args['data']}; give {'; or '.join(here)}"
     )
 
 
-def find_dataset(asked: ParsedArgs) -> Data:
+def find_dataset(args: ParsedArgs) -> Data:
     """What --data is; raises as `find_architecture`."""
-    data, here = asked["data"], ", ".join(name for name, each in DATA.items() if each.dataset)
+    data, here = args["data"], ", ".join(name for name, each in DATA.items() if each.dataset)
     if data not in DATA or not DATA[data].dataset:
         raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; give one of {here}")
     return DATA[data]
 
 
-def dataset_name(asked: ParsedArgs) -> str:
+def dataset_name(args: ParsedArgs) -> str:
     """Our --dataset; raises as `find_architecture`."""
-    data = find_dataset(asked)
-    return data.in_lmdb if asked["use_lmdb_data"] and data.in_lmdb else data.dataset
+    data = find_dataset(args)
+    return data.in_lmdb if args["use_lmdb_data"] and data.in_lmdb else data.dataset
 
 
-def is_text(asked: ParsedArgs) -> bool:
+def is_text(args: ParsedArgs) -> bool:
     """Whether a text is read; raises as `find_architecture`."""
-    return find_dataset(asked).of == TEXT
+    return find_dataset(args).of == TEXT
 
 
-def model_argv(asked: ParsedArgs) -> Iterator[str]:
+def model_argv(args: ParsedArgs) -> Iterator[str]:
     """Our options that say what is trained on what; raises as `find_architecture`."""
-    network = find_architecture(asked)
+    network = find_architecture(args)
     if "densenet_bc_mode" in network.flags:
         for name, expected in (("densenet_bc_mode", True), ("densenet_compression", 0.5)):
-            if asked[name] != expected:
-                raise UserError(f"--{name} {asked[name]}: only DenseNet-BC is here, which halves; give {expected}")
-    match = re.fullmatch(network.pattern, asked["arch"])
+            if args[name] != expected:
+                raise UserError(f"--{name} {args[name]}: only DenseNet-BC is here, which halves; give {expected}")
+    match = re.fullmatch(network.pattern, args["arch"])
     assert match is not None
-    model = network.model.format(*match.groups(), **asked.values)
+    model = network.model.format(*match.groups(), **args.values)
     if find_model(model) is None:
         (near,) = (name for name, other in NETWORKS.items() if other is network)
-        raise UserError(f"--arch {asked['arch']}: there is none of so many layers; give {near}")
-    yield from ("--model", model, "--dataset", dataset_name(asked))
+        raise UserError(f"--arch {args['arch']}: there is none of so many layers; give {near}")
+    yield from ("--model", model, "--dataset", dataset_name(args))
     if "norm" in network.flags:
-        if asked["norm"] not in ("batch", "group"):
-            raise UserError(f"--norm {asked['norm']}: expected batch or group; give one of them")
-        yield from ("--norm", asked["norm"])
-    if "drop_rate" in network.flags and asked["drop_rate"]:
-        yield from ("--dropout", f"{asked['drop_rate']:g}")
+        if args["norm"] not in ("batch", "group"):
+            raise UserError(f"--norm {args['norm']}: expected batch or group; give one of them")
+        yield from ("--norm", args["norm"])
+    if "drop_rate" in network.flags and args["drop_rate"]:
+        yield from ("--dropout", f"{args['drop_rate']:g}")
 
 
 def networks_as_markdown() -> str:

@@ -40,19 +40,19 @@ TREATMENTS = ("keep", "average", "reset")  # of its moments, where weights are a
 VOTING = ("signum", "sign_sgd")  # whose votes have a momentum of their own
 
 
-def synchroniser_of(asked: ParsedArgs) -> str:
+def synchroniser_of(args: ParsedArgs) -> str:
     """Ours that does what an --optimizer of theirs does.
 
     Raises:
         UserError: there is none, or it does not go with the other flags.
     """
-    optimizer, steps = asked["optimizer"], asked["local_step"]
-    complete = canonical_topology_name(asked["graph_topology"]) == "complete"
+    optimizer, steps = args["optimizer"], args["local_step"]
+    complete = canonical_topology_name(args["graph_topology"]) == "complete"
     if steps < 1:
         raise UserError(f"--local_step {steps}: expected 1 or more; give 1")
     if optimizer in ("sgd", ADAM):
         return "d_psgd" if not complete else ALLREDUCE if steps == 1 else "local_sgd"
-    name = "signum" if optimizer == "sign_sgd" and asked["majority_vote"] else canonical_sync_name(optimizer)
+    name = "signum" if optimizer == "sign_sgd" and args["majority_vote"] else canonical_sync_name(optimizer)
     known = (*ALSO, *(each for each, sync in SYNCHRONISERS.items() if not sync.servers and each not in ALSO.values()))
     known = (*known, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
@@ -66,70 +66,70 @@ def synchroniser_of(asked: ParsedArgs) -> str:
     return name
 
 
-def sync_argv(asked: ParsedArgs) -> Iterator[str]:
-    name = synchroniser_of(asked)
-    if asked["n_mpi_process"] == 1:
+def sync_argv(args: ParsedArgs) -> Iterator[str]:
+    name = synchroniser_of(args)
+    if args["n_mpi_process"] == 1:
         return
     sync = SYNCHRONISERS[name]
-    yield from ("--sync", EF_SIGN_SGD if sync_option(asked["optimizer"]) == EF_SIGN_SGD else name)
-    if name in LOCAL and (asked["local_step"] > 1 or not sync.gossips):
-        yield from ("--local-steps", str(asked["local_step"]))
-    if asked["n_sub_process"] > 1 and name != ALLREDUCE:
-        yield from ("--team", str(asked["n_sub_process"]))
+    yield from ("--sync", EF_SIGN_SGD if sync_option(args["optimizer"]) == EF_SIGN_SGD else name)
+    if name in LOCAL and (args["local_step"] > 1 or not sync.gossips):
+        yield from ("--local-steps", str(args["local_step"]))
+    if args["n_sub_process"] > 1 and name != ALLREDUCE:
+        yield from ("--team", str(args["n_sub_process"]))
     given = {"--momentum": {"momentum_factor", "use_nesterov"}, "--topology": {"graph_topology"}}
-    suits = () if sync.beside and given[sync.beside[0]] & asked.given and name not in VOTING else sync.beside
-    if sync.gossips and "--topology" not in suits and neighbourhoods(asked):  # else it is refused
-        yield from ("--topology", canonical_topology_name(asked["graph_topology"]))
+    suits = () if sync.beside and given[sync.beside[0]] & args.given and name not in VOTING else sync.beside
+    if sync.gossips and "--topology" not in suits and neighbourhoods(args):  # else it is refused
+        yield from ("--topology", canonical_topology_name(args["graph_topology"]))
     yield from suits
     if sync.compresses:
-        yield from ("--compressor", compressor_of(asked) or "none")
-    if name in _of("consensus_stepsize") and ("consensus_stepsize" in asked.given or name not in ("beer", "motef")):
-        yield from ("--consensus-stepsize", written(asked["consensus_stepsize"]))
-    if name == "dgc" and not asked["mask_momentum"]:
+        yield from ("--compressor", compressor_of(args) or "none")
+    if name in _of("consensus_stepsize") and ("consensus_stepsize" in args.given or name not in ("beer", "motef")):
+        yield from ("--consensus-stepsize", written(args["consensus_stepsize"]))
+    if name == "dgc" and not args["mask_momentum"]:
         yield "--unmasked-momentum"
-    if asked["evaluate_consensus"] and sync.elastic:
-        yield from ("--consensus-every", str(asked["summary_freq"]))
+    if args["evaluate_consensus"] and sync.elastic:
+        yield from ("--consensus-every", str(args["summary_freq"]))
 
 
-def adam_argv(asked: ParsedArgs) -> Iterator[str]:
+def adam_argv(args: ParsedArgs) -> Iterator[str]:
     """Those of --optimizer adam; none of any other."""
-    if asked["optimizer"] != ADAM:
+    if args["optimizer"] != ADAM:
         return
-    betas, treatment = (asked["adam_beta_1"], asked["adam_beta_2"]), asked["local_adam_memory_treatment"]
+    betas, treatment = (args["adam_beta_1"], args["adam_beta_2"]), args["local_adam_memory_treatment"]
     if treatment not in (None, *TREATMENTS):
         raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; give one")
     yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(written, betas)))
-    yield from ("--adam-eps", written(asked["adam_eps"]))
-    if treatment and _mixes(asked):
+    yield from ("--adam-eps", written(args["adam_eps"]))
+    if treatment and _mixes(args):
         yield from ("--sync-momentum", treatment)
 
 
-def _mixes(asked: ParsedArgs) -> bool:
-    return asked["n_mpi_process"] > 1 and SYNCHRONISERS[synchroniser_of(asked)].mixes
+def _mixes(args: ParsedArgs) -> bool:
+    return args["n_mpi_process"] > 1 and SYNCHRONISERS[synchroniser_of(args)].mixes
 
 
-def votes(asked: ParsedArgs) -> bool:
-    return asked["n_mpi_process"] > 1 and synchroniser_of(asked) in VOTING
+def votes(args: ParsedArgs) -> bool:
+    return args["n_mpi_process"] > 1 and synchroniser_of(args) in VOTING
 
 
-def epoch_based_argv(asked: ParsedArgs, *, iterations: int) -> Iterator[str]:
+def epoch_based_argv(args: ParsedArgs, *, iterations: int) -> Iterator[str]:
     """What they count in epochs and we in updates, of which an epoch has so many."""
-    name, begin = synchroniser_of(asked), asked["turn_on_local_step_from"]
-    if asked["n_mpi_process"] == 1:
+    name, begin = synchroniser_of(args), args["turn_on_local_step_from"]
+    if args["n_mpi_process"] == 1:
         return
-    if begin and asked["local_step"] > 1:
+    if begin and args["local_step"] > 1:
         yield from ("--initial-steps", str(begin * iterations))
         if name == "local_sgd":
             yield from ("--initial-step-method", "multiple_processes")
-    if asked["compress_warmup_epochs"] and name == "dgc":
-        yield from ("--compress-warmup", str(asked["compress_warmup_epochs"] * iterations))
-        if "compress_warmup_values" in asked.given:
-            yield from ("--compress-warmup-parts", ",".join(map(written, _kept_at_first(asked))))
+    if args["compress_warmup_epochs"] and name == "dgc":
+        yield from ("--compress-warmup", str(args["compress_warmup_epochs"] * iterations))
+        if "compress_warmup_values" in args.given:
+            yield from ("--compress-warmup-parts", ",".join(map(written, _kept_at_first(args))))
 
 
-def _kept_at_first(asked: ParsedArgs) -> list[float]:
+def _kept_at_first(args: ParsedArgs) -> list[float]:
     """What each of --compress_warmup_values does not drop."""
-    given = asked["compress_warmup_values"]
+    given = args["compress_warmup_values"]
     with suppress(ValueError):
         parts = [1 - float(dropped) for dropped in given.split(",")]
         if all(0 < part <= 1 for part in parts):
@@ -137,39 +137,39 @@ def _kept_at_first(asked: ParsedArgs) -> list[float]:
     raise UserError(f"--compress_warmup_values {given}: expected parts of 1 that are dropped; give e.g. 0.75,0.9375")
 
 
-def compressor_of(asked: ParsedArgs) -> str | None:
+def compressor_of(args: ParsedArgs) -> str | None:
     """What makes messages small; None: nothing does."""
-    name, given = synchroniser_of(asked), asked["comm_op"]
+    name, given = synchroniser_of(args), args["comm_op"]
     if not SYNCHRONISERS[name].compresses:
         return None
-    if asked["optimizer"] in FIXED_COMPRESSOR:
-        return FIXED_COMPRESSOR[asked["optimizer"]]
+    if args["optimizer"] in FIXED_COMPRESSOR:
+        return FIXED_COMPRESSOR[args["optimizer"]]
     if given not in COMPRESSORS:
         known = ", ".join(COMPRESSORS)
-        raise UserError(f"--comm_op {given}: --optimizer {asked['optimizer']} expects one of {known}; give e.g. sign")
+        raise UserError(f"--comm_op {given}: --optimizer {args['optimizer']} expects one of {known}; give e.g. sign")
     kind = COMPRESSORS[given]
     if kind == "qsgd":
-        level = asked["quantize_level"]
+        level = args["quantize_level"]
         if level is None or not 1 <= level <= 16:
             raise UserError(f"--quantize_level {level}: expected bits from 1 to 16 for {given}; give e.g. 8")
-        return f"{'qsgd-biased' if asked['is_biased'] else 'qsgd'}:{level + 1}"  # and a bit for the sign
+        return f"{'qsgd-biased' if args['is_biased'] else 'qsgd'}:{level + 1}"  # and a bit for the sign
     if kind == "sign":
         return kind
-    unbiased = kind == "random-k" and "is_biased" in asked.given and not asked["is_biased"]
-    return f"{kind}{'-unbiased' if unbiased else ''}:{written(kept(asked))}"
+    unbiased = kind == "random-k" and "is_biased" in args.given and not args["is_biased"]
+    return f"{kind}{'-unbiased' if unbiased else ''}:{written(kept(args))}"
 
 
-def equivalent_compressor(asked: ParsedArgs) -> str | None:
+def equivalent_compressor(args: ParsedArgs) -> str | None:
     """A compressor whose messages are as large as those of this --optimizer; None: it sends numbers as they are."""
-    return compressor_of(asked) or ("sign" if "sign" in synchroniser_of(asked) else None)
+    return compressor_of(args) or ("sign" if "sign" in synchroniser_of(args) else None)
 
 
-def kept(asked: ParsedArgs) -> float:
+def kept(args: ParsedArgs) -> float:
     """The part of the numbers that is sent: --keep_ratio, or what --compress_ratio does not drop."""
-    dropped, keep = asked["compress_ratio"], asked["keep_ratio"]
+    dropped, keep = args["compress_ratio"], args["keep_ratio"]
     if (dropped is None) == (keep is None):
         told = "neither was given" if keep is None else f"--keep_ratio {keep:g} and --compress_ratio {dropped:g}"
-        raise UserError(f"--comm_op {asked['comm_op']}: {told}; give one, as --keep_ratio 0.01 (or 0.99, dropped)")
+        raise UserError(f"--comm_op {args['comm_op']}: {told}; give one, as --keep_ratio 0.01 (or 0.99, dropped)")
     part = float(1 - dropped if keep is None else keep)
     if not 0 < part <= 1:
         name, value = ("compress_ratio", dropped) if keep is None else ("keep_ratio", keep)
@@ -177,30 +177,30 @@ def kept(asked: ParsedArgs) -> float:
     return part
 
 
-def sync_flag_effects(asked: ParsedArgs) -> Iterator[tuple[str, bool, str]]:
+def sync_flag_effects(args: ParsedArgs) -> Iterator[tuple[str, bool, str]]:
     """(flag, whether it has an effect, beside what it has none) of all that only some --optimizer use."""
-    name, optimizer = synchroniser_of(asked), f"--optimizer {asked['optimizer']}"
-    told = SYNCHRONISERS[name].compresses and asked["optimizer"] not in FIXED_COMPRESSOR
-    kind = COMPRESSORS.get(asked["comm_op"] or "", "") if told else ""
-    why = f"--comm_op {asked['comm_op']}" if kind else optimizer
+    name, optimizer = synchroniser_of(args), f"--optimizer {args['optimizer']}"
+    told = SYNCHRONISERS[name].compresses and args["optimizer"] not in FIXED_COMPRESSOR
+    kind = COMPRESSORS.get(args["comm_op"] or "", "") if told else ""
+    why = f"--comm_op {args['comm_op']}" if kind else optimizer
     yield ("comm_op", bool(kind), why)
     for flag in ("compress_ratio", "keep_ratio", "quantize_level", "is_biased"):
         yield (flag, bool(kind) and flag in USED[kind], why)
     yield ("consensus_stepsize", name in _of("consensus_stepsize"), optimizer)
-    yield ("majority_vote", asked["optimizer"] == "sign_sgd", f"{optimizer}: it is of sign_sgd")
+    yield ("majority_vote", args["optimizer"] == "sign_sgd", f"{optimizer}: it is of sign_sgd")
     for flag in ("compress_warmup_epochs", "mask_momentum"):
         yield (flag, name == "dgc", f"{optimizer}: it is of dgc")
-    warms_up = name == "dgc" and asked["compress_warmup_epochs"] > 0
+    warms_up = name == "dgc" and args["compress_warmup_epochs"] > 0
     yield ("compress_warmup_values", warms_up, "no --compress_warmup_epochs of dgc")
-    adam = asked["optimizer"] == ADAM
+    adam = args["optimizer"] == ADAM
     for flag in ("adam_beta_1", "adam_beta_2", "adam_eps", "local_adam_memory_treatment"):
         yield (flag, adam, f"{optimizer}: it is of adam")
-    yield ("local_adam_memory_treatment", not adam or _mixes(asked), "workers that always agree")
-    yield ("turn_on_local_step_from", asked["local_step"] > 1, "--local_step 1")
+    yield ("local_adam_memory_treatment", not adam or _mixes(args), "workers that always agree")
+    yield ("turn_on_local_step_from", args["local_step"] > 1, "--local_step 1")
     for flag in ("momentum_factor", "use_nesterov"):
-        yield (flag, not votes(asked), f"{optimizer}, whose votes have a momentum of 0.9")
+        yield (flag, not votes(args), f"{optimizer}, whose votes have a momentum of 0.9")
         yield (flag, not adam, f"{optimizer}, which has --adam_beta_1")
-    agree = name in (ALLREDUCE, "d_psgd") and asked["graph_topology"] == "complete"
+    agree = name in (ALLREDUCE, "d_psgd") and args["graph_topology"] == "complete"
     yield ("evaluate_consensus", not agree, "workers that always agree")
 
 

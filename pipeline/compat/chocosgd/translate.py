@@ -50,7 +50,7 @@ class ChocoJob(NamedTuple):
     iterations: int
 
 
-def translate(asked: ParsedArgs, *, samples: int, started: str, cores: int, gpus: int, far: bool = False) -> ChocoJob:
+def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus: int, far: bool = False) -> ChocoJob:
     """The job that a command line asks for.
 
     Args:
@@ -61,62 +61,62 @@ def translate(asked: ParsedArgs, *, samples: int, started: str, cores: int, gpus
     Raises:
         UserError: a value that asks for what is not done here: what was given, what is expected, what to do.
     """
-    words, folder = options_of(asked), run_directory(asked, started=started)
-    readers = min(asked["num_workers"], max(0, cores // processes(asked)))
-    said = check_flags(FLAGS, asked.values) + list(_without_effect(asked)) + list(uneven(asked))
-    batch = min(asked["batch_size"], max(1, samples // asked["n_mpi_process"]))
-    if batch < asked["batch_size"]:
-        said.append(f"--batch_size {asked['batch_size']}: a worker's part of {samples} samples is {batch}")
-    if readers < asked["num_workers"]:
+    words, folder = options_of(args), run_directory(args, started=started)
+    readers = min(args["num_workers"], max(0, cores // processes(args)))
+    said = check_flags(FLAGS, args.values) + list(_without_effect(args)) + list(uneven(args))
+    batch = min(args["batch_size"], max(1, samples // args["n_mpi_process"]))
+    if batch < args["batch_size"]:
+        said.append(f"--batch_size {args['batch_size']}: a worker's part of {samples} samples is {batch}")
+    if readers < args["num_workers"]:
         said.append(
-            f"--num_workers {asked['num_workers']}: {readers} for each of {processes(asked)} processes, which share "
+            f"--num_workers {args['num_workers']}: {readers} for each of {processes(args)} processes, which share "
             f"{cores} cores"
         )
-    each = max(1, batch // asked["n_sub_process"])
-    batch = each * asked["n_sub_process"]
-    iterations = TrainSampler(size=samples, batch_size=batch, pipelines=asked["n_mpi_process"]).batches_per_epoch
-    words += ["--batch-size", str(each), "--workers", str(readers), *epoch_based_argv(asked, iterations=iterations)]
+    each = max(1, batch // args["n_sub_process"])
+    batch = each * args["n_sub_process"]
+    iterations = TrainSampler(size=samples, batch_size=batch, pipelines=args["n_mpi_process"]).batches_per_epoch
+    words += ["--batch-size", str(each), "--workers", str(readers), *epoch_based_argv(args, iterations=iterations)]
     return ChocoJob(
         folder,
-        (*words, *_left(asked, folder)),
-        tuple(_launching(asked, far=far, crowded=not far and not gpus and processes(asked) > cores)),
+        (*words, *_left(args, folder)),
+        tuple(_launching(args, far=far, crowded=not far and not gpus and processes(args) > cores)),
         tuple(said),
         batch_size=batch,
         iterations=iterations,
     )
 
 
-def options_of(asked: ParsedArgs) -> list[str]:
+def options_of(args: ParsedArgs) -> list[str]:
     """Those that depend on neither the data nor the machine; raises as `translate`."""
-    check_flags(FLAGS, asked.values)
+    check_flags(FLAGS, args.values)
     parts = (_alone, _model, _length, lr_argv, adam_argv, _clip, sync_argv, _kept)
-    return [word for part in parts for word in part(asked)]
+    return [word for part in parts for word in part(args)]
 
 
-def processes(asked: ParsedArgs) -> int:
+def processes(args: ParsedArgs) -> int:
     """All that compute: each worker of theirs has --n_sub_process, who share its batch.
 
     Raises:
         UserError: there is no whole number of samples for each.
     """
-    each, batch = asked["n_sub_process"], asked["batch_size"]
+    each, batch = args["n_sub_process"], args["batch_size"]
     if each < 1:
         raise UserError(f"--n_sub_process {each}: expected 1 or more; give 1")
     if batch % each:
         raise UserError(f"--n_sub_process {each}: they share --batch_size {batch}; give it a multiple of {each}")
-    return int(asked["n_mpi_process"] * each)
+    return int(args["n_mpi_process"] * each)
 
 
-def run_directory(asked: ParsedArgs, *, started: str) -> PurePath:
+def run_directory(args: ParsedArgs, *, started: str) -> PurePath:
     """checkpoint/DATA/ARCH/EXPERIMENT/TIME, as theirs."""
-    parts = (asked["data"], asked["arch"], asked["experiment"] or "", asked["timestamp"] or started)
-    return PurePath(asked["checkpoint"], *parts)
+    parts = (args["data"], args["arch"], args["experiment"] or "", args["timestamp"] or started)
+    return PurePath(args["checkpoint"], *parts)
 
 
-def _alone(asked: ParsedArgs) -> Iterator[str]:
+def _alone(args: ParsedArgs) -> Iterator[str]:
     for name, flag in FLAGS.items():
-        value = asked[name]
-        if flag.field in ("momentum", "nesterov") and (votes(asked) or asked["optimizer"] == ADAM):
+        value = args[name]
+        if flag.field in ("momentum", "nesterov") and (votes(args) or args["optimizer"] == ADAM):
             continue
         if flag.field and value is not False:
             yield option(flag.field)
@@ -124,26 +124,26 @@ def _alone(asked: ParsedArgs) -> Iterator[str]:
                 yield written(value)
 
 
-def _model(asked: ParsedArgs) -> Iterator[str]:
-    yield from (*model_argv(asked), "--pipeline", "dp", "--no-decay-norm-bias")
-    if is_text(asked):
-        yield from _reading(asked)
+def _model(args: ParsedArgs) -> Iterator[str]:
+    yield from (*model_argv(args), "--pipeline", "dp", "--no-decay-norm-bias")
+    if is_text(args):
+        yield from _reading(args)
         return
     yield from ("--top-k", "5")
-    partition = _partition(asked["partition_data"] or "random")
-    if partition == "random" and asked["partition_data"] and not asked["reshuffle_per_epoch"]:
+    partition = _partition(args["partition_data"] or "random")
+    if partition == "random" and args["partition_data"] and not args["reshuffle_per_epoch"]:
         partition = "fixed"
     yield from ("--partition-data", partition)
 
 
-def _reading(asked: ParsedArgs) -> Iterator[str]:
+def _reading(args: ParsedArgs) -> Iterator[str]:
     """Of the language model; each worker has its part of the text anyway."""
-    if asked["n_sub_process"] != 1:
-        raise UserError(f"--n_sub_process {asked['n_sub_process']}: a worker reads its text alone; give 1")
-    if asked["optimizer"] != ADAM:
+    if args["n_sub_process"] != 1:
+        raise UserError(f"--n_sub_process {args['n_sub_process']}: a worker reads its text alone; give 1")
+    if args["optimizer"] != ADAM:
         yield from ("--optimizer", "sgd")
-    yield from ("--sequence-length", str(asked["rnn_bptt_len"]))
-    if not asked["rnn_tie_weights"]:
+    yield from ("--sequence-length", str(args["rnn_bptt_len"]))
+    if not args["rnn_tie_weights"]:
         yield "--untied"
 
 
@@ -155,94 +155,94 @@ def _partition(given: str) -> str:
     return given
 
 
-def _length(asked: ParsedArgs) -> Iterator[str]:
+def _length(args: ParsedArgs) -> Iterator[str]:
     """Iterations are those of all workers together."""
-    if asked["stop_criteria"] == "epoch":
-        yield from ("--epochs", str(asked["num_epochs"]))
-    elif asked["stop_criteria"] == "iteration":
-        steps = str(max(1, asked["num_iterations"] // asked["n_mpi_process"]))
+    if args["stop_criteria"] == "epoch":
+        yield from ("--epochs", str(args["num_epochs"]))
+    elif args["stop_criteria"] == "iteration":
+        steps = str(max(1, args["num_iterations"] // args["n_mpi_process"]))
         yield from ("--epochs", steps, "--max-steps", steps)
     else:
-        raise UserError(f"--stop_criteria {asked['stop_criteria']}: expected epoch or iteration; give one of them")
+        raise UserError(f"--stop_criteria {args['stop_criteria']}: expected epoch or iteration; give one of them")
 
 
-def _clip(asked: ParsedArgs) -> Iterator[str]:
+def _clip(args: ParsedArgs) -> Iterator[str]:
     """dgc clips what a worker has, before it sends some of it."""
-    longest = asked["rnn_clip"] if is_text(asked) else asked["clip_grad_val"] if asked["clip_grad"] else 0
+    longest = args["rnn_clip"] if is_text(args) else args["clip_grad_val"] if args["clip_grad"] else 0
     if longest is None:
         raise UserError("--clip_grad True: expected the largest norm, too; give --clip_grad_val 1")
     if longest:
-        alone = asked["n_mpi_process"] == 1 or synchroniser_of(asked) != "dgc"
+        alone = args["n_mpi_process"] == 1 or synchroniser_of(args) != "dgc"
         yield from ("--clip-grad-norm" if alone else "--clip-local-norm", written(longest))
 
 
-def _kept(asked: ParsedArgs) -> Iterator[str]:
+def _kept(args: ParsedArgs) -> Iterator[str]:
     """Whose run it is, and which of its checkpoints stay."""
-    owners = [asked[name] for name in ("user", "project", "experiment") if name in asked.given]
+    owners = [args[name] for name in ("user", "project", "experiment") if name in args.given]
     if owners:
         yield from ("--name", "-".join(owners))
-    if asked["save_all_models"] or asked["save_some_models"]:
+    if args["save_all_models"] or args["save_some_models"]:
         yield from ("--keep", str(ALL))
-    if asked["resume"] is not None:
-        yield from ("--resume", str(PurePath(asked["resume"], "checkpoints")))
-    if asked["evaluate"]:
+    if args["resume"] is not None:
+        yield from ("--resume", str(PurePath(args["resume"], "checkpoints")))
+    if args["evaluate"]:
         yield "--evaluate"
 
 
-def _left(asked: ParsedArgs, folder: PurePath) -> Iterator[str]:
-    if not asked["train_fast"]:
+def _left(args: ParsedArgs, folder: PurePath) -> Iterator[str]:
+    if not args["train_fast"]:
         yield from ("--checkpoint", str(folder / "checkpoints"))
     yield from ("--out", str(folder / "report"), "--runs", str(folder / "tensorboard"))
     yield from ("--metrics", str(folder / "metrics.jsonl"), "--disp-batches", "1")
 
 
-def _launching(asked: ParsedArgs, *, far: bool, crowded: bool) -> Iterator[str]:
+def _launching(args: ParsedArgs, *, far: bool, crowded: bool) -> Iterator[str]:
     """Where workers outnumber the cores of this machine they are threads of one process."""
     backends = {"mpi": "auto", "nccl": "auto", "gloo": "ssh" if far else "local"}
-    if asked["backend"] not in backends:
-        raise UserError(f"--backend {asked['backend']}: expected {', '.join(backends)}; give one of them")
-    yield from ("--launcher", asked["launcher"] or ("threads" if crowded else backends[asked["backend"]]))
-    for name in (asked["mpi_env"] or "").replace("-x ", " ").split():
+    if args["backend"] not in backends:
+        raise UserError(f"--backend {args['backend']}: expected {', '.join(backends)}; give one of them")
+    yield from ("--launcher", args["launcher"] or ("threads" if crowded else backends[args["backend"]]))
+    for name in (args["mpi_env"] or "").replace("-x ", " ").split():
         yield from ("--env", name)
 
 
-def _falls(asked: ParsedArgs) -> bool:
-    return bool(asked["lr_change_epochs"] or asked["lr_milestones"] or asked["lr_scheduler"] == "ExponentialLR")
+def _falls(args: ParsedArgs) -> bool:
+    return bool(args["lr_change_epochs"] or args["lr_milestones"] or args["lr_scheduler"] == "ExponentialLR")
 
 
-def _without_effect(asked: ParsedArgs) -> Iterator[str]:
+def _without_effect(args: ParsedArgs) -> Iterator[str]:
     """Flags that others make idle, said in one line per reason."""
     reasons: dict[str, list[str]] = {}
-    scheme = asked["lr_schedule_scheme"]
+    scheme = args["lr_schedule_scheme"]
     whole = scheme not in PIECEWISE_SCHEMES  # else it says every rate
     idle: tuple[tuple[str, bool, str], ...] = (
-        *sync_flag_effects(asked),
-        ("use_lmdb_data", bool(find_dataset(asked).in_lmdb), f"--data {asked['data']}"),
-        ("num_epochs", asked["stop_criteria"] == "epoch", "--stop_criteria iteration"),
-        ("num_iterations", asked["stop_criteria"] == "iteration", "--stop_criteria epoch"),
-        ("clip_grad_val", asked["clip_grad"], "--clip_grad False"),
-        ("clip_grad", not is_text(asked), "--arch rnn_lm, which has --rnn_clip"),
-        ("partition_data", not is_text(asked), "--arch rnn_lm, whose text is always cut into parts"),
-        ("reshuffle_per_epoch", bool(asked["partition_data"]), "no --partition_data: all see all"),
-        ("checkpoint_index", asked["resume"] is not None, "no --resume"),
+        *sync_flag_effects(args),
+        ("use_lmdb_data", bool(find_dataset(args).in_lmdb), f"--data {args['data']}"),
+        ("num_epochs", args["stop_criteria"] == "epoch", "--stop_criteria iteration"),
+        ("num_iterations", args["stop_criteria"] == "iteration", "--stop_criteria epoch"),
+        ("clip_grad_val", args["clip_grad"], "--clip_grad False"),
+        ("clip_grad", not is_text(args), "--arch rnn_lm, which has --rnn_clip"),
+        ("partition_data", not is_text(args), "--arch rnn_lm, whose text is always cut into parts"),
+        ("reshuffle_per_epoch", bool(args["partition_data"]), "no --partition_data: all see all"),
+        ("checkpoint_index", args["resume"] is not None, "no --resume"),
         ("lr_scaleup", whole, f"--lr_schedule_scheme {scheme}"),
         ("lr_warmup", whole, f"--lr_schedule_scheme {scheme}"),
-        ("lr_scaleup_type", asked["lr_scaleup"], "--lr_scaleup False"),
-        ("lr_scaleup_factor", asked["lr_scaleup"] and asked["lr_scaleup_type"] == "linear", "this --lr_scaleup"),
-        ("lr_warmup_epochs", asked["lr_warmup"], "--lr_warmup False"),
-        ("lr_scaleup_init_lr", asked["lr_warmup"], "--lr_warmup False"),
-        ("lr_warmup_epochs_upper_bound", asked["lr_warmup"], "--lr_warmup False"),
-        ("lr_decay", whole and (_falls(asked) or on_plateau(asked)), "no epochs at which the rate falls"),
-        ("lr_patience", whole and on_plateau(asked), "a rate that waits for no plateau"),
+        ("lr_scaleup_type", args["lr_scaleup"], "--lr_scaleup False"),
+        ("lr_scaleup_factor", args["lr_scaleup"] and args["lr_scaleup_type"] == "linear", "this --lr_scaleup"),
+        ("lr_warmup_epochs", args["lr_warmup"], "--lr_warmup False"),
+        ("lr_scaleup_init_lr", args["lr_warmup"], "--lr_warmup False"),
+        ("lr_warmup_epochs_upper_bound", args["lr_warmup"], "--lr_warmup False"),
+        ("lr_decay", whole and (_falls(args) or on_plateau(args)), "no epochs at which the rate falls"),
+        ("lr_patience", whole and on_plateau(args), "a rate that waits for no plateau"),
         *((flag, flag in PIECEWISE_SCHEMES.get(scheme, ()), "this --lr_schedule_scheme") for flag in PIECEWISE_FLAGS),
-        ("display_tracked_time", asked["track_time"], "--track_time False"),
+        ("display_tracked_time", args["track_time"], "--track_time False"),
     )
     of_some = {flag for network in NETWORKS.values() for flag in network.flags}
-    theirs = ((flag, flag in find_architecture(asked).flags, f"--arch {asked['arch']}") for flag in sorted(of_some))
+    theirs = ((flag, flag in find_architecture(args).flags, f"--arch {args['arch']}") for flag in sorted(of_some))
     for flag, works, because in (*idle, *theirs):
-        if flag in asked.given and (asked[flag] or FLAGS[flag].default) and not works:
+        if flag in args.given and (args[flag] or FLAGS[flag].default) and not works:
             reasons.setdefault(f"no effect with {because}", []).append(flag)
-    if is_text(asked) and asked["rnn_use_pretrained_emb"]:
+    if is_text(args) and args["rnn_use_pretrained_emb"]:
         yield "--rnn_use_pretrained_emb True: cannot be: GloVe's vectors are not here, and words start afresh"
     for reason, flags in reasons.items():
         yield f"{', '.join(f'--{flag}' for flag in flags)}: {reason}"

@@ -114,5 +114,5 @@ def backend_line(*, gpus: int, visible: str | None) -> str:
     """
     if gpus:
         return "Using distributed PyTorch with nccl backend"
-    asked = f"CUDA_VISIBLE_DEVICES={visible} means" if visible else "nccl and GPUs mean"
-    return f"Using distributed PyTorch with gloo backend: there is no GPU here, and {asked} the CPU"
+    args = f"CUDA_VISIBLE_DEVICES={visible} means" if visible else "nccl and GPUs mean"
+    return f"Using distributed PyTorch with gloo backend: there is no GPU here, and {args} the CPU"

@@ -37,7 +37,7 @@ class ZooJob(NamedTuple):
     remarks: tuple[str, ...]
 
 
-def translate(asked: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJob:
+def translate(args: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJob:
     """The run that a command line asks for.
 
     Args:
@@ -46,17 +46,17 @@ def translate(asked: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJ
     Raises:
         UserError: a value that asks for what is not done here, in the words of the zoo.
     """
-    resumed = None if not asked["resume"] else resume_directory(asked["resume"])
-    if asked["evaluate"] and resumed is None:
+    resumed = None if not args["resume"] else resume_directory(args["resume"])
+    if args["evaluate"] and resumed is None:
         raise UserError("--evaluate needs --resume DIR: which weights should be tested?")
-    remarks = check_flags(FLAGS, asked.values)
-    folder = PurePath(asked["checkpoint"] or (run_directory(resumed) if resumed else DEFAULT_DIRECTORY))
-    values: dict[str, Any] = settings_fields(FLAGS, asked.values) | {
-        "model": model_of(asked),
-        "data": asked["dataset_dir"] or data or DEFAULT_DATA,
-        "lr_milestones": tuple(sorted(set(asked["schedule"]))),
-        "workers": min(asked["workers"], max(0, cores - 1)),
-        "checkpoint": None if asked["evaluate"] else str(folder),
+    remarks = check_flags(FLAGS, args.values)
+    folder = PurePath(args["checkpoint"] or (run_directory(resumed) if resumed else DEFAULT_DIRECTORY))
+    values: dict[str, Any] = settings_fields(FLAGS, args.values) | {
+        "model": model_of(args),
+        "data": args["dataset_dir"] or data or DEFAULT_DATA,
+        "lr_milestones": tuple(sorted(set(args["schedule"]))),
+        "workers": min(args["workers"], max(0, cores - 1)),
+        "checkpoint": None if args["evaluate"] else str(folder),
         "resume": None if resumed is None else str(resumed),
         "out": str(folder / "report"),
         "runs": str(folder / "tensorboard"),
@@ -81,22 +81,22 @@ def fit_batch_size(job: ZooJob, *, samples: int, processes: int, called: str = "
     return job._replace(settings=replace(job.settings, batch_size=part), remarks=(*job.remarks, remark))
 
 
-def model_of(asked: ParsedArgs) -> str:
+def model_of(args: ParsedArgs) -> str:
     """Our name of the network.
 
     >>> from pipeline.compat.cifar_zoo.flags import parse
     >>> [model_of(parse(["-a", name])) for name in ("vgg16", "preresnet", "wrn", "resnext")]
     ['vgg16', 'preresnet110', 'wrn-28-10', 'resnext-29-8x64']
     """
-    arch: str = asked["arch"]
-    depth, widening = asked["depth"], asked["widen_factor"]
-    block = "-bottleneck" if asked["block_name"].lower() == "bottleneck" else ""
+    arch: str = args["arch"]
+    depth, widening = args["depth"], args["widen_factor"]
+    block = "-bottleneck" if args["block_name"].lower() == "bottleneck" else ""
     names = {
         "resnet": f"resnet{depth}{block}",
         "preresnet": f"preresnet{depth}{block}",
-        "resnext": f"resnext-{depth}-{asked['cardinality']}x{RESNEXT_WIDTH}",
+        "resnext": f"resnext-{depth}-{args['cardinality']}x{RESNEXT_WIDTH}",
         "wrn": f"wrn-{depth}-{widening}",
-        "densenet": f"densenet-bc-{depth}-{asked['growth_rate']}",
+        "densenet": f"densenet-bc-{depth}-{args['growth_rate']}",
     }
     name = names.get(arch, arch)
     if arch == "resnext" and widening != FLAGS["widen_factor"].default:

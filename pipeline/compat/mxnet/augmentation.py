@@ -25,24 +25,24 @@ OTHER = {
 SWITCHES = {"random_crop": "rand_crop", "random_mirror": "rand_mirror", "random_resized_crop": "random_resized_crop"}
 
 
-def for_training(asked: MxArgs) -> dict[str, Any]:
+def for_training(args: MxArgs) -> dict[str, Any]:
     """Fields of `Augmentation` for images to train on."""
-    values = for_validation(asked) | {name: asked[name] for name in SAME}
-    values |= {ours: asked[theirs] for theirs, ours in OTHER.items()}
-    return values | {ours: bool(asked[theirs]) for theirs, ours in SWITCHES.items()}
+    values = for_validation(args) | {name: args[name] for name in SAME}
+    values |= {ours: args[theirs] for theirs, ours in OTHER.items()}
+    return values | {ours: bool(args[theirs]) for theirs, ours in SWITCHES.items()}
 
 
-def for_validation(asked: MxArgs) -> dict[str, Any]:
+def for_validation(args: MxArgs) -> dict[str, Any]:
     """For images to validate on, of which the middle is cut out."""
     return {
-        "data_shape": tuple(parse_image_shape(asked)),
-        "mean": _colour(asked, "rgb_mean"),
-        "std": _colour(asked, "rgb_std"),
+        "data_shape": tuple(parse_image_shape(args)),
+        "mean": _colour(args, "rgb_mean"),
+        "std": _colour(args, "rgb_std"),
     }
 
 
-def _colour(asked: MxArgs, name: str) -> tuple[float, ...]:
-    given = asked[name]
+def _colour(args: MxArgs, name: str) -> tuple[float, ...]:
+    given = args[name]
     try:
         red, green, blue = map(float, given.split(","))
     except ValueError:

@@ -27,8 +27,8 @@ DESCRIBED_FLAGS = ("network", "num_layers", "num_classes", "image_shape", "dtype
 OURS = "heturun"  # what our description stands under
 
 
-def description(asked: MxArgs) -> dict[str, object]:
-    return {name: asked[name] for name in DESCRIBED_FLAGS}
+def description(args: MxArgs) -> dict[str, object]:
+    return {name: args[name] for name in DESCRIBED_FLAGS}
 
 
 def _may_replace(path: Path) -> bool:
@@ -42,13 +42,13 @@ def _may_replace(path: Path) -> bool:
     return isinstance(found, dict) and found.keys() == {OURS}
 
 
-def check_description(asked: MxArgs) -> None:
+def check_description(args: MxArgs) -> None:
     """Whether PREFIX-symbol.json is of the network that is asked for.
 
     Raises:
         UserError: it is of another one, or cannot be read.
     """
-    path = Path(f"{asked['model_prefix']}-symbol.json")
+    path = Path(f"{args['model_prefix']}-symbol.json")
     try:
         found = parse_json(path.read_bytes())
     except (OSError, ValueError) as error:
@@ -56,7 +56,7 @@ def check_description(asked: MxArgs) -> None:
     theirs = found.get(OURS) if isinstance(found, dict) else None
     if theirs is None:
         return
-    for name, value in description(asked).items():
+    for name, value in description(args).items():
         if name != "dtype" and theirs.get(name) != value:
             flag = f"--{name.replace('_', '-')}"
             raise UserError(f"{flag} {value}: {path} has {theirs.get(name)}; give that, or another --model-prefix")
@@ -72,10 +72,10 @@ class ParamsFiles:
         UserError: they could not be written.
     """
 
-    def __init__(self, asked: MxArgs, *, first_epoch: int, say: Callable[[str], None]) -> None:
-        self._prefix, self._period = asked["model_prefix"], asked["save_period"]
-        self._description, self._first_epoch, self._say = description(asked), first_epoch, say
-        if asked["network"] == "googlenet":
+    def __init__(self, args: MxArgs, *, first_epoch: int, say: Callable[[str], None]) -> None:
+        self._prefix, self._period = args["model_prefix"], args["save_period"]
+        self._description, self._first_epoch, self._say = description(args), first_epoch, say
+        if args["network"] == "googlenet":
             self._description["pooling"] = "floor"  # read by `pipeline.train.checkpointing.googlenet_pooling`
         self._symbol = Path(f"{self._prefix}-symbol.json")
         self._failure = ""  # why the newest are missing

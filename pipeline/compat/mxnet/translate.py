@@ -80,7 +80,7 @@ class MxJob(NamedTuple):
     remarks: tuple[str, ...]
 
 
-def translate(asked: MxArgs, *, cores: int, gpus: int = 0, processes: int = 1) -> MxJob:
+def translate(args: MxArgs, *, cores: int, gpus: int = 0, processes: int = 1) -> MxJob:
     """The run that a command line asks for.
 
     Args:
@@ -89,34 +89,34 @@ def translate(asked: MxArgs, *, cores: int, gpus: int = 0, processes: int = 1) -
     Raises:
         UserError: a value that asks for what is not done here, in the words of MXNet's flags.
     """
-    said = check_flags(FLAGS, asked.values)
-    pictures = parse_image_shape(asked)
-    first = completed_epochs(asked)
-    values: dict[str, Any] = settings_fields(FLAGS, asked.values) | {
-        "model": model_of(asked["network"], asked["num_layers"], side=pictures.height),
+    said = check_flags(FLAGS, args.values)
+    pictures = parse_image_shape(args)
+    first = completed_epochs(args)
+    values: dict[str, Any] = settings_fields(FLAGS, args.values) | {
+        "model": model_of(args["network"], args["num_layers"], side=pictures.height),
         "dataset": "recordio",
-        "epochs": asked["num_epochs"] - first,
-        "seed": asked["seed"] + first,  # else the first epochs' order would come again
-        "batch_size": batch_size_of(asked, sharing=min(processes, num_usable_gpus(asked, gpus=gpus))),
-        "workers": min(asked["data_nthreads"], max(0, cores - 1)),
+        "epochs": args["num_epochs"] - first,
+        "seed": args["seed"] + first,  # else the first epochs' order would come again
+        "batch_size": batch_size_of(args, sharing=min(processes, num_usable_gpus(args, gpus=gpus))),
+        "workers": min(args["data_nthreads"], max(0, cores - 1)),
         "no_decay_norm_bias": True,
-        "init": None if not first else weights_file(asked["model_prefix"], first),
-        **_rate(asked, first),
-        **_rule(asked, first),
-        **_together(asked),
-        **_arithmetic(asked, gpus=gpus),
+        "init": None if not first else weights_file(args["model_prefix"], first),
+        **_rate(args, first),
+        **_rule(args, first),
+        **_together(args),
+        **_arithmetic(args, gpus=gpus),
     }
     try:
         settings = Settings(pipeline="dp", **values)
     except UserError as error:
         raise UserError(translate_error(str(error))) from None
-    remarks = (*said, *_remarks(asked, gpus=gpus))
-    return MxJob(settings, pictures, initializer_of(asked), metrics_of(asked), first, remarks)
+    remarks = (*said, *_remarks(args, gpus=gpus))
+    return MxJob(settings, pictures, initializer_of(args), metrics_of(args), first, remarks)
 
 
-def parse_image_shape(asked: MxArgs) -> ImageShape:
+def parse_image_shape(args: MxArgs) -> ImageShape:
     """--image-shape in numbers."""
-    given = asked["image_shape"]
+    given = args["image_shape"]
     numbers = [int(word) if word.strip().isdecimal() else 0 for word in given.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
         raise UserError(f"--image-shape {given}: expected channels, height and the same width; give e.g. 3,224,224")
@@ -140,16 +140,16 @@ def model_of(network: str, depth: int, *, side: int) -> str:
     return name
 
 
-def completed_epochs(asked: MxArgs) -> int:
+def completed_epochs(args: MxArgs) -> int:
     """Those that --load-epoch says are made."""
-    done: int | None = asked["load_epoch"]
+    done: int | None = args["load_epoch"]
     if done is None:
         return 0
-    if asked["model_prefix"] is None:
+    if args["model_prefix"] is None:
         raise UserError(f"--load-epoch {done}: of which model? give --model-prefix PREFIX, too")
-    if not 0 < done < asked["num_epochs"]:
+    if not 0 < done < args["num_epochs"]:
         raise UserError(
-            f"--load-epoch {done} with --num-epochs {asked['num_epochs']}, which is the last epoch: expected fewer, "
+            f"--load-epoch {done} with --num-epochs {args['num_epochs']}, which is the last epoch: expected fewer, "
             f"from 1 on; give e.g. --num-epochs {done + 1}"
         )
     return done
@@ -160,31 +160,31 @@ def weights_file(prefix: str, epoch: int) -> str:
     return f"{prefix}-{epoch:04d}.params"
 
 
-def num_requested_gpus(asked: MxArgs) -> int:
+def num_requested_gpus(args: MxArgs) -> int:
     """How many GPUs --gpus names."""
-    given = asked["gpus"] or ""
+    given = args["gpus"] or ""
     words = [word for word in given.split(",") if word]
     if not all(word.strip().isdecimal() for word in words):
         raise UserError(f"--gpus {given}: expected their numbers; give e.g. 0,2, or nothing for the CPU")
     return len(words)
 
 
-def num_usable_gpus(asked: MxArgs, *, gpus: int) -> int:
+def num_usable_gpus(args: MxArgs, *, gpus: int) -> int:
     """How many of this machine's GPUs take part."""
-    return min(num_requested_gpus(asked), gpus)
+    return min(num_requested_gpus(args), gpus)
 
 
-def batch_size_of(asked: MxArgs, *, sharing: int) -> int:
+def batch_size_of(args: MxArgs, *, sharing: int) -> int:
     """Samples of a process: the GPUs of a machine, with a process each, share its batch."""
-    batch: int = asked["batch_size"]
+    batch: int = args["batch_size"]
     if sharing > 1 and batch % sharing:
         raise UserError(f"--batch-size {batch}: cannot be shared evenly by {sharing} GPUs; give a multiple of that")
     return batch // max(1, sharing)
 
 
-def _rate(asked: MxArgs, begun: int) -> dict[str, Any]:
+def _rate(args: MxArgs, begun: int) -> dict[str, Any]:
     """When it falls, counted from the epoch with which the run begins."""
-    steps, factor, rate = asked["lr_step_epochs"], asked["lr_factor"], asked["lr"]
+    steps, factor, rate = args["lr_step_epochs"], args["lr_factor"], args["lr"]
     if factor >= 1:
         return {"lr_schedule": "constant"}
     if steps is None:
@@ -201,62 +201,62 @@ def _rate(asked: MxArgs, begun: int) -> dict[str, Any]:
     return {"lr_schedule": "step", "learning_rate": fallen, "lr_milestones": left, "lr_factor": factor}
 
 
-def _rule(asked: MxArgs, begun: int) -> dict[str, Any]:
+def _rule(args: MxArgs, begun: int) -> dict[str, Any]:
     """What an update does with a gradient."""
-    name = asked["optimizer"]
+    name = args["optimizer"]
     if name not in OPTIMIZERS:
         raise UserError(
             f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; give e.g. sgd{did_you_mean(name, OPTIMIZERS)}"
         )
     if name != "lbsgd":
         return {**OPTIMIZERS[name], "warmup_epochs": 0.0}
-    strategy = asked["warmup_strategy"]
+    strategy = args["warmup_strategy"]
     return {
         **OPTIMIZERS[name],
-        "macrobatch_size": asked["macrobatch_size"],
+        "macrobatch_size": args["macrobatch_size"],
         "warmup_strategy": strategy,
-        "warmup_epochs": None if strategy == "lars" else float(max(0, asked["warmup_epochs"] - begun)),
+        "warmup_epochs": None if strategy == "lars" else float(max(0, args["warmup_epochs"] - begun)),
     }
 
 
-def _together(asked: MxArgs) -> dict[str, Any]:
+def _together(args: MxArgs) -> dict[str, Any]:
     """What machines and GPUs do with each other."""
-    store = asked["kv_store"]
-    if asked["gc_type"] != "none" and not any(word in store.lower() for word in ("device", "dist")):
-        raise UserError(f"--gc-type {asked['gc_type']}: not supported for --kv-store {store}; give device or dist_sync")
-    if asked["gc_type"] == "none" and asked["gc_threshold"] != FLAGS["gc_threshold"].default:
-        raise UserError(f"--gc-threshold {asked['gc_threshold']:g}: nothing is compressed; give --gc-type 2bit, too")
-    late = asked["optimizer"] == "dcasgd" and _synchroniser(asked) == "dist_async"
+    store = args["kv_store"]
+    if args["gc_type"] != "none" and not any(word in store.lower() for word in ("device", "dist")):
+        raise UserError(f"--gc-type {args['gc_type']}: not supported for --kv-store {store}; give device or dist_sync")
+    if args["gc_type"] == "none" and args["gc_threshold"] != FLAGS["gc_threshold"].default:
+        raise UserError(f"--gc-threshold {args['gc_threshold']:g}: nothing is compressed; give --gc-type 2bit, too")
+    late = args["optimizer"] == "dcasgd" and _synchroniser(args) == "dist_async"
     return {"kvstore": store, "async_rule": "dc-asgd" if late else "plain"}
 
 
-def _arithmetic(asked: MxArgs, *, gpus: int) -> dict[str, Any]:
+def _arithmetic(args: MxArgs, *, gpus: int) -> dict[str, Any]:
     """float16 needs a scaled loss, which replicas that may be lost do not agree on; bfloat16 does without."""
-    kinds = {"float32": "off", "float16": "fp16" if _on_gpus(asked, gpus) and not _elastic(asked) else "bf16"}
-    if asked["dtype"] not in kinds:
-        raise UserError(f"--dtype {asked['dtype']}: expected float32 or float16; give one of them")
-    return {"amp": kinds[asked["dtype"]]}
+    kinds = {"float32": "off", "float16": "fp16" if _on_gpus(args, gpus) and not _elastic(args) else "bf16"}
+    if args["dtype"] not in kinds:
+        raise UserError(f"--dtype {args['dtype']}: expected float32 or float16; give one of them")
+    return {"amp": kinds[args["dtype"]]}
 
 
-def _on_gpus(asked: MxArgs, gpus: int) -> bool:
-    return num_usable_gpus(asked, gpus=gpus) > 0
+def _on_gpus(args: MxArgs, gpus: int) -> bool:
+    return num_usable_gpus(args, gpus=gpus) > 0
 
 
-def _synchroniser(asked: MxArgs) -> str:
-    return sync_for_kvstore(asked["kv_store"], compressed=asked["gc_type"] != "none")
+def _synchroniser(args: MxArgs) -> str:
+    return sync_for_kvstore(args["kv_store"], compressed=args["gc_type"] != "none")
 
 
-def needs_servers(asked: MxArgs) -> bool:
-    return _synchroniser(asked) in SERVED
+def needs_servers(args: MxArgs) -> bool:
+    return _synchroniser(args) in SERVED
 
 
-def _elastic(asked: MxArgs) -> bool:
-    return _synchroniser(asked) != "allreduce"
+def _elastic(args: MxArgs) -> bool:
+    return _synchroniser(args) != "allreduce"
 
 
-def initializer_of(asked: MxArgs) -> str:
+def initializer_of(args: MxArgs) -> str:
     """Its name, or nothing for the network's own."""
-    name: str = asked["initializer"]
+    name: str = args["initializer"]
     if name == "default":
         return ""
     if name not in INITIALIZERS:
@@ -267,9 +267,9 @@ def initializer_of(asked: MxArgs) -> str:
     return name
 
 
-def metrics_of(asked: MxArgs) -> tuple[tuple[str, str], ...]:
+def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
     """What --top-k and --loss add to the accuracy."""
-    k, losses = asked["top_k"], [word for word in asked["loss"].split(",") if word]
+    k, losses = args["top_k"], [word for word in args["loss"].split(",") if word]
     if k < 0 or k == 1:
         raise UserError(f"--top-k {k}: expected 2 or more, for 1 is the accuracy; give e.g. 5")
     for word in losses:
@@ -279,26 +279,26 @@ def metrics_of(asked: MxArgs) -> tuple[tuple[str, str], ...]:
     return ("accuracy", "acc"), *best, *((LOSSES[word], "loss") for word in losses)
 
 
-def counted(asked: MxArgs, samples: int) -> Iterator[str]:
+def counted(args: MxArgs, samples: int) -> Iterator[str]:
     """What is said of --num-examples when the images are counted."""
-    told = asked["num_examples"]
-    if "num_examples" in asked.given and told != samples:
+    told = args["num_examples"]
+    if "num_examples" in args.given and told != samples:
         yield f"--num-examples {told}: there are {samples}, which make an epoch"
 
 
-def _remarks(asked: MxArgs, *, gpus: int) -> Iterator[str]:
-    named, on_gpus = num_requested_gpus(asked), _on_gpus(asked, gpus)
+def _remarks(args: MxArgs, *, gpus: int) -> Iterator[str]:
+    named, on_gpus = num_requested_gpus(args), _on_gpus(args, gpus)
     if named > gpus:
         where = "the CPU computes" if not gpus else f"{gpus} of them"
-        yield f"--gpus {asked['gpus']}: there {'is no GPU' if not gpus else f'are {gpus}'} here; {where}"
-    if asked["dtype"] == "float16" and (not on_gpus or _elastic(asked)):
-        why = f"with --kv-store {asked['kv_store']}" if on_gpus else "on a CPU"
+        yield f"--gpus {args['gpus']}: there {'is no GPU' if not gpus else f'are {gpus}'} here; {where}"
+    if args["dtype"] == "float16" and (not on_gpus or _elastic(args)):
+        why = f"with --kv-store {args['kv_store']}" if on_gpus else "on a CPU"
         yield f"--dtype float16: bfloat16 {why}"
-    if asked["optimizer"] == "dcasgd" and _synchroniser(asked) != "dist_async":
-        yield f"--optimizer dcasgd: no gradient is late with --kv-store {asked['kv_store']}, so it is sgd"
-    idle = [f"--{name.replace('_', '-')}" for name in LARGE_BATCH_FLAGS if name in asked.given]
-    if idle and asked["optimizer"] != "lbsgd":
-        yield f"{', '.join(idle)}: no effect with --optimizer {asked['optimizer']}; it is of lbsgd"
+    if args["optimizer"] == "dcasgd" and _synchroniser(args) != "dist_async":
+        yield f"--optimizer dcasgd: no gradient is late with --kv-store {args['kv_store']}, so it is sgd"
+    idle = [f"--{name.replace('_', '-')}" for name in LARGE_BATCH_FLAGS if name in args.given]
+    if idle and args["optimizer"] != "lbsgd":
+        yield f"{', '.join(idle)}: no effect with --optimizer {args['optimizer']}; it is of lbsgd"
 
 
 def translate_error(text: str) -> str:

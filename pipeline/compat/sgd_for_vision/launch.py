@@ -43,7 +43,7 @@ class LaunchPlan(NamedTuple):
         return {"MASTER_ADDR": self.host, **{name: str(value) for name, value in told.items()}}
 
 
-def plan_launch(asked: Mapping[str, Any], *, gpus: int, environment: Mapping[str, str]) -> LaunchPlan:
+def plan_launch(args: Mapping[str, Any], *, gpus: int, environment: Mapping[str, str]) -> LaunchPlan:
     """What a command line starts on a node with so many GPUs.
 
     Args:
@@ -52,10 +52,10 @@ def plan_launch(asked: Mapping[str, Any], *, gpus: int, environment: Mapping[str
     Raises:
         UserError: nodes that cannot find each other, or a node that is none of them.
     """
-    by_environment = asked["dist_url"] == "env://"
+    by_environment = args["dist_url"] == "env://"
     nodes, node = (
         int(environment.get(name, -1)) if by_environment and given == -1 else given
-        for name, given in (("WORLD_SIZE", asked["world_size"]), ("RANK", asked["rank"]))
+        for name, given in (("WORLD_SIZE", args["world_size"]), ("RANK", args["rank"]))
     )
     nodes = 1 if nodes == -1 else nodes
     if nodes == 1:
@@ -65,15 +65,15 @@ def plan_launch(asked: Mapping[str, Any], *, gpus: int, environment: Mapping[str
     if by_environment:
         host, port = environment.get("MASTER_ADDR", HERE), int(environment.get("MASTER_PORT", 0))
     else:
-        host, port = parse_dist_url(asked["dist_url"])
+        host, port = parse_dist_url(args["dist_url"])
     if nodes > 1 and not port:
         raise UserError(
             f"--world-size {nodes} needs --dist-url tcp://HOST:PORT: where does node 0 wait for the others?"
         )
-    spread = asked["multiprocessing_distributed"]
-    if not spread and (nodes > 1 or asked["gpu"] is not None):
-        return LaunchPlan(node, 1, nodes, host, port, asked["gpu"], apart=nodes > 1)
-    here = asked["nprocs"] or gpus or (DEFAULT_CPU_PROCESSES if spread or asked["local_sgd"] else 1)
+    spread = args["multiprocessing_distributed"]
+    if not spread and (nodes > 1 or args["gpu"] is not None):
+        return LaunchPlan(node, 1, nodes, host, port, args["gpu"], apart=nodes > 1)
+    here = args["nprocs"] or gpus or (DEFAULT_CPU_PROCESSES if spread or args["local_sgd"] else 1)
     return LaunchPlan(node * here, here, nodes * here, host, port)
 
 

@@ -17,7 +17,7 @@ LR_DECAY_EPOCHS = 30  # epochs
 
 
 def translate(
-    asked: Mapping[str, Any], *, processes: int, cores: int, networks: str, dataset: str = "imagenet"
+    args: Mapping[str, Any], *, processes: int, cores: int, networks: str, dataset: str = "imagenet"
 ) -> ZooJob:
     """The run that a command line asks for.
 
@@ -27,23 +27,23 @@ def translate(
     Raises:
         UserError: a value that asks for what is not done here.
     """
-    resumed = resume_directory(asked["resume"]) if asked["resume"] else None
-    if asked["evaluate"] and resumed is None and not asked["pretrained"]:
+    resumed = resume_directory(args["resume"]) if args["resume"] else None
+    if args["evaluate"] and resumed is None and not args["pretrained"]:
         raise UserError("--evaluate needs --resume DIR, or --pretrained: which weights should be tested?")
-    if asked["batch_size"] < processes:
-        raise UserError(f"--batch-size {asked['batch_size']}: {processes} processes share it; give as many or more")
-    local = asked["local_sgd"] and not asked["evaluate"]
+    if args["batch_size"] < processes:
+        raise UserError(f"--batch-size {args['batch_size']}: {processes} processes share it; give as many or more")
+    local = args["local_sgd"] and not args["evaluate"]
     folder = run_directory(resumed) if resumed else PurePath(DEFAULT_DIRECTORY)
-    values = settings_fields(FLAGS, asked)
+    values = settings_fields(FLAGS, args)
     values |= {
-        "model": f"{networks}:{'pretrained_' if asked['pretrained'] else ''}{asked['arch']}",
+        "model": f"{networks}:{'pretrained_' if args['pretrained'] else ''}{args['arch']}",
         "dataset": dataset,
-        "data": asked["data"],
-        "batch_size": asked["batch_size"] // processes,
-        "workers": min(-(-asked["workers"] // processes), max(0, cores - 1)),
-        "seed": asked["seed"] or 0,
-        "lr_milestones": tuple(range(LR_DECAY_EPOCHS, max(asked["epochs"], LR_DECAY_EPOCHS + 1), LR_DECAY_EPOCHS)),
-        "checkpoint": None if asked["evaluate"] else str(folder),
+        "data": args["data"],
+        "batch_size": args["batch_size"] // processes,
+        "workers": min(-(-args["workers"] // processes), max(0, cores - 1)),
+        "seed": args["seed"] or 0,
+        "lr_milestones": tuple(range(LR_DECAY_EPOCHS, max(args["epochs"], LR_DECAY_EPOCHS + 1), LR_DECAY_EPOCHS)),
+        "checkpoint": None if args["evaluate"] else str(folder),
         "resume": None if resumed is None else str(resumed),
         "out": str(folder / "report"),
         "runs": str(folder / "tensorboard"),
@@ -55,7 +55,7 @@ def translate(
         settings = Settings(pipeline="dp", lr_schedule="step", warmup_epochs=0.0, keep=1, **kept)
     except UserError as error:
         raise UserError(translate_error(str(error))) from None
-    return ZooJob(settings, folder, tuple(check_flags(FLAGS, asked)))
+    return ZooJob(settings, folder, tuple(check_flags(FLAGS, args)))
 
 
 def translate_error(text: str) -> str:
