@@ -28,7 +28,7 @@ from pipeline.compat.chocosgd.architectures import dataset_name, is_text
 from pipeline.compat.chocosgd.flags import parse
 from pipeline.compat.chocosgd.lr_options import curve, graph, learning_rate, scale
 from pipeline.compat.chocosgd.sync_options import equivalent_compressor
-from pipeline.compat.chocosgd.translate import ChocoJob, options_of, processes, translate
+from pipeline.compat.chocosgd.translate import ChocoJob, processes, static_argv, translate
 from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.text_files import read_text
@@ -49,7 +49,7 @@ def main(argv: Sequence[str]) -> int:
     """The exit status of the job; 2 for a mistake, which is said in one line."""
     args = parse(argv)
     try:
-        options_of(args)  # what cannot be is refused before data are read
+        static_argv(args)  # what cannot be is refused before data are read
         os.chdir(args["work_dir"] or ".")
         hosts, data = hosts_of(args), data_folder(args)
         gpus = num_gpus(os.environ) if args["on_cuda"] else 0

@@ -25,7 +25,11 @@ LABELS: Mapping[str, str] = {  # actions of a worker -> what its timer calls the
     "J": "sync.gossip_model",
 }
 RULE = "-" * 43
-MEASURED: Mapping[str, tuple[str, int]] = {"loss": ("loss", 1), "top1": ("acc", 100), "top5": ("acc5", 100)}  # of ours
+IMAGE_METRICS: Mapping[str, tuple[str, int]] = {
+    "loss": ("loss", 1),
+    "top1": ("acc", 100),
+    "top5": ("acc5", 100),
+}  # of ours
 TEXT_METRICS: Mapping[str, tuple[str, int]] = {"loss": ("loss", 1), "ppl": ("ppl", 1)}
 
 
@@ -118,7 +122,7 @@ class ChocoLog:
 
 def _measured(event: Mapping[str, Any]) -> dict[str, float]:
     """What an event has measured, by their names."""
-    table = TEXT_METRICS if "ppl" in event else MEASURED
+    table = TEXT_METRICS if "ppl" in event else IMAGE_METRICS
     return {name: scale * _number(event[ours]) for name, (ours, scale) in table.items() if ours in event}
 
 

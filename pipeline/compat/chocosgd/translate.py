@@ -61,7 +61,7 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
     Raises:
         UserError: a value that asks for what is not done here: what was given, what is expected, what to do.
     """
-    words, folder = options_of(args), run_directory(args, started=started)
+    words, folder = static_argv(args), run_directory(args, started=started)
     readers = min(args["num_workers"], max(0, cores // processes(args)))
     said = check_flags(FLAGS, args.values) + list(_without_effect(args)) + list(uneven(args))
     batch = min(args["batch_size"], max(1, samples // args["n_mpi_process"]))
@@ -86,7 +86,7 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
     )
 
 
-def options_of(args: ParsedArgs) -> list[str]:
+def static_argv(args: ParsedArgs) -> list[str]:
     """Those that depend on neither the data nor the machine; raises as `translate`."""
     check_flags(FLAGS, args.values)
     parts = (_alone, _model, _length, lr_argv, adam_argv, _clip, sync_argv, _kept)
