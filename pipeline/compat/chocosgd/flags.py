@@ -15,17 +15,17 @@ from pipeline.cli import OneLineParser
 from pipeline.compat.flag_table import CompatFlag, FlagTable, ParsedArgs, add_flags, default_values, with_both_spellings
 from pipeline.core.options.value_parsers import parse_milestones
 
-TRUTHS: Mapping[str, bool] = {
+BOOLEANS: Mapping[str, bool] = {
     **dict.fromkeys(("yes", "true", "t", "y", "1"), True),
     **dict.fromkeys(("no", "false", "f", "n", "0"), False),
 }
 
 
-def truth(text: str) -> bool:
+def parse_bool(text: str) -> bool:
     """yes, true, t, y, 1, or no, false, f, n, 0, in any case."""
-    if text.lower() not in TRUTHS:
+    if text.lower() not in BOOLEANS:
         raise argparse.ArgumentTypeError("Boolean value expected.")
-    return TRUTHS[text.lower()]
+    return BOOLEANS[text.lower()]
 
 
 def epochs(text: str) -> tuple[int, ...]:
@@ -50,7 +50,7 @@ def _count(default: int | None = None, **known: Any) -> CompatFlag:
 
 
 def _switch(default: bool = False, **known: Any) -> CompatFlag:
-    return replace(_text(**known), default=default, kind=truth)
+    return replace(_text(**known), default=default, kind=parse_bool)
 
 
 _ROWS: FlagTable = {
@@ -187,6 +187,6 @@ def parse(argv: Sequence[str]) -> ParsedArgs:
     return ParsedArgs({**default_values(FLAGS), **given, **alone}, frozenset(given))
 
 
-def written(value: float | str) -> str:
+def format_value(value: float | str) -> str:
     """As it stands on a command line."""
     return value if isinstance(value, str) else f"{value:.12g}"

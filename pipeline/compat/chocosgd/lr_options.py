@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator, Mapping
 from statistics import fmean
 
-from pipeline.compat.chocosgd.flags import written
+from pipeline.compat.chocosgd.flags import format_value
 from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.options.piecewise_lr import Piece
 from pipeline.core.topologies.registry import canonical_topology_name
@@ -30,7 +30,7 @@ INDICATORS = {"0": "linear", "1": "poly", "2": "convex"}
 
 
 def lr_argv(args: ParsedArgs) -> Iterator[str]:
-    yield from ("--learning-rate", written(learning_rate(args)))
+    yield from ("--learning-rate", format_value(learning_rate(args)))
     if args["lr_schedule_scheme"] in PIECEWISE_SCHEMES:
         yield from ("--warmup-epochs", "0", *_in_pieces(_pieces(args)))
         return
@@ -38,7 +38,7 @@ def lr_argv(args: ParsedArgs) -> Iterator[str]:
     yield from ("--warmup-epochs", str(warmup))
     if warmup:
         begins = args["lr"] if args["lr_scaleup_init_lr"] is None else args["lr_scaleup_init_lr"]
-        yield from ("--warmup-from", written(begins))
+        yield from ("--warmup-from", format_value(begins))
     yield from _decay(args)
 
 
@@ -86,7 +86,7 @@ def graph(args: ParsedArgs) -> Matrices:
         raise UserError(str(error).replace("--topology", "--graph_topology")) from None
 
 
-def uneven(args: ParsedArgs) -> Iterator[str]:
+def neighbourhood_warnings(args: ParsedArgs) -> Iterator[str]:
     """In some graphs every worker of theirs has a rate of its own."""
     if args["lr_scaleup"] and args["lr_scaleup_type"] == "linear" and args["lr_scaleup_factor"] == "graph":
         sizes = neighbourhoods(args)
@@ -119,7 +119,7 @@ def _decay(args: ParsedArgs) -> Iterator[str]:
         yield from _plateau(args, factor)
     elif changes or milestones:
         yield from ("--lr-schedule", "step", "--lr-milestones", ",".join(map(str, changes or milestones)))
-        yield from ("--lr-factor", written(factor))
+        yield from ("--lr-factor", format_value(factor))
     else:
         yield from ("--lr-schedule", "constant")
 
@@ -140,7 +140,7 @@ def _plateau(args: ParsedArgs, factor: float) -> tuple[str, ...]:
     for name, least in (("lr_patience", 0), ("eval_freq", 1)):
         if args[name] < least:
             raise UserError(f"--{name} {args[name]}: a plateau is counted in validations; give {least} or more")
-    return ("--lr-schedule", "plateau", "--lr-factor", written(factor), "--lr-patience", str(args["lr_patience"]))
+    return ("--lr-schedule", "plateau", "--lr-factor", format_value(factor), "--lr-patience", str(args["lr_patience"]))
 
 
 def curve(args: ParsedArgs) -> list[Piece]:
@@ -157,7 +157,7 @@ def curve(args: ParsedArgs) -> list[Piece]:
 
 
 def _in_pieces(pieces: list[Piece]) -> tuple[str, ...]:
-    words = (":".join((written(end), written(a), written(b), shape)) for end, a, b, shape in pieces)
+    words = (":".join((format_value(end), format_value(a), format_value(b), shape)) for end, a, b, shape in pieces)
     return ("--lr-schedule", "pieces", "--lr-pieces", "/".join(words))
 
 

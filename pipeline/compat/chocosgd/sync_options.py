@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
-from pipeline.compat.chocosgd.flags import written
+from pipeline.compat.chocosgd.flags import format_value
 from pipeline.compat.chocosgd.lr_options import neighbourhoods
 from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.registry import did_you_mean
@@ -84,7 +84,7 @@ def sync_argv(args: ParsedArgs) -> Iterator[str]:
     if sync.compresses:
         yield from ("--compressor", compressor_of(args) or "none")
     if name in _of("consensus_stepsize") and ("consensus_stepsize" in args.given or name not in ("beer", "motef")):
-        yield from ("--consensus-stepsize", written(args["consensus_stepsize"]))
+        yield from ("--consensus-stepsize", format_value(args["consensus_stepsize"]))
     if name == "dgc" and not args["mask_momentum"]:
         yield "--unmasked-momentum"
     if args["evaluate_consensus"] and sync.elastic:
@@ -98,8 +98,8 @@ def adam_argv(args: ParsedArgs) -> Iterator[str]:
     betas, treatment = (args["adam_beta_1"], args["adam_beta_2"]), args["local_adam_memory_treatment"]
     if treatment not in (None, *TREATMENTS):
         raise UserError(f"--local_adam_memory_treatment {treatment}: expected {', '.join(TREATMENTS)}; give one")
-    yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(written, betas)))
-    yield from ("--adam-eps", written(args["adam_eps"]))
+    yield from ("--optimizer", "adam", "--adam-betas", ",".join(map(format_value, betas)))
+    yield from ("--adam-eps", format_value(args["adam_eps"]))
     if treatment and _mixes(args):
         yield from ("--sync-momentum", treatment)
 
@@ -124,7 +124,7 @@ def epoch_based_argv(args: ParsedArgs, *, iterations: int) -> Iterator[str]:
     if args["compress_warmup_epochs"] and name == "dgc":
         yield from ("--compress-warmup", str(args["compress_warmup_epochs"] * iterations))
         if "compress_warmup_values" in args.given:
-            yield from ("--compress-warmup-parts", ",".join(map(written, _kept_at_first(args))))
+            yield from ("--compress-warmup-parts", ",".join(map(format_value, _kept_at_first(args))))
 
 
 def _kept_at_first(args: ParsedArgs) -> list[float]:
@@ -156,7 +156,7 @@ def compressor_of(args: ParsedArgs) -> str | None:
     if kind == "sign":
         return kind
     unbiased = kind == "random-k" and "is_biased" in args.given and not args["is_biased"]
-    return f"{kind}{'-unbiased' if unbiased else ''}:{written(kept(args))}"
+    return f"{kind}{'-unbiased' if unbiased else ''}:{format_value(kept(args))}"
 
 
 def equivalent_compressor(args: ParsedArgs) -> str | None:

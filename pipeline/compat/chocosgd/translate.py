@@ -12,8 +12,15 @@ from pathlib import PurePath
 from typing import NamedTuple
 
 from pipeline.compat.chocosgd.architectures import NETWORKS, find_architecture, find_dataset, is_text, model_argv
-from pipeline.compat.chocosgd.flags import FLAGS, written
-from pipeline.compat.chocosgd.lr_options import CONVEX, ONE_CYCLE, PIECEWISE_SCHEMES, lr_argv, on_plateau, uneven
+from pipeline.compat.chocosgd.flags import FLAGS, format_value
+from pipeline.compat.chocosgd.lr_options import (
+    CONVEX,
+    ONE_CYCLE,
+    PIECEWISE_SCHEMES,
+    lr_argv,
+    neighbourhood_warnings,
+    on_plateau,
+)
 from pipeline.compat.chocosgd.sync_options import (
     ADAM,
     adam_argv,
@@ -63,7 +70,7 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
     """
     words, folder = static_argv(args), run_directory(args, started=started)
     readers = min(args["num_workers"], max(0, cores // processes(args)))
-    said = check_flags(FLAGS, args.values) + list(_without_effect(args)) + list(uneven(args))
+    said = check_flags(FLAGS, args.values) + list(_without_effect(args)) + list(neighbourhood_warnings(args))
     batch = min(args["batch_size"], max(1, samples // args["n_mpi_process"]))
     if batch < args["batch_size"]:
         said.append(f"--batch_size {args['batch_size']}: a worker's part of {samples} samples is {batch}")
@@ -121,7 +128,7 @@ def _alone(args: ParsedArgs) -> Iterator[str]:
         if flag.field and value is not False:
             yield option(flag.field)
             if value is not True:
-                yield written(value)
+                yield format_value(value)
 
 
 def _model(args: ParsedArgs) -> Iterator[str]:
@@ -173,7 +180,7 @@ def _clip(args: ParsedArgs) -> Iterator[str]:
         raise UserError("--clip_grad True: expected the largest norm, too; give --clip_grad_val 1")
     if longest:
         alone = args["n_mpi_process"] == 1 or synchroniser_of(args) != "dgc"
-        yield from ("--clip-grad-norm" if alone else "--clip-local-norm", written(longest))
+        yield from ("--clip-grad-norm" if alone else "--clip-local-norm", format_value(longest))
 
 
 def _kept(args: ParsedArgs) -> Iterator[str]:
