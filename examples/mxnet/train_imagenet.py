@@ -29,7 +29,14 @@ from pipeline.compat.mxnet.flags import MNIST, MxArgs, parse
 from pipeline.compat.mxnet.log_format import PREFIX, FanOutWriter, MxLogger, io_benchmark_lines, large_batch_lines
 from pipeline.compat.mxnet.monitor import Monitor
 from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
-from pipeline.compat.mxnet.translate import MxJob, counted, needs_servers, num_usable_gpus, translate, translate_error
+from pipeline.compat.mxnet.translate import (
+    MxJob,
+    needs_servers,
+    num_examples_warnings,
+    num_usable_gpus,
+    translate,
+    translate_error,
+)
 from pipeline.data.loader import MicrobatchFeed
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
@@ -70,7 +77,7 @@ def main(argv: Sequence[str], *, script: str = "train_imagenet.py") -> None:
         for remark in job.remarks if world.rank == 0 else ():
             say(remark)
         splits = load(args, job)
-        for remark in counted(args, splits.train.size) if world.rank == 0 else ():
+        for remark in num_examples_warnings(args, splits.train.size) if world.rank == 0 else ():
             say(remark)
         if args["test_io"]:
             read(splits.train, job, say)

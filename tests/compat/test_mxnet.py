@@ -21,7 +21,7 @@ from pipeline.compat.mxnet import augmentation
 from pipeline.compat.mxnet.flags import CIFAR10, FLAGS, IMAGENET, MNIST, parse
 from pipeline.compat.mxnet.log_format import MxLogger, io_benchmark_lines, large_batch_lines
 from pipeline.compat.mxnet.params_files import ParamsFiles
-from pipeline.compat.mxnet.translate import MxJob, counted, model_of, needs_servers, translate
+from pipeline.compat.mxnet.translate import MxJob, model_of, needs_servers, num_examples_warnings, translate
 from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.errors import UserError
@@ -160,8 +160,8 @@ def test_the_gpus_of_a_machine_share_its_batch_and_there_may_be_none() -> None:
 
 
 def test_an_epoch_has_as_many_images_as_there_are() -> None:
-    assert not [*counted(parse([]), 200), *counted(parse(["--num-examples", "200"]), 200)]
-    assert list(counted(parse(["--num-examples", "100"]), 200)) == [
+    assert not [*num_examples_warnings(parse([]), 200), *num_examples_warnings(parse(["--num-examples", "200"]), 200)]
+    assert list(num_examples_warnings(parse(["--num-examples", "100"]), 200)) == [
         "--num-examples 100: there are 200, which make an epoch"
     ]
 

@@ -279,7 +279,7 @@ def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
     return ("accuracy", "acc"), *best, *((LOSSES[word], "loss") for word in losses)
 
 
-def counted(args: MxArgs, samples: int) -> Iterator[str]:
+def num_examples_warnings(args: MxArgs, samples: int) -> Iterator[str]:
     """What is said of --num-examples when the images are counted."""
     told = args["num_examples"]
     if "num_examples" in args.given and told != samples:
