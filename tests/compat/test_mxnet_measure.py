@@ -9,7 +9,14 @@ import sys
 import pytest
 import torch
 
-from pipeline.compat.mxnet.bandwidth import Measurement, gigabytes_per_s, lines, made_up, relative_error, shapes_of
+from pipeline.compat.mxnet.bandwidth import (
+    Measurement,
+    gigabytes_per_s,
+    lines,
+    random_arrays,
+    relative_error,
+    shapes_of,
+)
 from pipeline.models import make_model
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
@@ -39,7 +46,7 @@ def test_a_process_alone_sends_only_to_servers() -> None:
 
 
 def test_the_error_is_relative_to_what_is_right() -> None:
-    exact = made_up([torch.Size([3, 4]), torch.Size([5])], 0)
+    exact = random_arrays([torch.Size([3, 4]), torch.Size([5])], 0)
     assert relative_error(exact, exact) == 0
     assert relative_error([array * 0.75 for array in exact], exact) == pytest.approx(0.25)
 

@@ -36,7 +36,7 @@ def shapes_of(model: LayeredModel) -> dict[str, torch.Size]:
     return {name: array.shape for name, array in state.items() if name.endswith(("_weight", "_bias"))}
 
 
-def made_up(shapes: Sequence[torch.Size], rank: int) -> list[Tensor]:
+def random_arrays(shapes: Sequence[torch.Size], rank: int) -> list[Tensor]:
     """What a process pushes; everybody can tell everybody's."""
     generator = torch.Generator().manual_seed(rank)
     return [torch.empty(shape).uniform_(-1, 1, generator=generator) for shape in shapes]
@@ -169,8 +169,8 @@ def measure(
 ) -> Iterator[Measurement]:
     """Exchanges the same arrays again and again; all processes do, and hear the same."""
     world = others.world
-    mine = [array.to(world.device) for array in made_up(shapes, world.pipeline)]
-    exact = _added([made_up(shapes, rank) for rank in range(world.num_pipelines)]) if checks else []
+    mine = [array.to(world.device) for array in random_arrays(shapes, world.pipeline)]
+    exact = _added([random_arrays(shapes, rank) for rank in range(world.num_pipelines)]) if checks else []
     for iteration in range(iterations):
         others.barrier()
         begin = now()
