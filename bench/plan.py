@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from bench.simulate import measured  # noqa: E402
-from pipeline.analysis.plan import judged, simulated  # noqa: E402
+from pipeline.analysis.plan import rank_proposals, simulate_proposal  # noqa: E402
 from pipeline.analysis.simulate import settings_of  # noqa: E402
 from pipeline.models.profile_file import BlockCost  # noqa: E402
 from pipeline.placement import rcpu  # noqa: E402
@@ -54,7 +54,7 @@ CLUSTERS = {
 }
 
 
-def question_of(cluster: Cluster) -> Question:
+def build_problem(cluster: Cluster) -> Question:
     """The cluster as the search is asked."""
 
     def blocks(speed: float, parts: int) -> tuple[BlockCost, ...]:
@@ -122,9 +122,9 @@ def best_three(question: Question) -> list[Judged]:
         return LinkPace(1e-4, 2e9)
 
     def simulate(proposal: Proposal) -> Judged:
-        return simulated(settings, question, pace, proposal, updates=UPDATES)
+        return simulate_proposal(settings, question, pace, proposal, updates=UPDATES)
 
-    return judged(simulate, search(question), clock=lambda: 0.0, say=lambda done, of: None)[:3]
+    return rank_proposals(simulate, search(question), clock=lambda: 0.0, say=lambda done, of: None)[:3]
 
 
 def main() -> None:
@@ -133,7 +133,7 @@ def main() -> None:
     wrong = []
     for name, cluster in CLUSTERS.items():
         if parser.parse_args().only in name:
-            question = question_of(cluster)
+            question = build_problem(cluster)
             plans = best_three(question)
             print(f"{name}: devices of speed {', '.join(map(str, cluster.speeds))}\n{table(plans)}", flush=True)
             speeds = [(plan.samples_per_s, measured(words_of(question, plan.proposal))) for plan in plans]

@@ -13,8 +13,8 @@ from pathlib import Path
 from statistics import mean
 from time import perf_counter
 
-from pipeline.analysis.simulate import job_of, pace_of, settings_of, worker_memories
-from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, seconds_of
+from pipeline.analysis.simulate import build_job, link_speed, settings_of, worker_memories
+from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
 from pipeline.errors import UserError
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Profile, read_costs
@@ -34,8 +34,8 @@ from pipeline.train.profiling.sync_memory import sync_footprint
 SIMULATE_S = 15.0  # for all proposals together
 SHOWN = 5
 UPDATES = 80  # of each pipeline on average: the beginning and the end count for little
-AT_OWN_PACE = ("preduce", "adpsgd", "dist_async")  # synchronisers with which nobody waits for the slowest
-HostPace = Callable[[str, str], LinkPace]
+ASYNCHRONOUS_SYNCS = ("preduce", "adpsgd", "dist_async")  # synchronisers with which nobody waits for the slowest
+LinkModel = Callable[[str, str], LinkPace]
 REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--profile", "--sync")
 
 
@@ -55,14 +55,16 @@ def propose(
         raise UserError("how fast are these devices? give --profile FILE, which heturun profile measures")
     measured = [read_costs(path) for path in paths]
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
-    pace = partial(pace_of, settings, links)
-    question = question_of(settings, words, offers, measured, pace=pace)
+    pace = partial(link_speed, settings, links)
+    question = build_problem(settings, words, offers, measured, pace=pace)
     found = search(question)
     if not found:
         raise UserError(
             "the model does not fit into these devices' memory, however it is cut; give a smaller --batch-size"
         )
-    plans = judged(partial(simulated, settings, question, pace), found, clock=perf_counter, say=_progress)[:SHOWN]
+    plans = rank_proposals(
+        partial(simulate_proposal, settings, question, pace), found, clock=perf_counter, say=_progress
+    )[:SHOWN]
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(device_list(question, plans), encoding="utf-8")
@@ -80,13 +82,13 @@ def _switches(settings: Settings) -> tuple[str, ...]:
     return ("--preduce", "--adpsgd", "--local-sgd") if settings.sync is None else ()
 
 
-def question_of(
+def build_problem(
     settings: Settings,
     words: Sequence[str],
     offers: Sequence[AvailableDevice],
     profiles: Sequence[Profile],
     *,
-    pace: HostPace,
+    pace: LinkModel,
 ) -> Question:
     """What the search is asked."""
     first, measured = profiles[0], [each for profile in profiles for each in profile.everywhere]
@@ -128,7 +130,7 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devic
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )
     ways = tuple(
-        Manner(schedule, number, sync, sync not in AT_OWN_PACE)
+        Manner(schedule, number, sync, sync not in ASYNCHRONOUS_SYNCS)
         for schedule in schedules
         for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
         for sync in syncs
@@ -158,7 +160,7 @@ def _as(settings: Settings, way: Manner) -> Settings:
     )  # fmt: skip
 
 
-def judged(
+def rank_proposals(
     simulate: Callable[[Proposal], Judged],
     proposals: Sequence[Proposal],
     *,
@@ -176,8 +178,8 @@ def judged(
     return sorted(found, key=lambda plan: -plan.samples_per_s)
 
 
-def simulated(
-    settings: Settings, question: Question, pace: HostPace, proposal: Proposal, *, updates: int = UPDATES
+def simulate_proposal(
+    settings: Settings, question: Question, pace: LinkModel, proposal: Proposal, *, updates: int = UPDATES
 ) -> Judged:
     """One of them: its own programs, synchroniser and coordinator, with every device as fast as it is."""
     way, seats = proposal.way, proposal.seats
@@ -193,7 +195,7 @@ def simulated(
         recompute=settings.recompute,
         input_bytes=question.input_bytes // way.microbatches,
     )
-    job = job_of(settings, placement, costs, pace=pace)
+    job = build_job(settings, placement, costs, pace=pace)
     memories = worker_memories(settings, job, costs)
     memory_bytes = tuple(each.total for each in memories)
     timed = replace(job, of_places=_seconds(question, proposal))
@@ -213,7 +215,7 @@ def _seconds(question: Question, proposal: Proposal) -> dict[tuple[int, int], tu
     for stage, (row, (first, end)) in enumerate(zip(proposal.seats, stage_ranges(proposal.counts), strict=True)):
         for pipeline, number in enumerate(row):
             blocks = question.kind_of(number).costs[proposal.way.microbatches][first:end]
-            found[pipeline, stage] = (seconds_of(blocks),) * proposal.num_stages
+            found[pipeline, stage] = (stage_seconds(blocks),) * proposal.num_stages
     return found
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from math import inf
 from time import perf_counter
 
-from pipeline.analysis.stage_costs import FURTHER
+from pipeline.analysis.stage_costs import CLONE_SEPARATOR
 from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
 from pipeline.settings import Settings
@@ -19,7 +19,7 @@ LONGEST_S = 180.0  # a job that would probably take longer to simulate is left o
 Predict = Callable[[Settings, Placement], float]  # -> samples per second
 
 
-def growth(
+def scaling_curves(
     settings: Settings,
     placement: Placement,
     predict: Predict,
@@ -80,4 +80,6 @@ def with_pipelines(placement: Placement, count: int) -> Placement:
 
 def _longer(row: Sequence[Device], count: int) -> tuple[Device, ...]:
     rounds = (divmod(number, len(row)) for number in range(count))
-    return tuple(replace(row[at], host=f"{row[at].host}{FURTHER}{turn}") if turn else row[at] for turn, at in rounds)
+    return tuple(
+        replace(row[at], host=f"{row[at].host}{CLONE_SEPARATOR}{turn}") if turn else row[at] for turn, at in rounds
+    )

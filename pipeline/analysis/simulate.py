@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from pipeline.analysis.scaling import growth
+from pipeline.analysis.scaling import scaling_curves
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs, kind_of, profiled_costs
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
@@ -87,7 +87,7 @@ def _draw(settings: Settings, placement: Placement, path: Path, predicted: Calla
         _progress(f"simulating {settings.synchroniser}, {placement.num_pipelines} pipelines")
         return predicted(settings, placement).samples_per_s
 
-    found = growth(settings, placement, speed, say=said.append)
+    found = scaling_curves(settings, placement, speed, say=said.append)
     _progress("")
     if not found:
         raise UserError("; ".join(said))
@@ -123,7 +123,7 @@ def predict(
     check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
     measured = _profile_of(settings, profile)
     costs = emulated_costs(settings, placement) if measured is None else profiled_costs(settings, placement, measured)
-    job = job_of(settings, placement, costs, servers=servers, pace=partial(pace_of, settings, measured))
+    job = build_job(settings, placement, costs, servers=servers, pace=partial(link_speed, settings, measured))
     needed = [memory.total for memory in worker_memories(settings, job, costs)]
     if trace is None:
         return forecast(job, placement, memory_bytes=needed)
@@ -147,7 +147,7 @@ def _profile_of(settings: Settings, given: Path | None) -> Profile | None:
     return read_costs(path)
 
 
-def pace_of(settings: Settings, profile: Profile | None, source: str, to: str) -> LinkPace:
+def link_speed(settings: Settings, profile: Profile | None, source: str, to: str) -> LinkPace:
     """How long messages take: as measured, else what --bandwidth says of links between hosts, else as usual."""
     like = (kind_of(source), kind_of(to))
     known = source == to or like[0] != like[1]  # else two machines that are alike
@@ -160,7 +160,7 @@ def pace_of(settings: Settings, profile: Profile | None, source: str, to: str) -
     return BETWEEN if settings.bandwidth is None else LinkPace(BETWEEN.latency_s, settings.bandwidth)
 
 
-def job_of(
+def build_job(
     settings: Settings,
     placement: Placement,
     costs: StageCosts,

@@ -27,7 +27,7 @@ from pipeline.stage.memory_estimate import bytes_by_link
 from pipeline.train.plan import microbatch_size
 
 EMULATED_BYTES = 8  # of a sample between two emulated stages
-FURTHER = "+"  # w0+1 is a machine like w0
+CLONE_SEPARATOR = "+"  # w0+1 is a machine like w0
 Seconds = Mapping[Op, float]  # of a micro-batch, and of an update
 
 
@@ -77,7 +77,7 @@ def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
     return StageCosts(
         blocks=(block,) * stages,
         counts=(1,) * stages,
-        seconds=dict.fromkeys(placement.hosts, (seconds_of([block]),) * stages),
+        seconds=dict.fromkeys(placement.hosts, (stage_seconds([block]),) * stages),
         input_bytes=output,
     )
 
@@ -102,7 +102,9 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     return StageCosts(
         blocks=profile.costs,
         counts=counts,
-        seconds={host: tuple(seconds_of(on.costs[first:end]) for first, end in ranges) for host, on in of_host.items()},
+        seconds={
+            host: tuple(stage_seconds(on.costs[first:end]) for first, end in ranges) for host, on in of_host.items()
+        },
         cores={host: on.cores for host, on in of_host.items() if on.cores is not None},
         input_bytes=input_bytes(settings, profile.conditions.inputs, profile.data) // settings.num_microbatches,
         tied=tied_size(model),
@@ -112,10 +114,10 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
 
 def kind_of(host: str) -> str:
     """The host of the profile that it is like."""
-    return host.partition(FURTHER)[0]
+    return host.partition(CLONE_SEPARATOR)[0]
 
 
-def seconds_of(blocks: Sequence[BlockCost]) -> Seconds:
+def stage_seconds(blocks: Sequence[BlockCost]) -> Seconds:
     """Of a stage of these blocks."""
     return {
         Op.FORWARD: sum(block.forward_s for block in blocks),

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from pipeline.analysis.simulate import job_of, pace_of
+from pipeline.analysis.simulate import build_job, link_speed
 from pipeline.analysis.stage_costs import StageCosts
 from pipeline.core.actions import Op
 from pipeline.errors import UserError
@@ -50,7 +50,7 @@ def deciding(account: RunAccount) -> Decide | None:
         settings = restore_settings(account.settings)
         if not settings.elastic:
             return None
-        again = partial(speed_again, settings, past, account.hosts)
+        again = partial(replay_throughput, settings, past, account.hosts)
         again(Mend(), updates=1)
     except UserError:  # settings of another version, or a file of the user's that is not here
         return None
@@ -63,7 +63,7 @@ def _whole(past: Deeds) -> Deeds:
     return {seat: deeds for seat, deeds in past.items() if there[seat[0]] == max(there.values())}
 
 
-def speed_again(
+def replay_throughput(
     settings: Settings, past: Deeds, hosts: Mapping[WorkerId, str], mend: Mend, *, updates: int | None = None
 ) -> float:
     """Samples per second of so many updates (by default as many as are soon done)."""
@@ -75,7 +75,7 @@ def speed_again(
     placement = Placement("recorded", tuple(rows))
     updates = updates or max(LEAST_UPDATES, min(MOST_UPDATES, BATCHES // len(past)))
     settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
-    stages, pace = workers * settings.num_stages_per_worker, partial(pace_of, settings, None)
+    stages, pace = workers * settings.num_stages_per_worker, partial(link_speed, settings, None)
     leaving, mixed = _messages(past, hosts, settings, stages), _averages(past, hosts, settings)
     blocks = [
         BlockCost(f"stage {stage}", 0.0, 0.0, leaving[stage], mixed[stage % workers] if stage < workers else 0)
@@ -87,7 +87,7 @@ def speed_again(
         for number, pipeline in enumerate(pipelines)
         for worker in range(workers)
     }
-    job = replace(job_of(settings, placement, costs, pace=pace), of_places=places)
+    job = replace(build_job(settings, placement, costs, pace=pace), of_places=places)
     return forecast(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 
@@ -110,7 +110,7 @@ def _messages(past: Deeds, hosts: Mapping[WorkerId, str], settings: Settings, st
     for (pipeline, worker), deeds in past.items():
         for deed in deeds:
             if deed.action.op is Op.RECV_ACTIVATION and deed.whom is not None:
-                latency_s, rate = pace_of(settings, None, hosts[deed.whom], hosts[pipeline, worker])
+                latency_s, rate = link_speed(settings, None, hosts[deed.whom], hosts[pipeline, worker])
                 found[deed.action.stage_on(worker) - 1].append(max(0.0, deed.travel - latency_s) * rate)
     return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
 
@@ -121,6 +121,6 @@ def _averages(past: Deeds, hosts: Mapping[WorkerId, str], settings: Settings) ->
     for (pipeline, worker), deeds in past.items():
         host = hosts[pipeline, worker]
         other = next((hosts[seat] for seat in past if seat[1] == worker and hosts[seat] != host), host)
-        rate = pace_of(settings, None, host, other).bytes_per_s
+        rate = link_speed(settings, None, host, other).bytes_per_s
         found[worker] += [(deed.end - deed.start) * rate for deed in deeds if deed.action.op is Op.MIX]
     return [round(sorted(found[worker])[len(found[worker]) // 10]) if found[worker] else 0 for worker in sorted(found)]

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from heturun.__main__ import main
-from pipeline.analysis.scaling import growth
-from pipeline.analysis.simulate import job_of, pace_of, predict, settings_of
+from pipeline.analysis.scaling import scaling_curves
+from pipeline.analysis.simulate import build_job, link_speed, predict, settings_of
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs
 from pipeline.core.actions import Op
 from pipeline.errors import UserError
@@ -308,7 +308,7 @@ def test_a_star_s_middle_waits_for_its_neighbours_only() -> None:
 def test_what_one_replica_works_out_for_all_takes_as_long_as_if_each_did(sync: str) -> None:
     settings = settings_of("train_resnet.py", f"{OF_BOTH} 5 --sync {sync} --pipeline pipedream --accumulate 2".split())
     placement = grid(2, 4)
-    job = job_of(settings, placement, emulated_costs(settings, placement), pace=partial(pace_of, settings, None))
+    job = build_job(settings, placement, emulated_costs(settings, placement), pace=partial(link_speed, settings, None))
     shared, alone = (forecast(replace(job, alike=alike), placement, memory_bytes=(0, 0)) for alike in (True, False))
     assert job.alike and shared == alone
 
@@ -324,7 +324,7 @@ class OneByOne(TimedRun):
 def test_questions_that_travel_together_take_as_long_as_one_by_one(sync: str, delay_s: float) -> None:
     words = f"{OF_BOTH} 12 --sync {sync} --hetero slow:pipeline=1,factor=1.7"
     settings, layout = settings_of("train_resnet.py", words.split()), grid(2, 10)
-    job = job_of(settings, layout, emulated_costs(settings, layout), pace=partial(pace_of, settings, None))
+    job = build_job(settings, layout, emulated_costs(settings, layout), pace=partial(link_speed, settings, None))
     together, alone = (kind(replace(job, delay_s=delay_s)).run() for kind in (TimedRun, OneByOne))
     assert not together.unfinished() and together.engine.count < alone.engine.count
     assert together.engine.now == pytest.approx(alone.engine.now, rel=1e-9)
@@ -346,7 +346,7 @@ def test_workers_that_run_ahead_do_everything_at_the_time_at_which_they_else_wou
     layout = Placement(
         "across", tuple(tuple(rcpu(f"w{stage % 2}", 5 * stage + n) for n in range(5)) for stage in range(3))
     )
-    job = job_of(settings, layout, emulated_costs(settings, layout), pace=partial(pace_of, settings, None))
+    job = build_job(settings, layout, emulated_costs(settings, layout), pace=partial(link_speed, settings, None))
     cores = dict.fromkeys(layout.hosts, SharedCores(0.2, 1e9))
     job = replace(job, cores=cores, activation_bytes=(200_000,) * len(job.activation_bytes))
 
@@ -368,7 +368,9 @@ def test_more_machines_like_these_are_faster_as_far_as_their_links_allow(tmp_pat
     def speed(settings: Settings, placement: Placement) -> float:
         return predict(settings, placement, profile=None).samples_per_s
 
-    found = growth(settings, grid(2, 1), speed, names=["allreduce", "adpsgd", "gossip"], most=8, say=said.append)
+    found = scaling_curves(
+        settings, grid(2, 1), speed, names=["allreduce", "adpsgd", "gossip"], most=8, say=said.append
+    )
     assert [count for count, _ in found["adpsgd"]] == [1, 4, 8]
     for curve in found.values():
         assert all(1.5 * slow < quick <= 4.01 * slow for (_, slow), (_, quick) in pairwise(curve))

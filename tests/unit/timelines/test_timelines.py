@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from heturun.__main__ import main
-from pipeline.analysis.simulate import job_of, pace_of, predict, settings_of
+from pipeline.analysis.simulate import build_job, link_speed, predict, settings_of
 from pipeline.analysis.stage_costs import emulated_costs
-from pipeline.analysis.trace_replay import speed_again
+from pipeline.analysis.trace_replay import replay_throughput
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.clock_offset import HostClock, compared
@@ -105,7 +105,7 @@ def timed(words: str, layout: str) -> Deeds:
     stages, pipelines = map(int, layout.split("x"))
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 60 {words}".split())
     placement = grid(stages, pipelines)
-    job = job_of(settings, placement, emulated_costs(settings, placement), pace=partial(pace_of, settings, None))
+    job = build_job(settings, placement, emulated_costs(settings, placement), pace=partial(link_speed, settings, None))
     run, recorders = TimedRun(job), []
 
     def watched(place: Place, handlers: Handlers) -> Handlers:
@@ -143,14 +143,14 @@ def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(
     stages, pipelines = map(int, layout.split("x"))
     past = timed(f"{words} --hetero slow:pipeline=1,factor=3", layout)
 
-    def simulated(hetero: str) -> float:
+    def simulate_proposal(hetero: str) -> float:
         settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 200 {words}".split())
         return predict(replace(settings, hetero=hetero), grid(stages, pipelines), profile=None).samples_per_s
 
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 {words}".split())
-    again = partial(speed_again, settings, past, dict.fromkeys(past, "localhost"))
+    again = partial(replay_throughput, settings, past, dict.fromkeys(past, "localhost"))
     found = gains(past, dict.fromkeys(past, "localhost"), again)["pipeline 1 as fast as the others"]
-    assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
+    assert found == pytest.approx(simulate_proposal("0") / simulate_proposal("slow:pipeline=1,factor=3") - 1, abs=0.03)
 
 
 def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
