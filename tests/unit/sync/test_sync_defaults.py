@@ -15,7 +15,7 @@ from torch import nn
 from pipeline import datasets
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.compat.chocosgd.flags import parse as parse_choco
-from pipeline.compat.chocosgd.translate import options_of
+from pipeline.compat.chocosgd.translate import static_argv
 from pipeline.compat.mxnet.flags import parse as parse_mxnet
 from pipeline.compat.mxnet.translate import translate as translate_mxnet
 from pipeline.models import make_model
@@ -131,7 +131,7 @@ def test_programs_keep_the_values_that_they_pass() -> None:
 def test_commands_of_other_systems_keep_their_values() -> None:
     mxnet = translate_mxnet(parse_mxnet(["--network", "resnet", "--kv-store", "dist_async"]), cores=4).settings
     assert resolved(mxnet) == (0.9, 0.1, [])
-    choco = parse_resnet(options_of(parse_choco(["--optimizer", "ef_sign_sgd", "--n_mpi_process", "4"])))
+    choco = parse_resnet(static_argv(parse_choco(["--optimizer", "ef_sign_sgd", "--n_mpi_process", "4"])))
     assert resolved(choco) == (0.9, 0.01, []) and choco.sync == "ef_sign_sgd"
 
 
