@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from heturun.__main__ import main
-from pipeline.analysis.plan import simulated
+from pipeline.analysis.plan import simulate_proposal
 from pipeline.analysis.simulate import settings_of
 from pipeline.core.memory_footprint import Footprint
 from pipeline.models import make_model
@@ -193,7 +193,9 @@ def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_upda
     asked = question([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
     two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
     slow = LinkPace(0.0, 1e6)
-    found = simulated(given, replace(asked, tied=(TiedSize("b0", "b1", 10**6),)), lambda *hosts: slow, two_stages)
+    found = simulate_proposal(
+        given, replace(asked, tied=(TiedSize("b0", "b1", 10**6),)), lambda *hosts: slow, two_stages
+    )
     assert given.batch_size / found.samples_per_s == pytest.approx(2.0, rel=0.02)
 
 
@@ -206,7 +208,7 @@ def test_a_plan_knows_what_cores_lose_side_by_side_and_takes_no_card_for_them() 
         kinds, devices = kinds_of(offers, measured, batch=32, parts=[FLUSHED.microbatches])
         asked = Question(kinds=kinds, devices=devices, ways=(FLUSHED,), moments=1)
         both = Proposal(FLUSHED, ((0, 1),), (1,), 0.0)
-        return 64 / simulated(given, asked, lambda *hosts: LinkPace(0.0, 1e12), both).samples_per_s
+        return 64 / simulate_proposal(given, asked, lambda *hosts: LinkPace(0.0, 1e12), both).samples_per_s
 
     assert batch_s([AvailableDevice(rcpu("w0", number)) for number in range(2)]) == pytest.approx(0.03 + 0.01, rel=0.01)
     assert batch_s([AvailableDevice(rgpu("w0", number), "A card", speed=1.0) for number in range(2)]) == pytest.approx(
