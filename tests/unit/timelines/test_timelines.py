@@ -143,14 +143,14 @@ def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(
     stages, pipelines = map(int, layout.split("x"))
     past = timed(f"{words} --hetero slow:pipeline=1,factor=3", layout)
 
-    def simulate_proposal(hetero: str) -> float:
+    def simulated(hetero: str) -> float:
         settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 200 {words}".split())
         return predict(replace(settings, hetero=hetero), grid(stages, pipelines), profile=None).samples_per_s
 
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 {words}".split())
     again = partial(replay_throughput, settings, past, dict.fromkeys(past, "localhost"))
     found = gains(past, dict.fromkeys(past, "localhost"), again)["pipeline 1 as fast as the others"]
-    assert found == pytest.approx(simulate_proposal("0") / simulate_proposal("slow:pipeline=1,factor=3") - 1, abs=0.03)
+    assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
 
 
 def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
