@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from pipeline.cluster.cpu_limits import threads_per_worker
-from pipeline.cluster.rank_info import Identity, identify
+from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.mxnet import augmentation
@@ -100,7 +100,7 @@ def start_for_each(gpus: int, argv: Sequence[str]) -> None:
     os.execv(sys.executable, [*launcher, sys.executable, os.path.abspath(sys.argv[0]), *argv])
 
 
-def join(me: Identity, job: MxJob, *, gpus: int) -> World:
+def join(me: RankInfo, job: MxJob, *, gpus: int) -> World:
     world = World(me, replicas(me, gpus=gpus), timeout_s=deadline(job.settings), control=control_channel())
     use_threads(world)
     return world

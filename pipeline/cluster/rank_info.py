@@ -24,11 +24,11 @@ _SLURM_FIRST_PORT, _SLURM_PORTS = 20000, 10000  # below the ports that the kerne
 
 
 @dataclass(frozen=True, kw_only=True)
-class Identity:
+class RankInfo:
     """A process among those of its job.
 
     `placement` is the launcher's, if it gave one; `meeting` is the address and port of rank 0's store where these are
-    agreed beforehand, and `hosted` says that the launcher runs that store itself. `threads`: this one process runs all
+    agreed beforehand, and `external_store` says that the launcher runs that store itself. `threads`: this one process runs all
     workers as threads. `servers`: the processes that keep weights, by name, with their hosts.
     """
 
@@ -41,7 +41,7 @@ class Identity:
     mpi: bool = False
     placement: Placement | None = None
     meeting: tuple[str, int] | None = None
-    hosted: bool = False
+    external_store: bool = False
     threads: bool = False
     servers: tuple[tuple[str, str], ...] = ()
 
@@ -51,7 +51,7 @@ class Identity:
         return self.local_size == self.size
 
 
-def identify(environment: Mapping[str, str], *, hostname: str) -> Identity:
+def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
     """Finds out who this process is; imports mpi4py only in a process that an MPI launcher started.
 
     Raises:
@@ -69,7 +69,7 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> Identity:
             return found
     if in_slurm:
         return _from_slurm(environment, hostname, slurm)
-    return Identity(launcher="nobody", rank=0, size=1, local_rank=0, local_size=1, host=hostname)
+    return RankInfo(launcher="nobody", rank=0, size=1, local_rank=0, local_size=1, host=hostname)
 
 
 def under_mpi(environment: Mapping[str, str]) -> bool:
@@ -103,12 +103,12 @@ def tasks_on_node(counts: str, node: int) -> int:
     return tasks[node]
 
 
-def _from_heturun(environment: Mapping[str, str], hostname: str) -> Identity:
+def _from_heturun(environment: Mapping[str, str], hostname: str) -> RankInfo:
     text = environment.get("HETURUN_PLACEMENT")
     host = environment.get("HETURUN_HOST", hostname)
     placement = Placement.from_json(text) if text else None
     return _checked(
-        Identity(
+        RankInfo(
             launcher="heturun",
             rank=_number(environment, "RANK"),
             size=_number(environment, "WORLD_SIZE"),
@@ -123,12 +123,12 @@ def _from_heturun(environment: Mapping[str, str], hostname: str) -> Identity:
     )
 
 
-def _from_torchrun(environment: Mapping[str, str], hostname: str) -> Identity:
+def _from_torchrun(environment: Mapping[str, str], hostname: str) -> RankInfo:
     rank, size = _number(environment, "RANK"), _number(environment, "WORLD_SIZE")
     address = environment["MASTER_ADDR"]
     local_size = size if address in _LOOPBACK else 1
     return _checked(
-        Identity(
+        RankInfo(
             launcher="torchrun",
             rank=rank,
             size=size,
@@ -136,12 +136,12 @@ def _from_torchrun(environment: Mapping[str, str], hostname: str) -> Identity:
             local_size=_number(environment, "LOCAL_WORLD_SIZE", default=local_size),
             host=hostname,
             meeting=(address, _number(environment, "MASTER_PORT", default=29500)),
-            hosted=environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
+            external_store=environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         )
     )
 
 
-def _from_slurm(environment: Mapping[str, str], hostname: str, size: int) -> Identity:
+def _from_slurm(environment: Mapping[str, str], hostname: str, size: int) -> RankInfo:
     nodelist = _first(environment, "SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST", "SLURM_NODELIST", default=hostname)
     tasks = _first(environment, "SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE", default="")
     node = _number(environment, "SLURM_NODEID", default=0)
@@ -149,7 +149,7 @@ def _from_slurm(environment: Mapping[str, str], hostname: str, size: int) -> Ide
     job, step = (_number(environment, f"SLURM_{kind}_ID", default=0) for kind in ("JOB", "STEP"))
     address = "127.0.0.1" if local_size == size else first_host(nodelist)
     return _checked(
-        Identity(
+        RankInfo(
             launcher="srun",
             rank=_number(environment, "SLURM_PROCID"),
             size=size,
@@ -161,7 +161,7 @@ def _from_slurm(environment: Mapping[str, str], hostname: str, size: int) -> Ide
     )
 
 
-def _from_mpi(environment: Mapping[str, str], hostname: str) -> Identity:
+def _from_mpi(environment: Mapping[str, str], hostname: str) -> RankInfo:
     mpi = import_mpi()
     if mpi is None:
         raise UserError("started by mpirun, but mpi4py cannot be loaded; pip install mpi4py, or use heturun")
@@ -172,7 +172,7 @@ def _from_mpi(environment: Mapping[str, str], hostname: str) -> Identity:
         host = world.Split_type(mpi.COMM_TYPE_SHARED)
         local_rank, local_size = host.Get_rank(), host.Get_size()
         host.Free()
-    return Identity(
+    return RankInfo(
         launcher="mpirun",
         rank=world.Get_rank(),
         size=world.Get_size(),
@@ -183,7 +183,7 @@ def _from_mpi(environment: Mapping[str, str], hostname: str) -> Identity:
     )
 
 
-def _checked(identity: Identity) -> Identity:
+def _checked(identity: RankInfo) -> RankInfo:
     if not 0 <= identity.rank < identity.size:
         raise UserError(
             f"{identity.launcher} says rank {identity.rank} of {identity.size}; "

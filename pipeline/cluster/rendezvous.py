@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, Protocol
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.authenticated_store import job_key, sealed
-from pipeline.cluster.rank_info import Identity, import_mpi
+from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
@@ -190,7 +190,7 @@ class Rendezvous(NamedTuple):
     key: bytes | None
 
 
-def open_store(me: Identity, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str) -> Rendezvous:
+def open_store(me: RankInfo, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str) -> Rendezvous:
     """The store that rank 0 holds, connected; sets the interface variables.
 
     Raises:
@@ -225,10 +225,10 @@ def read_value(store: Store, name: str) -> Any:
 
 
 def _agreed_store(
-    me: Identity, place: tuple[str, int], address: str, here: Networks, *, timeout_s: float, rank_zero: str
+    me: RankInfo, place: tuple[str, int], address: str, here: Networks, *, timeout_s: float, rank_zero: str
 ) -> Store:
     """The store at MASTER_ADDR and MASTER_PORT: rank 0's, or torchrun's own."""
-    if me.rank or me.hosted:
+    if me.rank or me.external_store:
         return _connect(place, timeout_s=timeout_s, rank_zero=rank_zero)
     host = listening_address(place[0], address, here, one_host=me.one_host)
     return _serve(host, timeout_s, port=place[1])[0]
@@ -291,7 +291,7 @@ def pipeline_store(
 
 
 def _mpi_store(
-    me: Identity, here: Networks, key: bytes | None, *, timeout_s: float, rank_zero: str
+    me: RankInfo, here: Networks, key: bytes | None, *, timeout_s: float, rank_zero: str
 ) -> tuple[Store, str, bytes]:
     """Rank 0's store, this process's address, and the job's key: rank 0 makes one where HETURUN_KEY gives none."""
     address = _LOCAL_ADDRESS

@@ -29,7 +29,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from pipeline.cluster.cpu_limits import available_cores, granted
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
-from pipeline.cluster.rank_info import Identity, identify, import_mpi
+from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
 from pipeline.cluster.rendezvous import (
     LauncherConnection,
     Rendezvous,
@@ -69,7 +69,7 @@ def join_world(
     return World(me, placement, timeout_s=timeout_s, control=channel)
 
 
-def _own_placement(me: Identity, spec: str | None, directory: Path) -> Placement:
+def _own_placement(me: RankInfo, spec: str | None, directory: Path) -> Placement:
     """The layout in a start without heturun; a lone process needs none."""
     if spec is None and me.size == 1:
         anything = gpu(0) if torch.cuda.is_available() else Device(LOCAL, "cpu", 0)
@@ -77,7 +77,7 @@ def _own_placement(me: Identity, spec: str | None, directory: Path) -> Placement
     return load_placement(spec, directory=directory)
 
 
-def _wrong_size(me: Identity, placement: Placement) -> str:
+def _wrong_size(me: RankInfo, placement: Placement) -> str:
     stages, pipelines = placement.num_stages, placement.num_pipelines
     started = "1 process was" if me.size == 1 else f"{me.size} processes were"
     fitting = [layout.name for layout in placement.siblings if layout.size == me.size]
@@ -134,7 +134,7 @@ class World:
     """One process among those of its job; built by `join_world`, usable alone, joined to the others by `connect`."""
 
     def __init__(
-        self, me: Identity, placement: Placement, *, timeout_s: float, control: LauncherConnection | None = None
+        self, me: RankInfo, placement: Placement, *, timeout_s: float, control: LauncherConnection | None = None
     ) -> None:
         self.identity, self.placement, self.timeout_s = me, placement, timeout_s
         self.rank, self.size = me.rank, me.size

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from pipeline.cluster.rank_info import Identity
+from pipeline.cluster.rank_info import RankInfo
 from pipeline.placement import Device, Placement
 
 
-def replicas(me: Identity, *, gpus: int) -> Placement:
+def replicas(me: RankInfo, *, gpus: int) -> Placement:
     """One row of as many devices as there are processes; `gpus`: of each host, which its processes take in turn.
 
     Of the others a process only knows how many are on its own host, and not which: they stand in any order.

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from pipeline.cluster.rank_info import Identity
+from pipeline.cluster.rank_info import RankInfo
 from pipeline.compat.cifar_zoo import log_format
 from pipeline.compat.cifar_zoo.checkpoint_dir import archive_previous_run
 from pipeline.compat.cifar_zoo.flags import FLAGS, parse
@@ -196,7 +196,7 @@ def test_processes_fill_the_slots_of_one_host_after_the_other() -> None:
 def test_processes_of_a_host_take_its_gpus_in_turn() -> None:
     def devices(rank: int, gpus: int) -> list[str]:
         """Of a job of two hosts, two processes each, as the process sees them."""
-        me = Identity(launcher="torchrun", rank=rank, size=4, local_rank=rank % 2, local_size=2, host="w")
+        me = RankInfo(launcher="torchrun", rank=rank, size=4, local_rank=rank % 2, local_size=2, host="w")
         return [str(device) for device in replicas(me, gpus=gpus).rows[0]]
 
     assert [devices(rank, 2)[rank] for rank in range(4)] == ["w:gpu0", "w:gpu1", "w:gpu0", "w:gpu1"]

@@ -8,7 +8,7 @@ from unittest import mock
 
 import torch
 
-from pipeline.cluster.rank_info import Identity
+from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.rendezvous import LauncherConnection
 from pipeline.cluster.world import World
 from pipeline.core.peers import server
@@ -52,7 +52,7 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
     size = stages * pipelines
     keeper = TcpCommunicator(server(0), KEY, timeout_s=WAIT_S)
     serve(keeper, ShardStore())
-    me = Identity(
+    me = RankInfo(
         launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",
         placement=layout, threads=True, servers=((SERVER, "localhost"),),
     )  # fmt: skip
