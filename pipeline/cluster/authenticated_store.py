@@ -46,7 +46,7 @@ def job_key(environment: Mapping[str, str]) -> bytes | None:
     return key
 
 
-def sealed(store: Store, key: bytes | None) -> Store:
+def authenticated(store: Store, key: bytes | None) -> Store:
     """The store for those who hold the job's key; the open one where there is none."""
     if key is None:
         return store
@@ -55,21 +55,21 @@ def sealed(store: Store, key: bytes | None) -> Store:
     )  # who may speak to a replica may not write here
 
 
-def seal(key: bytes, name: str, value: bytes) -> bytes:
+def sign(key: bytes, name: str, value: bytes) -> bytes:
     """The value with the proof that somebody who holds the key wrote it under this name."""
     return _digest(key, name, value) + value
 
 
-def verify(key: bytes, name: str, sealed: bytes) -> bytes:
-    """The inverse of `seal`.
+def verify(key: bytes, name: str, authenticated: bytes) -> bytes:
+    """The inverse of `sign`.
 
     Raises:
         UntrustedMessage: nobody who holds the key wrote this under this name.
     """
-    digest, value = sealed[:DIGEST_BYTES], sealed[DIGEST_BYTES:]
+    digest, value = authenticated[:DIGEST_BYTES], authenticated[DIGEST_BYTES:]
     if not hmac.compare_digest(digest, _digest(key, name, value)):
         raise UntrustedMessage(
-            f"{len(sealed)} bytes in the store under {name!r} are not sealed with this job's key: refused"
+            f"{len(authenticated)} bytes in the store under {name!r} are not sealed with this job's key: refused"
         )
     return value
 
@@ -91,15 +91,15 @@ class AuthenticatedStore(Store):
         self.set_timeout(inner.timeout)
 
     def set(self, name: str, value: str | bytes) -> None:
-        self._inner.set(name, self._seal(name, value))
+        self._inner.set(name, self._sign(name, value))
 
     def get(self, name: str) -> bytes:
         return verify(self._key, name, self._timed().get(name))
 
     def compare_set(self, name: str, expected: str | bytes, desired: str | bytes) -> bytes:
         """Sets it to `desired` if it is `expected`, or, where that is empty, not there; returns what it is then."""
-        before = self._seal(name, expected) if expected else b""
-        return verify(self._key, name, self._inner.compare_set(name, before, self._seal(name, desired)))
+        before = self._sign(name, expected) if expected else b""
+        return verify(self._key, name, self._inner.compare_set(name, before, self._sign(name, desired)))
 
     def add(self, name: str, amount: int) -> int:
         return int(self._inner.add(name, amount))
@@ -140,5 +140,5 @@ class AuthenticatedStore(Store):
             self._inner.set_timeout(self.timeout)
         return self._inner
 
-    def _seal(self, name: str, value: Any) -> bytes:
-        return seal(self._key, name, value.encode() if isinstance(value, str) else bytes(value))
+    def _sign(self, name: str, value: Any) -> bytes:
+        return sign(self._key, name, value.encode() if isinstance(value, str) else bytes(value))

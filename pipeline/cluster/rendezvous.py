@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.authenticated_store import job_key, sealed
+from pipeline.cluster.authenticated_store import authenticated, job_key
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
@@ -209,7 +209,7 @@ def open_store(me: RankInfo, control: LauncherConnection | None, *, timeout_s: f
         store = _published_store(control, STORE_KEY, address, serves=me.rank == 0, timeout_s=timeout_s, who=rank_zero)
     else:
         store, address, key = _mpi_store(me, here, key, timeout_s=timeout_s, rank_zero=rank_zero)
-    return Rendezvous(sealed(store, key), address, key)
+    return Rendezvous(authenticated(store, key), address, key)
 
 
 def read_value(store: Store, name: str) -> Any:
@@ -287,7 +287,7 @@ def pipeline_store(
         timeout_s=timeout_s,
         who=f"the first stage of {name}",
     )
-    return sealed(store, job_key(os.environ))
+    return authenticated(store, job_key(os.environ))
 
 
 def _mpi_store(

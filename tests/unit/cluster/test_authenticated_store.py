@@ -11,7 +11,7 @@ import psutil
 import pytest
 from torch.distributed import PrefixStore, TCPStore
 
-from pipeline.cluster.authenticated_store import job_key, seal, sealed, verify
+from pipeline.cluster.authenticated_store import authenticated, job_key, sign, verify
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.rendezvous import Networks, listening_address, read_value
 from pipeline.errors import UntrustedMessage, UserError
@@ -22,7 +22,7 @@ KEY = b"k" * 32
 
 
 def test_a_seal_holds_for_one_value_under_one_name_with_one_key() -> None:
-    written = seal(KEY, "joined/1", b"\x00value")
+    written = sign(KEY, "joined/1", b"\x00value")
     assert verify(KEY, "joined/1", written) == b"\x00value"
     for key, name, value in [
         (b"K" * 32, "joined/1", written), (KEY, "joined/2", written), (KEY, "joined/1", written + b"!"),
@@ -45,7 +45,7 @@ def open_one() -> Any:
 
 
 def test_a_sealed_store_does_what_torchs_does(open_one: Any) -> None:
-    top = sealed(open_one, KEY)
+    top = authenticated(open_one, KEY)
     store = PrefixStore("torch", top)
     store.set("a", "text")
     assert store.get("a") == b"text" and store.multi_get(["a"]) == [b"text"] and b"text" in open_one.get("torch/a")
@@ -62,7 +62,7 @@ def test_a_sealed_store_does_what_torchs_does(open_one: Any) -> None:
 
 
 def test_its_waits_have_the_deadline_that_was_set_last(open_one: Any) -> None:
-    top = sealed(open_one, KEY)
+    top = authenticated(open_one, KEY)
     store = PrefixStore("torch", top)
     store.set_timeout(timedelta(milliseconds=50))
     for wait in (lambda: store.get("none"), lambda: store.wait(["none"])):
@@ -76,7 +76,7 @@ def test_its_waits_have_the_deadline_that_was_set_last(open_one: Any) -> None:
 def test_a_crafted_pickle_in_the_store_is_one_line_and_runs_nothing(
     tmp_path: Path, open_one: Any, capsys: pytest.CaptureFixture[str], key: bytes | None
 ) -> None:
-    store = sealed(open_one, key)
+    store = authenticated(open_one, key)
     open_one.set("joined/1", pickle.dumps(Bomb(tmp_path / "ran")).decode("latin-1"))
     with pytest.raises(SystemExit) as ended, report_failures():
         read_value(store, "joined/1")
