@@ -91,7 +91,7 @@ class Agent:
             "HETURUN_CONTROL": self.address,
             "HETURUN_KEY": self.key,
             "HETURUN_LOST_AFTER": str(self.lost_s),
-            "HETURUN_ADDRESS": advertised_address(start["address"], start["interface"], self.channel.own_address),
+            "HETURUN_ADDRESS": advertised_address(start["address"], start["interface"], self.channel.local_address),
         }
         begin = partial(_begin, start.get("ignored", ()))
         for process in start["processes"]:

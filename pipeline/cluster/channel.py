@@ -89,7 +89,7 @@ class Channel:
         return float(milliseconds) / 1000
 
     @property
-    def own_address(self) -> str:
+    def local_address(self) -> str:
         """The address of this end: the one by which the other end can reach this host."""
         return plain_address(str(self._sock.getsockname()[0]))
 
@@ -118,14 +118,14 @@ def connect(address: str, key: bytes, *, timeout_s: float, lost_s: int = LOST_S)
 def _connect(address: str, key: bytes, *, timeout_s: float, lost_s: int) -> Channel:
     sock = socket.create_connection(split_address(address), timeout=timeout_s)
     try:
-        nonces = prove(sock, key, address)
+        nonces = client_handshake(sock, key, address)
     except OSError:
         sock.close()
         raise
     return Channel(sock, sends=Cipher(key, b"c", nonces), receives=Cipher(key, b"s", nonces), lost_s=lost_s)
 
 
-def prove(sock: socket.socket, key: bytes, address: str) -> bytes:
+def client_handshake(sock: socket.socket, key: bytes, address: str) -> bytes:
     """The client's half of the handshake on a connected socket, whose deadline counts; returns both ends' nonces.
 
     Raises:

@@ -19,7 +19,7 @@ def share(cores: int, quota: float, workers: int) -> int:
 
 def threads_per_worker(workers: int) -> int:
     """The same on this host, for this process's part of it."""
-    return share(len(available_cores()), granted(), workers)
+    return share(len(available_cores()), cgroup_cpu_quota(), workers)
 
 
 def available_cores() -> tuple[int, ...]:
@@ -40,7 +40,7 @@ def host_memory(root: Path = CGROUPS) -> int:
     return min(there)
 
 
-def granted(root: Path = CGROUPS, own: Path = Path("/proc/self/cgroup")) -> float:
+def cgroup_cpu_quota(root: Path = CGROUPS, own: Path = Path("/proc/self/cgroup")) -> float:
     """How many cores' time the control groups of this process grant it, the smallest counts; infinite if unlimited.
 
     In a container the own group is mounted as the root; elsewhere it and all groups above it lie below the root.

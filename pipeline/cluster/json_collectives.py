@@ -123,7 +123,7 @@ def _checked(length: int, rank: int) -> int:
     return length
 
 
-def packed(value: Any) -> list[Any]:
+def to_envelope(value: Any) -> list[Any]:
     """The value with a word that says what it is: ["value", ...], ["mistake", text] or ["fault", text]; always JSON."""
     if isinstance(value, UserError):
         return ["mistake", str(value)]
@@ -136,8 +136,8 @@ def packed(value: Any) -> list[Any]:
     return ["value", value]
 
 
-def unpacked(message: Any, sender: str) -> Any:
-    """The inverse of `packed`; raises what `gather_values` raises."""
+def from_envelope(message: Any, sender: str) -> Any:
+    """The inverse of `to_envelope`; raises what `gather_values` raises."""
     try:
         word, value = message
         if word not in ("value", "mistake", "fault"):
@@ -152,7 +152,7 @@ def unpacked(message: Any, sender: str) -> Any:
 
 
 def _encoded(value: Any) -> bytes:
-    text = json.dumps(packed(value), separators=(",", ":")).encode()
+    text = json.dumps(to_envelope(value), separators=(",", ":")).encode()
     if len(text) > MAX_BYTES:
         return json.dumps(["fault", f"a value of {len(text)} bytes is longer than {MAX_BYTES}"]).encode()
     return text
@@ -178,4 +178,4 @@ def _decoded(text: bytes, rank: int) -> Any:
         message = parse_json(text)
     except ValueError as error:
         raise UntrustedMessage(f"{sender} sent {len(text)} bytes that are no value of this job ({error})") from None
-    return unpacked(message, sender)
+    return from_envelope(message, sender)

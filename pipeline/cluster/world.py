@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.cpu_limits import available_cores, granted
+from pipeline.cluster.cpu_limits import available_cores, cgroup_cpu_quota
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
@@ -217,7 +217,7 @@ class World:
 
     def _join_everybody(self) -> None:
         peers = self._meet_everybody(self.control)
-        self._judge(peers, is_oversubscribed(peers, self.host, quota=granted()))
+        self._judge(peers, is_oversubscribed(peers, self.host, quota=cgroup_cpu_quota()))
         self._everybody = True
         with self.waiting("connecting", range(self.size)):
             self._join_torch(PrefixStore("torch", self.store), self.rank, self.size)
@@ -240,7 +240,7 @@ class World:
             peers = self._meet_row(row)
             store = PrefixStore("torch", self._pipeline_store)
         # of other pipelines of this host, heturun only tells how many ranks they have
-        crowded = is_oversubscribed(list(peers.values()), self.host, quota=granted(), ranks=self.local_size)
+        crowded = is_oversubscribed(list(peers.values()), self.host, quota=cgroup_cpu_quota(), ranks=self.local_size)
         self._judge([peers[rank] for rank in row], crowded)
         if self.num_stages > 1:
             self._join_torch(store, self.stage, self.num_stages)

@@ -21,7 +21,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from pipeline.cluster.channel import OUTAGE_S
-from pipeline.cluster.json_collectives import broadcast_value, packed, unpacked
+from pipeline.cluster.json_collectives import broadcast_value, from_envelope, to_envelope
 from pipeline.cluster.rendezvous import read_value
 from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
@@ -319,12 +319,14 @@ class ElasticCollectives:
         """Rank 0's value, or the `UserError` that it found instead; one who joins later gets what was agreed then."""
         zero: Any = None
         if not self.late:
-            zero = self.assembly.gather("from zero", packed(value) if self.decides else None, scope="all", fold="given")
+            zero = self.assembly.gather(
+                "from zero", to_envelope(value) if self.decides else None, scope="all", fold="given"
+            )
             if zero is None:
                 raise PeerLost(
                     f"rank {self._leader} was lost before it could say what all must know; start the job again"
                 )
-        return unpacked(self.assembly.agree("from zero", zero), f"rank {self._leader}")
+        return from_envelope(self.assembly.agree("from zero", zero), f"rank {self._leader}")
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         """Every live rank's value, on the lowest of them; long lists in it are thinned, for it must fit a message."""

@@ -22,7 +22,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from pipeline.cluster.channel import prove, split_address
+from pipeline.cluster.channel import client_handshake, split_address
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.transport.protocol import DTYPES
 
@@ -174,7 +174,7 @@ def dial(address: str, key: bytes, *, timeout_s: float, keep: Callable[[socket.s
         tune(sock)
         sock.settimeout(timeout_s)
         sock.connect(where)
-        prove(sock, key, address)
+        client_handshake(sock, key, address)
         set_deadline(sock, timeout_s)
     except OSError:
         sock.close()

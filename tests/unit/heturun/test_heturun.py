@@ -34,7 +34,7 @@ from heturun.launch.supervisor.root_cause import (
     RootCause,
     Started,
 )
-from pipeline.cluster.cpu_limits import granted, share, threads_per_worker
+from pipeline.cluster.cpu_limits import cgroup_cpu_quota, share, threads_per_worker
 from pipeline.errors import UserError
 from pipeline.placement import Placement, load_placement, rcpu, rgpu
 from tests.helpers.heturun_jobs import ROOT, clean_environment, heturun
@@ -279,8 +279,8 @@ def test_a_workers_threads_are_its_share_of_the_cores_that_it_may_use() -> None:
 @pytest.mark.parametrize(("text", "cores"), [("150000 100000\n", 1.5), ("max 100000\n", inf), ("", inf)])
 def test_a_container_says_how_many_cores_it_grants(tmp_path: Path, text: str, cores: float) -> None:
     (tmp_path / "cpu.max").write_text(text)
-    assert granted(tmp_path, tmp_path / "none") == cores
-    assert granted(tmp_path / "none", tmp_path / "none") == inf
+    assert cgroup_cpu_quota(tmp_path, tmp_path / "none") == cores
+    assert cgroup_cpu_quota(tmp_path / "none", tmp_path / "none") == inf
 
 
 def test_the_smallest_grant_of_all_groups_above_counts_in_both_versions(tmp_path: Path) -> None:
@@ -295,9 +295,9 @@ def test_the_smallest_grant_of_all_groups_above_counts_in_both_versions(tmp_path
         (tmp_path / folder).mkdir(parents=True, exist_ok=True)
         (tmp_path / folder / file).write_text(text)
     own.write_text("0::/slice/job\n")
-    assert granted(tmp_path / "two", own) == 3.0
+    assert cgroup_cpu_quota(tmp_path / "two", own) == 3.0
     own.write_text("3:cpu,cpuacct:/job\n2:memory:/other\n")
-    assert granted(tmp_path / "one", own) == 0.5
+    assert cgroup_cpu_quota(tmp_path / "one", own) == 0.5
 
 
 def after(*events: tuple[float, JobEvent], size: int = 2) -> RankStates:
