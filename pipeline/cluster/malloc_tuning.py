@@ -14,7 +14,7 @@ _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of mallopt(3)
 MOST_KEPT = 512 << 20  # bytes that are free at the end of the heap
 LARGEST = 32 << 20  # bytes of a piece that comes from the heap; the most that mallopt(3) promises to take
 SMALLEST = 64 << 10  # bytes of a piece that goes back at once where memory is scarce
-ROOM = 2  # times what tensors need that is enough for the holes between them, too
+FRAGMENTATION_HEADROOM = 2  # times what tensors need that is enough for the holes between them, too
 
 
 def keep_freed_memory() -> bool:

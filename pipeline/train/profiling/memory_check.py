@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from pipeline.cluster.cpu_limits import host_memory
-from pipeline.cluster.malloc_tuning import ROOM, give_back_freed_memory
+from pipeline.cluster.malloc_tuning import FRAGMENTATION_HEADROOM, give_back_freed_memory
 from pipeline.cluster.world import World
 from pipeline.errors import UserError, attempt
 from pipeline.models.partition import aligned, format_bytes
@@ -61,7 +61,7 @@ def log_memory_estimate(
     found = memories(plan, task, costs)
     say(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
     if world.device.type == "cpu":
-        say(f"on a host with room for it, workers take up to {ROOM:g} times as much, which is faster")
+        say(f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster")
     if elsewhere:
         say(f"whether {world.host} has so much is not known here; heturun plan says what fits, by a profile")
     else:
@@ -111,7 +111,7 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[st
 
 def _is_scarce(found: Sequence[WorkerMemory], world: World) -> bool:
     """Whether the workers of this host compute in its memory, and have no room for keeping what they free."""
-    return world.device.type == "cpu" and ROOM * _of_host(found, world) > host_memory()
+    return world.device.type == "cpu" and FRAGMENTATION_HEADROOM * _of_host(found, world) > host_memory()
 
 
 def _here(world: World) -> list[Place]:
