@@ -38,8 +38,8 @@ from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.curve_keys import curve_keys
-from pipeline.coordination.rpc.messages import Bye, Heading, Hello, JobRules, name_of
-from pipeline.coordination.rpc.serializer import AS_TEXT
+from pipeline.coordination.rpc.messages import Bye, Hello, JobRules, RequestHeader, name_of
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER
 from pipeline.coordination.server import spawn_coordinator
 
 WARM_UP_S = 1.0
@@ -116,8 +116,8 @@ class Swarm:
             self._send(number, 0, Hello(stage, pipeline, 0, "here:1", 300.0, rules))
 
     def _send(self, number: int, count: int, question: Message) -> None:
-        heading = Heading(name_of(type(question)), count, generation=0)
-        self._say(number, AS_TEXT.asked(heading, AS_TEXT.question(question)))
+        heading = RequestHeader(name_of(type(question)), count, generation=0)
+        self._say(number, JSON_SERIALIZER.asked(heading, JSON_SERIALIZER.question(question)))
 
     def _say(self, number: int, text: bytes) -> None:
         sock = self._sockets[number]

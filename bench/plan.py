@@ -28,7 +28,7 @@ from pipeline.placement import rcpu  # noqa: E402
 from pipeline.planning.formatting import Judged, table  # noqa: E402
 from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question  # noqa: E402
 from pipeline.planning.search import search  # noqa: E402
-from pipeline.simulation.perf.network import LinkPace  # noqa: E402
+from pipeline.simulation.perf.network import LinkSpeed  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 
 BATCH, UPDATES, FORWARD_S = 8, 24, 0.012  # of a block on a device of speed 1; backwards take twice as long
@@ -118,8 +118,8 @@ def best_three(question: Question) -> list[Judged]:
     """As heturun plan finds them."""
     settings = settings_of("train_resnet.py", ["--emulate", "1,2", "--batch-size", str(BATCH), "--momentum", "0"])
 
-    def pace(source: str, to: str) -> LinkPace:
-        return LinkPace(1e-4, 2e9)
+    def pace(source: str, to: str) -> LinkSpeed:
+        return LinkSpeed(1e-4, 2e9)
 
     def simulate(proposal: Proposal) -> Judged:
         return simulate_proposal(settings, question, pace, proposal, updates=UPDATES)

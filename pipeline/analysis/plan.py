@@ -26,7 +26,7 @@ from pipeline.planning.problem import Manner, Proposal, Question
 from pipeline.planning.search import search
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import DEFAULT_MICROBATCHES, Settings
-from pipeline.simulation.perf.network import LinkPace
+from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import forecast
 from pipeline.train.profiling.memory_check import memory_table, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
@@ -35,7 +35,7 @@ SIMULATE_S = 15.0  # for all proposals together
 SHOWN = 5
 UPDATES = 80  # of each pipeline on average: the beginning and the end count for little
 ASYNCHRONOUS_SYNCS = ("preduce", "adpsgd", "dist_async")  # synchronisers with which nobody waits for the slowest
-LinkModel = Callable[[str, str], LinkPace]
+LinkModel = Callable[[str, str], LinkSpeed]
 REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--profile", "--sync")
 
 
@@ -198,7 +198,7 @@ def simulate_proposal(
     job = build_job(settings, placement, costs, pace=pace)
     memories = worker_memories(settings, job, costs)
     memory_bytes = tuple(each.total for each in memories)
-    timed = replace(job, of_places=_seconds(question, proposal))
+    timed = replace(job, seconds_by_worker=_seconds(question, proposal))
     seen = forecast(timed, placement, memory_bytes=memory_bytes)
     return Judged(
         proposal=proposal,

@@ -29,9 +29,9 @@ from pipeline.report.plots import draw_growth
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.simulation.events.tracing import recording
-from pipeline.simulation.perf.job import FOR_EVER_S, TimedJob
-from pipeline.simulation.perf.network import LinkPace
-from pipeline.simulation.perf.prediction import Forecast, forecast, in_words
+from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
+from pipeline.simulation.perf.network import LinkSpeed
+from pipeline.simulation.perf.prediction import Prediction, forecast, in_words
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import make_synchroniser
@@ -43,8 +43,8 @@ from pipeline.train.profiling.memory_check import num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 STEPS = 100  # updates, unless --max-steps says
-INSIDE = LinkPace(1e-4, 2e9)  # a host, where the profile says nothing
-BETWEEN = LinkPace(2e-4, 1.25e9)  # hosts: 10 Gbit/s
+INSIDE = LinkSpeed(1e-4, 2e9)  # a host, where the profile says nothing
+BETWEEN = LinkSpeed(2e-4, 1.25e9)  # hosts: 10 Gbit/s
 
 
 def simulate(
@@ -78,7 +78,7 @@ def simulate(
     return in_words(found, title)
 
 
-def _draw(settings: Settings, placement: Placement, path: Path, predicted: Callable[..., Forecast]) -> str:
+def _draw(settings: Settings, placement: Placement, path: Path, predicted: Callable[..., Prediction]) -> str:
     """Writes the picture; what is to be said of it."""
     check_outputs_writable([Output("plot", path, "whole file")])
     said: list[str] = []
@@ -117,7 +117,7 @@ def predict(
     servers: Sequence[str] = (),
     profile: Path | None,
     trace: str | None = None,
-) -> Forecast:
+) -> Prediction:
     """The same from settings; `trace`: where every worker leaves what it did, as under --trace."""
     batches = (settings.max_steps or STEPS) * settings.accumulate
     check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
@@ -147,17 +147,17 @@ def _profile_of(settings: Settings, given: Path | None) -> Profile | None:
     return read_costs(path)
 
 
-def link_speed(settings: Settings, profile: Profile | None, source: str, to: str) -> LinkPace:
+def link_speed(settings: Settings, profile: Profile | None, source: str, to: str) -> LinkSpeed:
     """How long messages take: as measured, else what --bandwidth says of links between hosts, else as usual."""
     like = (kind_of(source), kind_of(to))
     known = source == to or like[0] != like[1]  # else two machines that are alike
     link = profile.link(*like) if profile is not None and known else None
     if link is not None:
         most = max(link.sizes[-1], 1 << 20)
-        return LinkPace(link.seconds[0], most / max(1e-9, link.time_s(most) - link.seconds[0]))
+        return LinkSpeed(link.seconds[0], most / max(1e-9, link.time_s(most) - link.seconds[0]))
     if source == to:
         return INSIDE
-    return BETWEEN if settings.bandwidth is None else LinkPace(BETWEEN.latency_s, settings.bandwidth)
+    return BETWEEN if settings.bandwidth is None else LinkSpeed(BETWEEN.latency_s, settings.bandwidth)
 
 
 def build_job(
@@ -166,7 +166,7 @@ def build_job(
     costs: StageCosts,
     *,
     servers: Sequence[str] = (),
-    pace: Callable[[str, str], LinkPace],
+    pace: Callable[[str, str], LinkSpeed],
 ) -> TimedJob:
     """The run as a job on a virtual clock: one epoch of --max-steps updates, or 100, without validation."""
     pipelines, workers = placement.num_pipelines, placement.num_stages
@@ -177,7 +177,7 @@ def build_job(
     elastic = settings.elastic and (pipelines > 1 or settings.synchroniser in SERVED)
     hetero, sync = _hetero(settings, placement, elastic=elastic), make_synchroniser(settings)
     server_hosts = tuple(servers) or (hosts[0][0],)
-    rules = vars(make_job_rules(settings, hosts, servers=len(server_hosts))) | {"heartbeat_timeout_s": FOR_EVER_S}
+    rules = vars(make_job_rules(settings, hosts, servers=len(server_hosts))) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
     if settings.host_steps is None:
         rules["hosts"] = None  # every worker tells them, and nobody asks
     return TimedJob(

@@ -87,7 +87,7 @@ def replay_throughput(
         for number, pipeline in enumerate(pipelines)
         for worker in range(workers)
     }
-    job = replace(build_job(settings, placement, costs, pace=pace), of_places=places)
+    job = replace(build_job(settings, placement, costs, pace=pace), seconds_by_worker=places)
     return forecast(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 

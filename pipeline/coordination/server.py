@@ -1,4 +1,4 @@
-"""The coordinator process: a socket and a timer around the `Director`.
+"""The coordinator process: a socket and a timer around the `CoordinatorStateMachine`.
 
     worker ──DEALER, CURVE──► ROUTER ──► Director.handle ──► answers and pushes ──► ROUTER ──► workers
                                          Director.tick when `next_wake` has come
@@ -38,7 +38,7 @@ from pipeline.cluster.spawn import spawn
 from pipeline.coordination.rpc.codec import Malformed
 from pipeline.coordination.rpc.curve_keys import curve_keys
 from pipeline.coordination.rpc.messages import FRAME_BYTES
-from pipeline.coordination.state.machine import Director
+from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.errors import CoordinatorLost, PeerLost, UserError
 
@@ -64,7 +64,7 @@ class Coordinator:
     """
 
     def __init__(self, key: bytes, address: str) -> None:
-        self._director = Director(time.monotonic())
+        self._director = CoordinatorStateMachine(time.monotonic())
         self.on_stopped: Callable[[str], object] | None = None  # called once, when too few pipelines are left
         self.on_server: Callable[[str, int], object] = lambda what, number: None  # called when one is lost, or returns
         self._lost_servers: frozenset[int] = frozenset()

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import torch
 
-from pipeline.coordination.rpc.client_api import Questions
+from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.transport.protocol import Transport
@@ -30,7 +30,7 @@ REMEMBERED = 256  # tickets of batches long past are forgotten
 class BatchDispatcher:
     """The tickets of one stage; `batch_index(k)` may be asked for in any order, and gives the same answer on all stages."""
 
-    def __init__(self, ask: Questions, transport: Transport, *, stage: int, stages: int, accumulate: int = 1) -> None:
+    def __init__(self, ask: ClientApi, transport: Transport, *, stage: int, stages: int, accumulate: int = 1) -> None:
         self._client, self._transport = ask, transport
         self._stage, self._stages = stage, stages
         # the others are told of a batch before stage 0 begins the one before; the last stage needs those of an update

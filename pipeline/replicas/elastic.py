@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
-from pipeline.coordination.rpc.retry import Patience
+from pipeline.coordination.rpc.retry import Backoff
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.batch_dispatch import BatchDispatcher, DispatchedSampler
 from pipeline.data.epochs import Segments
@@ -129,8 +129,8 @@ class ElasticReplicas:
         adopted = self._adopt(first, address)
         return adopted if isinstance(adopted, str) else None
 
-    def _patience(self) -> Patience:
-        return Patience("copying a replica's state", limit_s=self._timeout_s, began=self._now())
+    def _patience(self) -> Backoff:
+        return Backoff("copying a replica's state", limit_s=self._timeout_s, began=self._now())
 
     @contextmanager
     def rejoin_if_fenced(self) -> Iterator[None]:

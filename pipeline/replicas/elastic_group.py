@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from pipeline.coordination.rpc.client_api import Questions
+from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.core.peers import Peer, returning, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.sync_driver import CommContext, MixStats
@@ -35,7 +35,7 @@ class ElasticGroup:
         restore_servers: gives those that are there, at a stop, these slices as others keep them (`servers.returning`).
     """
 
-    client: Questions
+    client: ClientApi
 
     def __init__(self, mesh: TcpCommunicator, *, stage: int, pipeline: int, stages: int, diary: Diary) -> None:
         self.mesh, self.stage, self.pipeline, self.diary = mesh, stage, pipeline, diary
@@ -129,7 +129,7 @@ class ElasticGroup:
         """What the values of all live members of the scope ("stage", "pipeline", "last", "all") come to.
 
         Args:
-            fold: as in `Questions.gather`.
+            fold: as in `ClientApi.gather`.
         """
         return self.client.gather(self._key(f"{what}/{scope}"), value, scope, fold).result()
 

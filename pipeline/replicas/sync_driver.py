@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from pipeline.coordination.rpc.retry import Patience
+from pipeline.coordination.rpc.retry import Backoff
 from pipeline.core.peers import Group, Peer, is_server, named
 from pipeline.core.server_ring import ServerRing
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
@@ -221,7 +221,7 @@ class CommContext:
                 arriving.put(numbers)
             return ()
 
-        patience = Patience("reaching the servers", limit_s=self.wires.timeout_s, began=self.wires.now())
+        patience = Backoff("reaching the servers", limit_s=self.wires.timeout_s, began=self.wires.now())
         while True:
             self._check_live()
             questions, first = fan_out(request.questions, self.ring)

@@ -14,8 +14,8 @@ import torch
 
 from bench.fault_injection import longest_pause
 from pipeline.core.peers import server
-from pipeline.simulation.events.fake_weights import FewNumbers
-from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
+from pipeline.simulation.events.fake_weights import FakeWeights
+from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from tests.conftest import thorough
@@ -26,7 +26,7 @@ SILENCE_S = 0.5  # that virtual jobs bear
 PATIENCE_S = 90.0  # for a busy machine
 
 
-class Counts(FewNumbers):
+class Counts(FakeWeights):
     """Weights of which some are the number of updates of a pipeline, so many for each; every server has its share."""
 
     size = 3 * EACH
@@ -42,7 +42,7 @@ class Counts(FewNumbers):
         self.x[self._own] += 1
 
 
-class Rounded(FewNumbers):
+class Rounded(FakeWeights):
     """As many weights, whose sums depend in their last bits on the order in which updates come."""
 
     size = 3 * EACH
@@ -56,7 +56,7 @@ class Rounded(FewNumbers):
         self.x = self.x + torch.randn(self.size, generator=self._random, dtype=torch.float64)
 
 
-def run(*fates: Fate, numbers: Any = Counts, seed: int = 0, **more: Any) -> JobRun:
+def run(*fates: Fault, numbers: Any = Counts, seed: int = 0, **more: Any) -> JobRun:
     values = {"pipelines": 3, "samples": 60, "batch_size": 2, "epochs": 1, "delay_s": 0.002, **more}
     job = VirtualJob(
         sync=lambda: HetPipe(ParameterServerClient(slice_bytes=128), mean=False),
@@ -78,7 +78,7 @@ def test_no_push_is_lost_with_a_server_and_training_goes_on_soon(kind: Any, late
     usual_s = run().engine.now
     for moment in range(24):
         victim = server(moment % SERVERS)
-        done = run(Fate(moment * usual_s / 24, kind, victim, 0, inf), seed=moment)
+        done = run(Fault(moment * usual_s / 24, kind, victim, 0, inf), seed=moment)
         counts = [float(done.workers[pipeline, 0].numbers.updates) for pipeline in range(3)]
         for worker in done.workers.values():
             assert worker.numbers.x.view(3, EACH).unique(dim=1).flatten().tolist() == counts
@@ -91,7 +91,7 @@ def test_replicas_are_equal_after_a_stop_though_a_server_is_lost_while_they_read
     job: dict[str, Any] = {"numbers": Rounded, "samples": 36, "delay_s": 0.01}
     usual_s = run(**job).engine.now
     for moment in range(40):
-        fate = Fate((0.8 + 0.2 * moment / 40) * usual_s, "killed", server(moment % SERVERS), 0, inf)
+        fate = Fault((0.8 + 0.2 * moment / 40) * usual_s, "killed", server(moment % SERVERS), 0, inf)
         (found,) = run(fate, **job).means.values()
         assert all(torch.equal(x, found[0]) for x in found), moment
 
@@ -101,7 +101,7 @@ def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may
     """Every server of a ring of two copies is lost once, one after another, and no push with them."""
     for seed in range(2):
         order = [(seed + number) % SERVERS for number in range(SERVERS)]
-        fates = [Fate(0.03 * seed + 1.2 * at, kind, server(number), 0, 0.6) for at, number in enumerate(order, 1)]
+        fates = [Fault(0.03 * seed + 1.2 * at, kind, server(number), 0, 0.6) for at, number in enumerate(order, 1)]
         done = run(*fates, seed=seed, samples=24, epochs=24, forward_s=0.01, backward_s=0.03)
         counts = [float(done.workers[pipeline, 0].numbers.updates) for pipeline in range(3)]
         for worker in done.workers.values():
@@ -113,7 +113,7 @@ def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may
 
 
 def test_a_server_that_stands_still_for_a_moment_is_not_lost() -> None:
-    done = run(Fate(0.05, "frozen", server(0), 0, SILENCE_S / 2))
+    done = run(Fault(0.05, "frozen", server(0), 0, SILENCE_S / 2))
     assert not done.coordinator.director.lost_servers
 
 

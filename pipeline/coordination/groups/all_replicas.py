@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready
-from pipeline.coordination.groups.policy import Attendance, Shared
+from pipeline.coordination.groups.policy import Shared, StageMembers
 from pipeline.core.peers import COUNTS
 
 
-class Everybody:
+class AllReplicasPolicy:
     """One stage where a round has everybody of its scope."""
 
     deadline: float | None = None
 
-    def __init__(self, stage: Attendance, job: Shared) -> None:
+    def __init__(self, stage: StageMembers, job: Shared) -> None:
         self.waiting: dict[int, str] = {}  # pipeline -> scope
         self._stage, self._job = stage, job
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready
-from pipeline.coordination.groups.policy import Attendance, Shared
+from pipeline.coordination.groups.policy import Shared, StageMembers
 from pipeline.core.topologies.matchings import matching
 
 
@@ -15,7 +15,7 @@ class Matching:
     deadline: float | None = None
     REMEMBERED = 64  # matchings
 
-    def __init__(self, stage: Attendance, job: Shared) -> None:
+    def __init__(self, stage: StageMembers, job: Shared) -> None:
         self.waiting: dict[int, int] = {}  # pipeline -> step
         self._stage, self._job = stage, job
         self._steps = dict.fromkeys(stage.working, -1)  # the last step of everybody who may be matched

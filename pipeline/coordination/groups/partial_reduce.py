@@ -18,7 +18,7 @@ from __future__ import annotations
 from array import array
 
 from pipeline.coordination.groups.events import Form, Ready
-from pipeline.coordination.groups.policy import ROUNDS_PER_REPLICA, Attendance, Shared
+from pipeline.coordination.groups.policy import ROUNDS_PER_REPLICA, Shared, StageMembers
 from pipeline.coordination.groups.wait_policies import WAITS
 from pipeline.core.topologies.matchings import Components
 
@@ -26,7 +26,7 @@ from pipeline.core.topologies.matchings import Components
 class Partial:
     """One stage under partial reduce."""
 
-    def __init__(self, stage: Attendance, job: Shared) -> None:
+    def __init__(self, stage: StageMembers, job: Shared) -> None:
         rules, pipelines = job.rules, job.pipelines
         self.deadline: float | None = None
         self.waiting: dict[int, None] = {}  # in the order of their arrival

@@ -75,7 +75,7 @@ class MeetingNumber(NamedTuple):
 
 
 @dataclass
-class Attendance:
+class StageMembers:
     """Who is expected at one stage.
 
     A meeting is a round that nobody may miss: a final one, or any of policy "all". All stages of a pipeline must take
@@ -110,7 +110,7 @@ class Attendance:
         self.last.pop(pipeline, None)
         self.meetings = max(self.last.values(), default=self.meetings)
 
-    def is_behind(self, other: Attendance) -> bool:
+    def is_behind(self, other: StageMembers) -> bool:
         """Whether somebody has yet to be at a meeting here that it was at there."""
         met = {pipeline: last for pipeline, last in other.last.items() if pipeline not in self.late}
         return any(last > self.last.get(pipeline, MeetingNumber()) for pipeline, last in met.items())

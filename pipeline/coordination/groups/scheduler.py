@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
-from pipeline.coordination.groups.all_replicas import Everybody
+from pipeline.coordination.groups.all_replicas import AllReplicasPolicy
 from pipeline.coordination.groups.events import Command, Event, Final, Form, Left, Ready, Tick, WakeAt
 from pipeline.coordination.groups.matching import Matching
 from pipeline.coordination.groups.partial_reduce import Partial
-from pipeline.coordination.groups.policy import SCOPES, Attendance, MeetingNumber, Policy, Rules, Shared
+from pipeline.coordination.groups.policy import SCOPES, MeetingNumber, Policy, Rules, Shared, StageMembers
 
-_StageScheduler = Partial | Everybody | Matching
-POLICIES: dict[Policy, Callable[[Attendance, Shared], _StageScheduler]] = {
+_StageScheduler = Partial | AllReplicasPolicy | Matching
+POLICIES: dict[Policy, Callable[[StageMembers, Shared], _StageScheduler]] = {
     "partial": Partial,
-    "all": Everybody,
+    "all": AllReplicasPolicy,
     "matching": Matching,
 }
 
@@ -46,7 +46,7 @@ class GroupScheduler:
         self._live = set(range(pipelines) if live is None else live)
         hosts = hosts or [[""] * pipelines] * stages
         self._job = Shared(rules, pipelines, stages)
-        self._stages = [Attendance(number, hosts[number], set(self._live)) for number in range(stages)]
+        self._stages = [StageMembers(number, hosts[number], set(self._live)) for number in range(stages)]
         self._lanes = [POLICIES[rules.policy](stage, self._job) for stage in self._stages]
         self._deadlines: dict[int, float] = {}  # stage -> when its round closes at the latest
         self._asked_for: float | None = None

@@ -257,7 +257,7 @@ class HiddenWait(AdaptiveWait):
         return deadline if deadline.time >= end else Deadline(end, "nobody came for several steps")
 
 
-class ReferenceWait:
+class SdPipeWait:
     """The reference's fixed rule: 1 ms; twice that after a group of one, up to 10 ms; else 0.9 times, down to 0.01 ms.
 
     Every worker has its own; that of the first to come counts.
@@ -290,4 +290,4 @@ class ReferenceWait:
         return Deadline(self._deadline, "the wait of the first one is over")
 
 
-WAITS: dict[str, Callable[[int], Wait]] = {"adaptive": AdaptiveWait, "hidden": HiddenWait, "reference": ReferenceWait}
+WAITS: dict[str, Callable[[int], Wait]] = {"adaptive": AdaptiveWait, "hidden": HiddenWait, "reference": SdPipeWait}

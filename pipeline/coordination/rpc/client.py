@@ -24,7 +24,7 @@ from typing import Any
 
 import zmq
 
-from pipeline.coordination.rpc.client_api import Questions
+from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.connection import Line
 from pipeline.coordination.rpc.curve_keys import curve_keys
@@ -39,7 +39,7 @@ from pipeline.coordination.rpc.messages import (
     ServerReturned,
     name_of,
 )
-from pipeline.coordination.rpc.session import Failure, Misheard, Session, SessionEvent, Settled
+from pipeline.coordination.rpc.session import Failure, MalformedMessage, Resolved, Session, SessionEvent
 from pipeline.errors import CoordinatorLost
 
 PAUSE_S = 0.5  # oversleeping by more than that means that this process was frozen, not the coordinator
@@ -51,7 +51,7 @@ def _ignore(pipeline: int, generation: int) -> None:
     pass
 
 
-class Client(Questions):
+class Client(ClientApi):
     """One worker's connection; its methods may be called by any thread. A process may have many.
 
     Futures fail with `Fenced` (this pipeline was declared lost: copy from `giver()`, then call `refreshed()`),
@@ -150,7 +150,7 @@ class Client(Questions):
         with self._lock:
             self._futures[self._session.ask(question)] = future
             events = self._session.events()
-            if self._session.has_questions and not self._rung:
+            if self._session.has_unsent_requests and not self._rung:
                 self._rung = True
                 self._ring()
         self._carry_out(events)
@@ -164,9 +164,9 @@ class Client(Questions):
 
     def _carry_out(self, events: Iterable[SessionEvent]) -> None:
         for event in events:
-            if isinstance(event, Settled):
+            if isinstance(event, Resolved):
                 _settle(self._futures.pop(event.number, None), event)
-            elif isinstance(event, Misheard):
+            elif isinstance(event, MalformedMessage):
                 sys.stderr.write(f"warning: not understood, from the coordinator: {event.text}\n")
             elif isinstance(event, PipelineLost):
                 self._on_lost(event.pipeline, event.generation)
@@ -190,7 +190,7 @@ class Client(Questions):
                 self._session.end(failure)
                 futures, self._futures = self._futures, {}
             for number, future in futures.items():
-                _settle(future, Settled(number, error=self.failure))
+                _settle(future, Resolved(number, error=self.failure))
             self._dispose()
 
     def _hold_line(self) -> None:
@@ -259,7 +259,7 @@ class Client(Questions):
             line.send(payload)
 
 
-def _settle(future: Future[Any] | None, settled: Settled) -> None:
+def _settle(future: Future[Any] | None, settled: Resolved) -> None:
     if future is not None:
         with suppress(InvalidStateError):  # its asker cancelled it
             if settled.error is None:

@@ -16,24 +16,24 @@ from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import (
     AwaitClock,
     BeginSegment,
-    FindGiver,
+    FindStateSource,
     GatherValue,
     JoinFinal,
     JoinGroup,
-    NextTicket,
+    NextBatch,
     ProposeFirst,
-    Refreshed,
+    SendToLogger,
     ServerFilled,
+    StateCopied,
     Suspect,
     SuspectServer,
-    TellSpeaker,
     WavePushed,
 )
 from pipeline.coordination.rpc.session import Session
 from pipeline.core.peers import Group
 
 
-class Questions(ABC):
+class ClientApi(ABC):
     """Questions of one worker, and what it knows of the others."""
 
     _session: Session
@@ -101,7 +101,7 @@ class Questions(ABC):
 
     def batch_index(self, segment: int, k: int) -> Future[int | None]:
         """The ticket of this pipeline's k-th batch; None: its segment ends at k. Some come unasked, ahead of time."""
-        return self.ask(NextTicket(segment, k))
+        return self.ask(NextBatch(segment, k))
 
     def ready(self, step: int, scope: str = "") -> Future[Group]:
         """Asks for a group to average with; a pipeline that is not whole stays alone."""
@@ -138,15 +138,15 @@ class Questions(ABC):
 
     def tell(self, value: Any) -> None:
         """Sends a JSON-able value to whoever speaks: the last stage of the first live pipeline. Nobody waits for it."""
-        self.ask(TellSpeaker(value))
+        self.ask(SendToLogger(value))
 
     def giver(self) -> Future[tuple[int, str]]:
         """A live replica of this stage to copy from, and its mesh address; called again, another one if there is."""
-        return self.ask(FindGiver(not_from=self._session.giver))
+        return self.ask(FindStateSource(not_from=self._session.giver))
 
     def refreshed(self) -> Future[Welcome]:
         """This worker has copied; answered when its whole pipeline has and is live again."""
-        return self.ask(Refreshed())
+        return self.ask(StateCopied())
 
     def suspect(self, pipeline: int) -> None:
         """Its connection broke: it is to be declared lost."""

@@ -1,7 +1,7 @@
 """Typed values as JSON objects and back: one function writes any message, one reads any and checks its fields.
 
-    class NextTicket(NamedTuple):      fields_of(NextTicket(0, 7))  ──►  {"segment": 0, "k": 7}
-        segment: int                   read(NextTicket, ...)        ◄──  {"segment": 0, "k": 7}
+    class NextBatch(NamedTuple):      fields_of(NextBatch(0, 7))  ──►  {"segment": 0, "k": 7}
+        segment: int                   read(NextBatch, ...)        ◄──  {"segment": 0, "k": 7}
         k: int                                      Malformed       ◄──  {"segment": 0, "k": "7"}
 
 The types of the fields say all there is to know, and are looked up once per class; what has been read needs no second

@@ -1,6 +1,6 @@
 """What workers and the coordinator say to each other: a class for each question, each answer and each piece of news.
 
-    worker ── NextTicket(segment=0, k=7) ──────────────────────► coordinator      QUESTIONS: what is asked, and how
+    worker ── NextBatch(segment=0, k=7) ──────────────────────► coordinator      QUESTIONS: what is asked, and how
            ◄─ Granted(ticket=41, more=()), or Refusal("fenced") ─                 it is answered
            ◄─ PipelineLost(pipeline=1, generation=2) ────────────                 NEWS: what comes unasked
 
@@ -26,7 +26,7 @@ class JobRules:
     """What a job agreed on beforehand; the same from every worker.
 
     `policy`, `max_group`, `connect_within`, `wait` and `seed` are `groups.policy.Rules`'; `even`, `fixed` and `team`
-    are `Shares`'; `hosts` is hosts[stage][pipeline], for groups inside a host; `servers` keep weights, each part on
+    are `WorkQueue`'; `hosts` is hosts[stage][pipeline], for groups inside a host; `servers` keep weights, each part on
     `server_replicas`.
     """
 
@@ -75,7 +75,7 @@ class JobRules:
 # --- questions, each with the answer that it gets
 
 
-class Noted(NamedTuple):
+class Ack(NamedTuple):
     """The answer to what only has to be known."""
 
 
@@ -90,11 +90,11 @@ class Hello(NamedTuple):
     rules: JobRules
 
 
-class Refreshed(NamedTuple):
+class StateCopied(NamedTuple):
     """A worker has copied a live replica; answered when its whole pipeline has, and takes part again."""
 
 
-class Welcomed(NamedTuple):
+class WelcomeReply(NamedTuple):
     """Where a worker begins, or goes on, and with whom; `late`: it must copy a live replica first.
 
     returned_servers: (number, mesh address) of those that were lost once and counted again.
@@ -121,14 +121,14 @@ class BeginSegment(NamedTuple):
     stop: int
 
 
-class NextTicket(NamedTuple):
+class NextBatch(NamedTuple):
     """Which batch of the segment is this pipeline's k-th?"""
 
     segment: int
     k: int
 
 
-class Granted(NamedTuple):
+class BatchGranted(NamedTuple):
     """The ticket, or None at the end of the pipeline's share; `more`: those of k + 1, k + 2, ... ahead of time."""
 
     ticket: int | None
@@ -210,19 +210,19 @@ class Agreed(NamedTuple):
     value: Any
 
 
-class TellSpeaker(NamedTuple):
+class SendToLogger(NamedTuple):
     """A value for the last stage of the first live pipeline."""
 
     value: Any
 
 
-class FindGiver(NamedTuple):
+class FindStateSource(NamedTuple):
     """Which live replica of this stage can be copied? Not `not_from`, if there is another."""
 
     not_from: int
 
 
-class Giver(NamedTuple):
+class StateSource(NamedTuple):
     """A live replica and its mesh address; the asker itself, if nobody is left who has newer weights."""
 
     pipeline: int
@@ -261,7 +261,7 @@ class Refusal(NamedTuple):
     generation: int = 0
 
 
-class QuestionKind(NamedTuple):
+class RequestKind(NamedTuple):
     """What holds of all questions of one class.
 
     Attributes:
@@ -280,23 +280,25 @@ class QuestionKind(NamedTuple):
     stages: Literal["any", "first", "last"] = "any"
 
 
-QUESTIONS: dict[str, QuestionKind] = {
-    "hello": QuestionKind(Hello, Welcomed, survives_fence=True),
-    "begin": QuestionKind(BeginSegment, Noted, waited_for=False),
-    "ticket": QuestionKind(NextTicket, Granted, survives_fence=True),  # all stages of a pipeline must be told the same
-    "ready": QuestionKind(JoinGroup, GroupFormed),
-    "final": QuestionKind(JoinFinal, GroupFormed),
-    "wave": QuestionKind(WavePushed, ClockTime),
-    "clock": QuestionKind(AwaitClock, ClockTime),
-    "gather": QuestionKind(GatherValue, Gathered),
-    "first": QuestionKind(ProposeFirst, Agreed, survives_fence=True),  # and agree
-    "tell": QuestionKind(TellSpeaker, Noted, waited_for=False),
-    "giver": QuestionKind(FindGiver, Giver),
-    "refreshed": QuestionKind(Refreshed, Welcomed),
-    "suspect": QuestionKind(Suspect, Noted, waited_for=False),
-    "suspect server": QuestionKind(SuspectServer, Noted, waited_for=False),
-    "server filled": QuestionKind(ServerFilled, Noted, waited_for=False),
-    "bye": QuestionKind(Bye, Noted, survives_fence=True, survives_stop=True),
+QUESTIONS: dict[str, RequestKind] = {
+    "hello": RequestKind(Hello, WelcomeReply, survives_fence=True),
+    "begin": RequestKind(BeginSegment, Ack, waited_for=False),
+    "ticket": RequestKind(
+        NextBatch, BatchGranted, survives_fence=True
+    ),  # all stages of a pipeline must be told the same
+    "ready": RequestKind(JoinGroup, GroupFormed),
+    "final": RequestKind(JoinFinal, GroupFormed),
+    "wave": RequestKind(WavePushed, ClockTime),
+    "clock": RequestKind(AwaitClock, ClockTime),
+    "gather": RequestKind(GatherValue, Gathered),
+    "first": RequestKind(ProposeFirst, Agreed, survives_fence=True),  # and agree
+    "tell": RequestKind(SendToLogger, Ack, waited_for=False),
+    "giver": RequestKind(FindStateSource, StateSource),
+    "refreshed": RequestKind(StateCopied, WelcomeReply),
+    "suspect": RequestKind(Suspect, Ack, waited_for=False),
+    "suspect server": RequestKind(SuspectServer, Ack, waited_for=False),
+    "server filled": RequestKind(ServerFilled, Ack, waited_for=False),
+    "bye": RequestKind(Bye, Ack, survives_fence=True, survives_stop=True),
 }
 
 
@@ -310,7 +312,7 @@ def name_of(question: type[Message]) -> str:
     return _NAMES[question]
 
 
-class Heading(NamedTuple):
+class RequestHeader(NamedTuple):
     """What a worker says with every question.
 
     Attributes:
@@ -382,7 +384,7 @@ class DeclaredLost(NamedTuple):
 
 
 class Present(NamedTuple):
-    """Who takes part now, for somebody who may have missed who was lost and who joined; fields as in `Welcomed`."""
+    """Who takes part now, for somebody who may have missed who was lost and who joined; fields as in `WelcomeReply`."""
 
     live: tuple[int, ...]
     generations: tuple[int, ...]
@@ -391,7 +393,7 @@ class Present(NamedTuple):
     returned_servers: tuple[tuple[int, str], ...] = ()
 
 
-class Heard(NamedTuple):
+class ForwardedValue(NamedTuple):
     """What somebody told the one that speaks."""
 
     value: Any
@@ -409,7 +411,7 @@ class Superseded(NamedTuple):
     text: str
 
 
-NEWS: dict[str, type[Message]] = {
+NOTIFICATIONS: dict[str, type[Message]] = {
     "pong": Pong,
     "lost": PipelineLost,
     "joined": PipelineJoined,
@@ -417,7 +419,7 @@ NEWS: dict[str, type[Message]] = {
     "server returned": ServerReturned,
     "fenced": DeclaredLost,
     "present": Present,
-    "told": Heard,
+    "told": ForwardedValue,
     "stop": JobStopped,
     "replaced": Superseded,
 }

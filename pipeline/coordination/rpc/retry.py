@@ -13,7 +13,7 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
 REASONS = 4  # different ones that are told, the most frequent first
 
 
-class Patience:
+class Backoff:
     """How often and how long something has been tried in vain.
 
     Args:

@@ -1,6 +1,6 @@
 """How messages travel between workers and the coordinator: as text between processes, as they are within one.
 
-Session ── JoinGroup(5, "") ──► worded, numbered ──► read ──► Director       AS_TEXT: b'{"type":"ready","n":7,...}'
+Session ── JoinGroup(5, "") ──► worded, numbered ──► read ──► Director       JSON_SERIALIZER: b'{"type":"ready","n":7,...}'
         ◄─ GroupFormed(41, ...) ◄─ read ◄─ worded, numbered ◄─               a simulation: the values themselves
 """
 
@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from pipeline.coordination.rpc.codec import Malformed, Message, encode, fields_of, joined, parse, read, write
 from pipeline.coordination.rpc.messages import (
     FRAME_BYTES,
-    NEWS,
+    NOTIFICATIONS,
     QUESTIONS,
-    Heading,
     Ping,
-    QuestionKind,
     Refusal,
+    RequestHeader,
+    RequestKind,
     name_of,
 )
 
@@ -34,7 +34,7 @@ class Answered(NamedTuple):
     answer: Message
 
 
-class Garbled(NamedTuple):
+class MalformedReply(NamedTuple):
     """An answer that cannot be one, in words."""
 
     text: str
@@ -46,15 +46,17 @@ class Serializer(Protocol):
     def question(self, question: Message) -> Payload:
         """A question without its heading, worded once however often it is asked; raises `ValueError`: too long."""
 
-    def asked(self, heading: Heading, question: Payload) -> Payload:
+    def asked(self, heading: RequestHeader, question: Payload) -> Payload:
         """The whole of it."""
 
     def ping(self, ping: Ping) -> Payload: ...
 
-    def read_told(self, payload: Payload, open_question: Callable[[int], QuestionKind | None]) -> Message | None:
+    def decode_from_coordinator(
+        self, payload: Payload, open_question: Callable[[int], RequestKind | None]
+    ) -> Message | None:
         """An `Answered`, or a piece of news; None for an answer that nobody waits for; raises `Malformed`."""
 
-    def read_asked(self, payload: Payload) -> Ping | tuple[Heading, Message]:
+    def decode_from_worker(self, payload: Payload) -> Ping | tuple[RequestHeader, Message]:
         """What a worker sent: a question, or that it is there; raises `Malformed`."""
 
     def answers(self, answer: Message, *numbers: int) -> list[Payload]:
@@ -73,20 +75,22 @@ class JsonSerializer:
             raise ValueError(f"{name} of {len(text)} bytes; the coordinator takes {most}")
         return text
 
-    def asked(self, heading: Heading, question: bytes) -> bytes:
+    def asked(self, heading: RequestHeader, question: bytes) -> bytes:
         said = {name: value for name, value in fields_of(heading).items() if value is not None}
         return joined(encode(said), question)
 
     def ping(self, ping: Ping) -> bytes:
         return write(ping, type="ping")
 
-    def read_told(self, payload: bytes, open_question: Callable[[int], QuestionKind | None]) -> Message | None:
+    def decode_from_coordinator(
+        self, payload: bytes, open_question: Callable[[int], RequestKind | None]
+    ) -> Message | None:
         raw = parse(payload)
         if "n" not in raw:
             name = raw.get("type")
-            if not isinstance(name, str) or name not in NEWS:
+            if not isinstance(name, str) or name not in NOTIFICATIONS:
                 raise Malformed(f"unknown type {shortened(name)}")
-            return read(NEWS[name], raw, name)
+            return read(NOTIFICATIONS[name], raw, name)
         number = raw["n"]
         kind = open_question(number) if isinstance(number, int) else None
         if kind is None:
@@ -95,23 +99,23 @@ class JsonSerializer:
         try:
             return Answered(number, read(Refusal if "error" in raw else kind.answer, raw, name))
         except Malformed:
-            return Answered(number, Garbled(shortened(raw)))
+            return Answered(number, MalformedReply(shortened(raw)))
 
-    def read_asked(self, payload: bytes) -> Ping | tuple[Heading, Message]:
+    def decode_from_worker(self, payload: bytes) -> Ping | tuple[RequestHeader, Message]:
         raw = parse(payload)
         name = raw.get("type")
         if name == "ping":
             return read(Ping, raw, "ping")
         if not isinstance(name, str) or name not in QUESTIONS:
             raise Malformed(f"unknown type {shortened(name)}")
-        return read(Heading, raw, name), read(QUESTIONS[name].asks, raw, name)
+        return read(RequestHeader, raw, name), read(QUESTIONS[name].asks, raw, name)
 
     def answers(self, answer: Message, *numbers: int) -> list[bytes]:
         text = write(answer)
         return [joined(b'{"n":%d}' % number, text) for number in numbers]
 
     def news(self, news: Message) -> bytes:
-        return write(news, type=next(name for name, cls in NEWS.items() if cls is type(news)))
+        return write(news, type=next(name for name, cls in NOTIFICATIONS.items() if cls is type(news)))
 
 
-AS_TEXT = JsonSerializer()
+JSON_SERIALIZER = JsonSerializer()

@@ -23,32 +23,32 @@ from pipeline.coordination.rpc.errors import Replaced, Welcome, error_of
 from pipeline.coordination.rpc.messages import (
     QUESTIONS,
     UNDER_WAY,
+    Ack,
     Agreed,
+    BatchGranted,
     ClockTime,
     DeclaredLost,
+    ForwardedValue,
     Gathered,
-    Giver,
-    Granted,
     GroupFormed,
-    Heading,
-    Heard,
     Hello,
     JobStopped,
-    NextTicket,
-    Noted,
+    NextBatch,
     Ping,
     PipelineJoined,
     PipelineLost,
     Present,
-    QuestionKind,
     Refusal,
+    RequestHeader,
+    RequestKind,
     ServerLost,
     ServerReturned,
+    StateSource,
     Superseded,
-    Welcomed,
+    WelcomeReply,
     name_of,
 )
-from pipeline.coordination.rpc.serializer import AS_TEXT, Answered, Garbled, Payload, Serializer
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Answered, MalformedReply, Payload, Serializer
 from pipeline.core.peers import Group
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 
@@ -57,7 +57,7 @@ PATIENCE_S = 10.0  # the least silence of the coordinator that is taken for its 
 Failure = Callable[[], Exception]  # makes a new one for everybody whom it concerns
 
 
-class Settled(NamedTuple):
+class Resolved(NamedTuple):
     """What the question of this number has come to: a value, or an error."""
 
     number: int
@@ -65,20 +65,20 @@ class Settled(NamedTuple):
     error: Exception | None = None
 
 
-class Misheard(NamedTuple):
+class MalformedMessage(NamedTuple):
     """Something came that is not understood here; said once."""
 
     text: str
 
 
-SessionEvent = Settled | PipelineLost | PipelineJoined | ServerLost | ServerReturned | Misheard
+SessionEvent = Resolved | PipelineLost | PipelineJoined | ServerLost | ServerReturned | MalformedMessage
 
 
-class OpenQuestion(NamedTuple):
+class PendingRequest(NamedTuple):
     """A question that has no answer yet."""
 
     question: Message
-    kind: QuestionKind
+    kind: RequestKind
     generation: int  # with which it was asked
     done: int | None  # what is said with it
     worded: Payload
@@ -123,7 +123,7 @@ class Session:
         coordinator: str = "the coordinator",
         *,
         patience_s: float | None = None,
-        speech: Serializer = AS_TEXT,
+        speech: Serializer = JSON_SERIALIZER,
     ) -> None:
         self.hello, self._speech = hello, speech
         self.generation, self.fenced = 0, False
@@ -139,8 +139,8 @@ class Session:
         self._coordinator = coordinator
         self._ping_s = hello.rules.heartbeat_timeout_s / 4
         self._asked = self._sent = 0  # numbers of the last question, and of the last that went over this connection
-        self._waiting: dict[int, OpenQuestion] = {}
-        self._granted: dict[NextTicket, int] = {}  # answers that came before they were asked for
+        self._waiting: dict[int, PendingRequest] = {}
+        self._granted: dict[NextBatch, int] = {}  # answers that came before they were asked for
         self._done: int | None = None  # the last batch that is through, if the coordinator is not told yet
         self._told: list[Any] = []
         self._pings: list[Payload] = []
@@ -158,14 +158,14 @@ class Session:
     # --- out
 
     @property
-    def has_questions(self) -> bool:
+    def has_unsent_requests(self) -> bool:
         """Whether there are some that have not gone over this connection: not one that was answered ahead of time."""
         return next(reversed(self._waiting), 0) > self._sent
 
     def payloads(self) -> list[Payload]:
         """What is to be sent now, in this order; never more questions than the coordinator has to remember."""
         out, self._pings = self._pings, []
-        if not self.has_questions:
+        if not self.has_unsent_requests:
             return out
         sent: list[int] = []
         for number, waiting in self._waiting.items():  # in the order of their numbers
@@ -177,12 +177,12 @@ class Session:
             sent.append(number)
         return out
 
-    def _payload(self, number: int, waiting: OpenQuestion, sent: list[int]) -> Payload:
+    def _payload(self, number: int, waiting: PendingRequest, sent: list[int]) -> Payload:
         """A question, with news of which answers have come; `sent`: those before it that have none."""
         acked = sent[0] if sent else number
         waits = tuple(sent) if number - acked > UNDER_WAY // 2 else None
         name = name_of(type(waiting.question))
-        heading = Heading(name, number, waiting.generation, acked, waits, waiting.done)
+        heading = RequestHeader(name, number, waiting.generation, acked, waits, waiting.done)
         return self._speech.asked(heading, waiting.worded)
 
     def events(self) -> list[SessionEvent]:
@@ -205,21 +205,21 @@ class Session:
         """
         kind, number = QUESTIONS[name_of(type(question))], self._asked + 1
         if self.failure is not None and (self.ended or not kind.survives_stop):
-            self._events.append(Settled(number, error=self.failure()))
-        elif isinstance(question, NextTicket) and question in self._granted:
-            self._events.append(Settled(number, self._granted.pop(question)))
+            self._events.append(Resolved(number, error=self.failure()))
+        elif isinstance(question, NextBatch) and question in self._granted:
+            self._events.append(Resolved(number, self._granted.pop(question)))
         else:
             worded = self._speech.question(question)
-            self._waiting[number] = OpenQuestion(question, kind, self.generation, self._done, worded)
+            self._waiting[number] = PendingRequest(question, kind, self.generation, self._done, worded)
             self._done = None
         self._asked = number
         return number
 
-    def once(self, name: str) -> Heading:
+    def once(self, name: str) -> RequestHeader:
         """The heading of a question that is not kept here: its line never breaks, its asker takes the answer."""
         number = self._asked = self._asked + 1
         done, self._done = self._done, None
-        return Heading(name, number, self.generation, next(iter(self._waiting), number), None, done)
+        return RequestHeader(name, number, self.generation, next(iter(self._waiting), number), None, done)
 
     def done(self, k: int) -> None:
         """This pipeline's batches up to `k` are through: said with the next question."""
@@ -279,10 +279,10 @@ class Session:
         """An answer, or news."""
         self._heard = now
         try:
-            told = self._speech.read_told(payload, self._open_question)
+            told = self._speech.decode_from_coordinator(payload, self._open_question)
         except Malformed as error:
             if not self._complained:
-                self._events.append(Misheard(str(error)))
+                self._events.append(MalformedMessage(str(error)))
             self._complained = True
             return
         if isinstance(told, Answered):
@@ -290,7 +290,7 @@ class Session:
         elif told is not None:
             self._hear(told)
 
-    def _open_question(self, number: int) -> QuestionKind | None:
+    def _open_question(self, number: int) -> RequestKind | None:
         waiting = self._waiting.get(number)
         return None if waiting is None else waiting.kind
 
@@ -304,13 +304,13 @@ class Session:
             return
         if isinstance(answer, Refusal):
             self._refused(number, waiting, answer)
-        elif isinstance(answer, Garbled):
+        elif isinstance(answer, MalformedReply):
             text = f"{self._coordinator} answered {name_of(type(waiting.question))} with {answer.text}"
             self._settle(number, error=CoordinatorLost(text))
         else:
             self._settle(number, self._meaning(waiting, answer))
 
-    def _refused(self, number: int, waiting: OpenQuestion, refusal: Refusal) -> None:
+    def _refused(self, number: int, waiting: PendingRequest, refusal: Refusal) -> None:
         if refusal.error == "fenced":
             self._fence(refusal.generation, refusal.text)
         self._settle(number, error=error_of(waiting.question, refusal))
@@ -319,16 +319,16 @@ class Session:
 
     def _settle(self, number: int, value: Any = None, error: Exception | None = None) -> None:
         if self._waiting.pop(number, None) is not None:
-            self._events.append(Settled(number, value, error))
+            self._events.append(Resolved(number, value, error))
 
-    def _meaning(self, waiting: OpenQuestion, answer: Message) -> Any:
+    def _meaning(self, waiting: PendingRequest, answer: Message) -> Any:
         """What an answer is for who asked."""
         match answer:
             case GroupFormed():
                 return self.group_of(answer)
-            case Welcomed():
+            case WelcomeReply():
                 return self._welcomed(answer)
-            case Granted(ticket, more):
+            case BatchGranted(ticket, more):
                 self._keep(waiting, more)
                 return ticket
             case Gathered(value, rows):
@@ -337,9 +337,9 @@ class Session:
                 return value
             case ClockTime(waves):
                 return waves
-            case Giver(pipeline):
+            case StateSource(pipeline):
                 self.giver = pipeline
-            case Noted():
+            case Ack():
                 return None
         return answer
 
@@ -350,7 +350,7 @@ class Session:
             return Group(number, members, reason, _all_zero(len(members)))
         return Group(number, members, reason, dict.fromkeys(members, 0) | dict(generations))
 
-    def _welcomed(self, answer: Welcomed) -> Welcome:
+    def _welcomed(self, answer: WelcomeReply) -> Welcome:
         self.generation, self.fenced, self._stale = answer.generation, answer.late, False
         self.live, self.peers = answer.live, _by_pipeline(answer.peers)
         self.generations = _numbered(answer.generations)
@@ -358,11 +358,11 @@ class Session:
         self._forget()
         return Welcome(answer.generation, answer.late, answer.segment, answer.k, answer.step)
 
-    def _keep(self, waiting: OpenQuestion, more: tuple[int, ...]) -> None:
+    def _keep(self, waiting: PendingRequest, more: tuple[int, ...]) -> None:
         """Tickets ahead of time, unless they were for an earlier life."""
         asked = waiting.question
-        if isinstance(asked, NextTicket) and waiting.generation == self.generation:
-            self._granted.update({NextTicket(asked.segment, asked.k + 1 + i): one for i, one in enumerate(more)})
+        if isinstance(asked, NextBatch) and waiting.generation == self.generation:
+            self._granted.update({NextBatch(asked.segment, asked.k + 1 + i): one for i, one in enumerate(more)})
 
     def _forget(self) -> None:
         """What was for an earlier life."""
@@ -379,7 +379,7 @@ class Session:
                 self._catch_up(news)
             case DeclaredLost(generation, text):
                 self._fence(generation, text)
-            case Heard(value):
+            case ForwardedValue(value):
                 self._told.append(value)
             case JobStopped(text):
                 self.fail(lambda: TooFewReplicas(text))
@@ -411,7 +411,7 @@ class Session:
                 self._change(PipelineJoined(pipeline, generation, peers[pipeline]))
         self._catch_up_with_servers(present)
 
-    def _catch_up_with_servers(self, told: Present | Welcomed) -> None:
+    def _catch_up_with_servers(self, told: Present | WelcomeReply) -> None:
         for number, address in told.returned_servers:
             known = number not in self.lost_servers and self.returned_servers.get(number) == address
             if number not in told.lost_servers and not known:

@@ -13,28 +13,28 @@ from typing import Any
 from pipeline.coordination.groups.events import Final, Ready
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.messages import (
+    Ack,
     Agreed,
     AwaitClock,
+    BatchGranted,
     BeginSegment,
     Bye,
     ClockTime,
-    FindGiver,
+    FindStateSource,
+    ForwardedValue,
     GatherValue,
-    Giver,
-    Granted,
     GroupFormed,
-    Heard,
     JoinFinal,
     JoinGroup,
-    NextTicket,
-    Noted,
+    NextBatch,
     ProposeFirst,
-    Refreshed,
     Refusal,
+    SendToLogger,
     ServerFilled,
+    StateCopied,
+    StateSource,
     Suspect,
     SuspectServer,
-    TellSpeaker,
     WavePushed,
 )
 from pipeline.coordination.state.gather import WAITING, Name, objection
@@ -56,7 +56,7 @@ def suspect(job: JobState, asker: Asker, question: Suspect, now: float) -> Messa
     suspected, sure = job.membership.pipelines[index], job.is_live(by)
     if sure and index != by.pipeline and suspected.phase == "live":
         job.lose(suspected, f"its connection to pipeline {by.pipeline} broke (stage {by.stage})", now)
-    return Noted()
+    return Ack()
 
 
 def suspect_server(job: JobState, asker: Asker, question: SuspectServer, now: float) -> Message:
@@ -64,7 +64,7 @@ def suspect_server(job: JobState, asker: Asker, question: SuspectServer, now: fl
         raise Malformed(f"suspects server {question.server}")
     if job.is_live(asker.member):
         job.lose_server(question.server, f"{question.why} (stage {asker.member.stage})")
-    return Noted()
+    return Ack()
 
 
 def server_filled(job: JobState, asker: Asker, question: ServerFilled, now: float) -> Message:
@@ -72,15 +72,15 @@ def server_filled(job: JobState, asker: Asker, question: ServerFilled, now: floa
         raise Malformed(f"has filled server {question.server}")
     if job.is_live(asker.member):
         job.fill_server(question.server, question.address, asker.member.stage)
-    return Noted()
+    return Ack()
 
 
 def bye(job: JobState, asker: Asker, question: Bye, now: float) -> Message:
     job.leave(asker.member, now)
-    return Noted()
+    return Ack()
 
 
-def giver(job: JobState, asker: Asker, question: FindGiver, now: float) -> Message:
+def giver(job: JobState, asker: Asker, question: FindStateSource, now: float) -> Message:
     """The same for all stages of a pipeline, but not `not_from` if there is another.
 
     One that has come back with its team copies the first of that, which makes no update without it.
@@ -89,23 +89,23 @@ def giver(job: JobState, asker: Asker, question: FindGiver, now: float) -> Messa
     if job.over:
         return Refusal("over", OVER)
     if job.is_live(member) and not member.behind:
-        return Giver(member.pipeline, member.mesh)
+        return StateSource(member.pipeline, member.mesh)
     first = job.membership.team_of(job.membership.pipeline_of(member))[0]
     if job.is_live(member) and first.index != member.pipeline:
-        return Giver(first.index, first.members[member.stage].mesh)
+        return StateSource(first.index, first.members[member.stage].mesh)
     candidates = [pipeline.index for pipeline in job.membership.current if pipeline.index != member.pipeline]
     if not candidates:
         return Refusal("too few", f"no other replica of stage {member.stage} is live to copy from")
-    chosen = job.membership.choose_giver(job.membership.pipeline_of(member), candidates, question.not_from)
-    return Giver(chosen, job.membership.pipelines[chosen].members[member.stage].mesh)
+    chosen = job.membership.choose_state_source(job.membership.pipeline_of(member), candidates, question.not_from)
+    return StateSource(chosen, job.membership.pipelines[chosen].members[member.stage].mesh)
 
 
-def refreshed(job: JobState, asker: Asker, question: Refreshed, now: float) -> Message | None:
+def refreshed(job: JobState, asker: Asker, question: StateCopied, now: float) -> Message | None:
     member, pipeline = asker.member, job.membership.pipeline_of(asker.member)
     if pipeline.phase == "live":
         return job.welcome(member)
     member.refreshed = True
-    job.replies.wait(asker, Refreshed, now, lambda: job.membership.missing_of(pipeline))
+    job.replies.wait(asker, StateCopied, now, lambda: job.membership.missing_of(pipeline))
     job.admit(now)
     return None
 
@@ -117,7 +117,7 @@ def begin(job: JobState, asker: Asker, question: BeginSegment, now: float) -> Me
     """Every worker says so; the first one counts."""
     known = job.segment
     if not job.is_live(asker.member):
-        return Noted()  # it will be told where to go on
+        return Ack()  # it will be told where to go on
     if question.segment == known.segment and question != known:
         its, ours = (f"[{one.first}, {one.stop})" for one in (question, known))
         return Refusal("refused", f"segment {known.segment} is {ours}, not {its}")
@@ -125,14 +125,14 @@ def begin(job: JobState, asker: Asker, question: BeginSegment, now: float) -> Me
         job.begin(question)
     asker.member.segment, asker.member.behind = question.segment, False
     job.admit(now)
-    return Noted()
+    return Ack()
 
 
-def ticket(job: JobState, asker: Asker, question: NextTicket, now: float) -> Message:
+def ticket(job: JobState, asker: Asker, question: NextBatch, now: float) -> Message:
     """Stages agree even when their pipeline was lost meanwhile: what one was told, all are told."""
     (segment, k), pipeline = question, job.membership.pipeline_of(asker.member)
     if pipeline.phase != "live" or segment < job.segment.segment:
-        return Granted(pipeline.tickets.get(k) if segment == pipeline.segment else None, more=())
+        return BatchGranted(pipeline.tickets.get(k) if segment == pipeline.segment else None, more=())
     if segment > job.segment.segment:
         return Refusal("refused", f"nobody has begun segment {segment}")
     try:
@@ -140,7 +140,7 @@ def ticket(job: JobState, asker: Asker, question: NextTicket, now: float) -> Mes
     except ValueError as error:
         return Refusal("refused", str(error))
     pipeline.keep(segment, k, granted)
-    return Granted(granted, more=tuple(job.shares.ahead(pipeline.index, k)))
+    return BatchGranted(granted, more=tuple(job.shares.ahead(pipeline.index, k)))
 
 
 # --- who averages with whom
@@ -171,7 +171,7 @@ def wave(job: JobState, asker: Asker, question: WavePushed, now: float) -> Messa
     member = asker.member
     if member.segment == job.segment.segment:
         job.clock.pushed(member.pipeline, member.stage, question.wave)
-        job.tell_time()
+        job.notify_clock_waiters()
     return ClockTime(job.clock.time)
 
 
@@ -215,27 +215,27 @@ def first(job: JobState, asker: Asker, question: ProposeFirst, now: float) -> Me
     return Agreed(job.first_values.give(question.segment, question.key, question.value))
 
 
-def tell(job: JobState, asker: Asker, question: TellSpeaker, now: float) -> Message:
+def tell(job: JobState, asker: Asker, question: SendToLogger, now: float) -> Message:
     if job.membership.live:
         speaker = job.membership.pipelines[min(job.membership.live)].members[job.rules.stages - 1]
-        job.replies.push(Heard(question.value), [speaker])
-    return Noted()
+        job.replies.push(ForwardedValue(question.value), [speaker])
+    return Ack()
 
 
 HANDLERS: dict[type[Message], Handler] = {
     AwaitClock: clock,
     BeginSegment: begin,
     Bye: bye,
-    FindGiver: giver,
+    FindStateSource: giver,
     GatherValue: gather,
     JoinFinal: final,
     JoinGroup: ready,
-    NextTicket: ticket,
+    NextBatch: ticket,
     ProposeFirst: first,
-    Refreshed: refreshed,
+    StateCopied: refreshed,
     ServerFilled: server_filled,
     Suspect: suspect,
     SuspectServer: suspect_server,
-    TellSpeaker: tell,
+    SendToLogger: tell,
     WavePushed: wave,
 }

@@ -19,7 +19,6 @@ from pipeline.coordination.rpc.messages import (
     ClockTime,
     Gathered,
     GroupFormed,
-    Heading,
     Hello,
     JobRules,
     JobStopped,
@@ -29,21 +28,22 @@ from pipeline.coordination.rpc.messages import (
     PipelineJoined,
     PipelineLost,
     Present,
-    QuestionKind,
-    Refreshed,
     Refusal,
+    RequestHeader,
+    RequestKind,
     ServerLost,
     ServerReturned,
+    StateCopied,
     Superseded,
-    Welcomed,
+    WelcomeReply,
     name_of,
 )
-from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Serializer
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
 from pipeline.coordination.state.gather import Complete, FirstValues, Gathers
 from pipeline.coordination.state.membership import Asker, FailureDomain, Member, Membership, listed
-from pipeline.coordination.state.reply_cache import NEVER, Replies
+from pipeline.coordination.state.reply_cache import NEVER, ReplyCache
 from pipeline.coordination.state.wave_clock import WaveClock
-from pipeline.coordination.state.work_queue import Shares
+from pipeline.coordination.state.work_queue import WorkQueue
 
 OVER = "the job is over: the other pipelines finished it while this one was away"
 STRANGER = "another incarnation of this process has taken its place, or it never said hello"
@@ -58,12 +58,12 @@ class JobState:
         self,
         rules: JobRules,
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
-        speech: Serializer = AS_TEXT,
+        speech: Serializer = JSON_SERIALIZER,
     ) -> None:
         self.rules, self._make_scheduler, self._speech = rules, make_scheduler, speech
         self.membership = Membership(rules)
-        self.replies = Replies(speech)
-        self.shares = Shares(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
+        self.replies = ReplyCache(speech)
+        self.shares = WorkQueue(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
         self.clock = WaveClock(rules.stages)
         self._timers: dict[Asker, int] = {}  # who waits for the clock, and what it is to say
         self.gathers = Gathers(rules.stages)
@@ -81,11 +81,11 @@ class JobState:
 
     # --- in
 
-    def hear(self, member_id: bytes, heading: Heading, now: float) -> Asker | None:
+    def hear(self, member_id: bytes, heading: RequestHeader, now: float) -> Asker | None:
         """Takes in what comes with a question; who asks, if it is to be answered now."""
         member = self._seen(member_id, now)
         if member is None:
-            self.replies.send(member_id, turn_away(heading, self._speech))
+            self.replies.send(member_id, reject_unknown_worker(heading, self._speech))
             return None
         self.replies.acknowledged(member, heading.acked)
         if heading.waits is not None:
@@ -101,14 +101,14 @@ class JobState:
             self.shares.done(pipeline.index, heading.done, now)
         return asker
 
-    def _repeated(self, asker: Asker, kind: QuestionKind) -> bool:
+    def _repeated(self, asker: Asker, kind: RequestKind) -> bool:
         """Whether this question has come before; an answer that says who is live is followed by who is now."""
         repeated = self.replies.repeated(asker)
-        if repeated and kind.answer is Welcomed and self._scheduler is not None:
+        if repeated and kind.answer is WelcomeReply and self._scheduler is not None:
             self.replies.push(self.membership.present(asker.member.stage), [asker.member])
         return repeated
 
-    def _objection(self, asker: Asker, heading: Heading, pipeline: FailureDomain) -> Refusal | None:
+    def _objection(self, asker: Asker, heading: RequestHeader, pipeline: FailureDomain) -> Refusal | None:
         """Why this member may not ask this now."""
         kind, stage = QUESTIONS[heading.name], asker.member.stage
         if heading.generation < pipeline.generation and not kind.survives_fence:
@@ -123,7 +123,7 @@ class JobState:
         """Somebody is there."""
         member = self._seen(member_id, now)
         if member is None:
-            self.replies.send(member_id, turn_away(ping, self._speech))
+            self.replies.send(member_id, reject_unknown_worker(ping, self._speech))
             return
         pipeline = self.membership.pipelines[member.pipeline]
         self.replies.acknowledged(member, ping.acked)
@@ -243,7 +243,7 @@ class JobState:
         for asker, _ in self.membership.asking(Hello):
             self.answer(asker, self.welcome(asker.member, present[asker.member.stage]))
 
-    def welcome(self, member: Member, present: Present | None = None) -> Welcomed:
+    def welcome(self, member: Member, present: Present | None = None) -> WelcomeReply:
         present = present or self.membership.present(member.stage)
         next_k = self.shares.next_k(member.pipeline)
         return self.membership.welcome(member, present, segment=self.segment.segment, next_k=next_k, step=self._met)
@@ -331,7 +331,7 @@ class JobState:
         for index in gone:
             self.shares.left(index)
             self.clock.left(index)
-        self.tell_time()
+        self.notify_clock_waiters()
         self.schedule(Left(gone), now)
         heir = self.membership.appoint()
         if heir is not None:
@@ -377,7 +377,7 @@ class JobState:
         part in all that is still to come of it, and in nothing that others have had without it.
         """
         if self.over:
-            for asker, _ in self.membership.asking(Refreshed, Hello):
+            for asker, _ in self.membership.asking(StateCopied, Hello):
                 self.answer(asker, Refusal("over", OVER))
             return
         segment = self.segment.segment
@@ -400,7 +400,7 @@ class JobState:
             for member in pipeline.members.values():
                 member.segment, member.refreshed, member.behind = self.segment.segment, False, True
         indices = [pipeline.index for pipeline in returning]
-        for asker, _ in self.membership.asking(Refreshed):
+        for asker, _ in self.membership.asking(StateCopied):
             if asker.member.pipeline in indices:
                 self.answer(asker, self.welcome(asker.member))
         for index in indices:
@@ -425,9 +425,9 @@ class JobState:
     def drained(self, member: Member) -> None:
         """It has no more work in the segment."""
         self.clock.drained(member.pipeline, member.stage)
-        self.tell_time()
+        self.notify_clock_waiters()
 
-    def tell_time(self) -> None:
+    def notify_clock_waiters(self) -> None:
         """Answers those for whom the clock says enough."""
         time = self.clock.time
         due = [asker for asker, at_least in self._timers.items() if at_least <= time]
@@ -480,7 +480,7 @@ class JobState:
         self.replies.answer(waiting, GroupFormed(form.round, form.members, form.reason, generations))
 
 
-def turn_away(said: Ping | Heading, speech: Serializer) -> Payload:
+def reject_unknown_worker(said: Ping | RequestHeader, speech: Serializer) -> Payload:
     """What a process of an older incarnation is told."""
     if isinstance(said, Ping):
         return speech.news(Superseded(STRANGER))

@@ -20,13 +20,13 @@ from collections.abc import Callable
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.messages import Hello, Ping
-from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Serializer
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
 from pipeline.coordination.state.handlers import HANDLERS
-from pipeline.coordination.state.job import JobState, turn_away
+from pipeline.coordination.state.job import JobState, reject_unknown_worker
 from pipeline.coordination.state.reply_cache import NEVER, Outgoing
 
 
-class Director:
+class CoordinatorStateMachine:
     """One job; create it before the first worker comes, who brings the rules.
 
     A worker is known by the name (bytes) of its connection; messages are as they travel. Every method returns
@@ -37,7 +37,7 @@ class Director:
         self,
         now: float,
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
-        speech: Serializer = AS_TEXT,
+        speech: Serializer = JSON_SERIALIZER,
     ) -> None:
         self._began, self._make_scheduler, self._speech = now, make_scheduler, speech
         self._early: dict[int, str] = {}  # pipelines that the launcher lost before anybody came
@@ -49,17 +49,17 @@ class Director:
         Raises:
             Malformed: the message cannot be understood; nothing has changed.
         """
-        asked, job = self._speech.read_asked(payload), self._job
+        asked, job = self._speech.decode_from_worker(payload), self._job
         if isinstance(asked, Ping):
             if job is None:
-                return [(worker_id, turn_away(asked, self._speech))]
+                return [(worker_id, reject_unknown_worker(asked, self._speech))]
             job.ping(worker_id, asked, now)
             return job.replies.taken()
         heading, question = asked
         if isinstance(question, Hello):
             return self._hello(worker_id, heading.number, question, now)
         if job is None:
-            return [(worker_id, turn_away(heading, self._speech))]
+            return [(worker_id, reject_unknown_worker(heading, self._speech))]
         asker = job.hear(worker_id, heading, now)
         if asker is not None:
             answer = HANDLERS[type(question)](job, asker, question, now)

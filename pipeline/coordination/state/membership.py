@@ -19,9 +19,9 @@ from dataclasses import dataclass, field, fields
 from typing import Literal, NamedTuple
 
 from pipeline.coordination.rpc.codec import Message
-from pipeline.coordination.rpc.messages import DeclaredLost, Hello, JobRules, Present, Refusal, Welcomed
+from pipeline.coordination.rpc.messages import DeclaredLost, Hello, JobRules, Present, Refusal, WelcomeReply
 from pipeline.coordination.rpc.serializer import Payload
-from pipeline.coordination.state.server_membership import Keepers
+from pipeline.coordination.state.server_membership import ServerMembership
 
 Phase = Literal["coming", "live", "away", "finished"]
 Turn = Literal["start", "lose", "return", "finish", "enrol", "restart"]
@@ -143,7 +143,7 @@ class Membership:
 
     def __init__(self, rules: JobRules) -> None:
         self.rules = rules
-        self.keepers = Keepers(rules.servers, rules.server_replicas, stages=rules.stages)
+        self.keepers = ServerMembership(rules.servers, rules.server_replicas, stages=rules.stages)
         self.pipelines = [FailureDomain(index) for index in range(rules.pipelines)]
         self.members: dict[bytes, Member] = {}
 
@@ -209,10 +209,10 @@ class Membership:
             returned_servers=tuple(sorted(self.keepers.returned.items())),
         )
 
-    def welcome(self, member: Member, present: Present, *, segment: int, next_k: int, step: int) -> Welcomed:
+    def welcome(self, member: Member, present: Present, *, segment: int, next_k: int, step: int) -> WelcomeReply:
         """Where a member begins, or goes on, and with whom."""
         pipeline = self.pipeline_of(member)
-        return Welcomed(pipeline.generation, pipeline.phase != "live", segment, next_k, *present, step)
+        return WelcomeReply(pipeline.generation, pipeline.phase != "live", segment, next_k, *present, step)
 
     def renew(self, pipeline: FailureDomain, incarnation: int) -> None:
         """A pipeline's processes were started again: the old ones are nobody."""
@@ -285,7 +285,7 @@ class Membership:
             member.behind = False
         return heir
 
-    def choose_giver(self, joiner: FailureDomain, candidates: list[int], refused: int) -> int:
+    def choose_state_source(self, joiner: FailureDomain, candidates: list[int], refused: int) -> int:
         """Whom a lost pipeline copies from: as before if that is possible and not refused."""
         giver = joiner.giver
         if giver not in candidates or giver == refused:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterable
 
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.messages import UNDER_WAY, Pong, Refusal
-from pipeline.coordination.rpc.serializer import AS_TEXT, Payload, Serializer
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
 from pipeline.coordination.state.membership import Ask, Asker, Member
 
 Outgoing = list[tuple[bytes, Payload]]  # the name of a connection, and a message for it
@@ -20,10 +20,10 @@ REMEMBERED = 2 * UNDER_WAY  # answers per worker
 NEVER = float("inf")
 
 
-class Replies:
+class ReplyCache:
     """What is to be sent, in order, and what has been."""
 
-    def __init__(self, speech: Serializer = AS_TEXT) -> None:
+    def __init__(self, speech: Serializer = JSON_SERIALIZER) -> None:
         self.expire_at = NEVER  # no question is too old before that
         self._speech, self._out = speech, Outgoing()
         self._pong = speech.news(Pong())

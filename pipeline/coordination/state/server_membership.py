@@ -10,7 +10,7 @@ from __future__ import annotations
 from pipeline.core.server_ring import ServerRing
 
 
-class Keepers:
+class ServerMembership:
     """The servers of a job.
 
     Attributes:

@@ -44,7 +44,7 @@ class _Share:
         self.last_done = now
 
 
-class Shares:
+class WorkQueue:
     """The tickets of one segment after another.
 
     even: the pipelines that are live at the beginning take turns (ticket first + i * P + p), as all-reduce would;

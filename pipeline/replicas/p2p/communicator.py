@@ -1,7 +1,7 @@
 """What replicas say to each other, whatever carries it: averages, exchanges, and their state for those who join.
 
 average, exchange  --- parts ---->  mailbox -> the same        `TcpCommunicator` carries it over TCP,
-exchange, served   -- question -->  `_reply_to`                `simulation.mesh.VirtualMesh` on a virtual clock
+exchange, served   -- question -->  `_reply_to`                `simulation.mesh.VirtualCommunicator` on a virtual clock
                    <--- answer ---
 """
 

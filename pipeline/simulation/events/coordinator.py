@@ -1,4 +1,4 @@
-"""The coordinator and its clients on a virtual clock: the real `Director`, the real `Session`s, and lines that break.
+"""The coordinator and its clients on a virtual clock: the real `CoordinatorStateMachine`, the real `Session`s, and lines that break.
 
 Session ── payloads ──► .... delay, in order .... ──► Director.handle ──► answers and news ──► back
                           └─ cut: all that is under way is lost; connected again a little later
@@ -14,22 +14,22 @@ from math import inf
 from typing import Any
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
-from pipeline.coordination.rpc.client_api import Questions
+from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import (
     Bye,
-    Heading,
     Hello,
     Ping,
     PipelineLost,
-    QuestionKind,
+    RequestHeader,
+    RequestKind,
     ServerLost,
     ServerReturned,
 )
-from pipeline.coordination.rpc.serializer import AS_TEXT, Answered, Payload, Serializer
-from pipeline.coordination.rpc.session import Misheard, Session, Settled
-from pipeline.coordination.state.machine import Director
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Answered, Payload, Serializer
+from pipeline.coordination.rpc.session import MalformedMessage, Resolved, Session
+from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.simulation.events.engine import Engine, Machine
 
@@ -40,16 +40,16 @@ class PassThroughSerializer:
     def question(self, question: Message) -> Message:
         return question
 
-    def asked(self, heading: Heading, question: Message) -> tuple[Heading, Message]:
+    def asked(self, heading: RequestHeader, question: Message) -> tuple[RequestHeader, Message]:
         return heading, question
 
     def ping(self, ping: Ping) -> Ping:
         return ping
 
-    def read_told(self, payload: Message, open_question: Callable[[int], QuestionKind | None]) -> Message:
+    def decode_from_coordinator(self, payload: Message, open_question: Callable[[int], RequestKind | None]) -> Message:
         return payload
 
-    def read_asked(self, payload: Any) -> Ping | tuple[Heading, Message]:
+    def decode_from_worker(self, payload: Any) -> Ping | tuple[RequestHeader, Message]:
         return payload  # type: ignore[no-any-return]
 
     def answers(self, answer: Message, *numbers: int) -> list[Answered]:
@@ -71,20 +71,20 @@ class VirtualCoordinator:
         engine: Engine,
         delay_s: Callable[[], float],
         make_scheduler: Callable[..., GroupScheduler],
-        speech: Serializer = AS_TEXT,
+        speech: Serializer = JSON_SERIALIZER,
     ) -> None:
         self.engine, self.delay_s, self.speech = engine, delay_s, speech
-        self.director = Director(engine.now, make_scheduler, speech)
-        self._lines: dict[bytes, VirtualLine] = {}
+        self.director = CoordinatorStateMachine(engine.now, make_scheduler, speech)
+        self._lines: dict[bytes, VirtualConnection] = {}
         self._wake_at: float | None = None
 
-    def join(self, client: VirtualClient) -> VirtualLine:
+    def join(self, client: VirtualClient) -> VirtualConnection:
         line = self._make_line(client)
         self._lines[line.name] = line
         return line
 
-    def _make_line(self, client: VirtualClient) -> VirtualLine:
-        return VirtualLine(self, client)
+    def _make_line(self, client: VirtualClient) -> VirtualConnection:
+        return VirtualConnection(self, client)
 
     def hear(self, name: bytes, payload: Payload) -> None:
         self._send(self.director.handle(name, payload, self.engine.now))
@@ -110,7 +110,7 @@ class VirtualCoordinator:
             self._send(self.director.tick(self.engine.now))
 
 
-class VirtualLine:
+class VirtualConnection:
     """One worker's connection: messages arrive in order, or, when it is cut, never.
 
     What the worker sends while it is cut off waits on its host and comes over the next connection, before all else.
@@ -161,7 +161,7 @@ class VirtualLine:
         self._coordinator.engine.at(self._coordinator.engine.now, self.client.connected, self.client.machine)
 
 
-class VirtualClient(Questions):
+class VirtualClient(ClientApi):
     """`coordination.client.Client` on a virtual clock.
 
     Attributes:
@@ -243,14 +243,14 @@ class VirtualClient(Questions):
             self._engine.at(max(wake, self._engine.now), partial(self._tick, wake), self.machine)
 
     def _carry_out(self, event: Any) -> None:
-        if isinstance(event, Settled):
+        if isinstance(event, Resolved):
             future, kind, asked = self._futures.pop(event.number)
             self.waited[kind] = max(self.waited[kind], self._engine.now - asked)
             if event.error is None:
                 future.set_result(event.value)
             else:
                 future.set_exception(event.error)
-        elif isinstance(event, Misheard):
+        elif isinstance(event, MalformedMessage):
             raise AssertionError(event.text)
         elif isinstance(event, PipelineLost):
             self._on_lost(event.pipeline, event.generation)

@@ -54,12 +54,12 @@ class Engine:
     """The clock, the events to come, and the tasks.
 
     Attributes:
-        now: in seconds; of a task that runs ahead, its own. lets_run_ahead: whether `busy_until` does.
+        now: in seconds; of a task that runs ahead, its own. allows_run_ahead: whether `busy_until` does.
     """
 
     def __init__(self) -> None:
         self.now = self._of_all = 0.0
-        self.lets_run_ahead = False
+        self.allows_run_ahead = False
         self.count = 0  # events so far
         self._moments: list[float] = []  # a heap; replicas that are alike do many things at each
         self._later: dict[float, Events] = {}
@@ -124,7 +124,7 @@ class Engine:
     def busy_until(self, moment: float) -> None:
         """The task that calls this goes on then, which is not before now; ahead of all others, if it may."""
         self.now = moment
-        if not self.lets_run_ahead:
+        if not self.allows_run_ahead:
             self.catch_up()
 
     def catch_up(self) -> None:

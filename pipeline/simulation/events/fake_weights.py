@@ -14,7 +14,7 @@ from pipeline.sync.protocol import Part
 from pipeline.transport.protocol import Tensors
 
 
-class FewNumbers:
+class FakeWeights:
     """The weights of a worker: a vector that every update moves by its own little step, or by what replicas make of it.
 
     That step stands for the gradient: to a `SynchroniserReducer` these are the weights, and the vector, of a stage.

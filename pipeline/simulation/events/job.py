@@ -20,7 +20,7 @@ from torch import Tensor
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.messages import JobRules, SuspectServer
-from pipeline.coordination.rpc.serializer import AS_TEXT, Serializer
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Serializer
 from pipeline.core.actions import Handlers
 from pipeline.core.peers import SERVERS, is_server
 from pipeline.core.stateless_rng import draw
@@ -31,9 +31,9 @@ from pipeline.placement import Place
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
-from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.nccl import VirtualNccl
-from pipeline.simulation.events.p2p import VirtualMesh, Wires
+from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker
@@ -43,7 +43,7 @@ from pipeline.sync.protocol import Synchroniser
 Watched = Callable[[Place, Handlers], Handlers]
 
 
-class Fate(NamedTuple):
+class Fault(NamedTuple):
     """What happens to a pipeline, or to one of its stages' line to the coordinator, and for how long.
 
     killed: its processes end; started again after `seconds`, if that is finite. frozen: they stand still. cut: the line
@@ -73,7 +73,7 @@ class VirtualJob:
     team: int = 1
     servers: int = 1
     server_replicas: int = 1
-    numbers: Callable[[int, int, int], FewNumbers] = lambda *place: FewNumbers(*place)  # (seed, stage, pipeline)
+    numbers: Callable[[int, int, int], FakeWeights] = lambda *place: FakeWeights(*place)  # (seed, stage, pipeline)
     schedule: str = "pipedream"
     microbatches: int = 1
     samples: int = 48
@@ -86,7 +86,7 @@ class VirtualJob:
     hetero: Slowdowns = field(default_factory=Slowdowns)
     rules: Mapping[str, Any] = field(default_factory=dict)  # of the coordinator, beside what the synchroniser says
     delay_s: float = 0.0  # messages are on their way for up to so long
-    fates: tuple[Fate, ...] = ()
+    fates: tuple[Fault, ...] = ()
     norm: bool = False
     ordered: bool = False
     replica_transport: str = "tcp"
@@ -115,7 +115,7 @@ class JobRun:
         watched: makes of a worker's handlers those that it uses.
     """
 
-    speech: Serializer = AS_TEXT  # how workers and the coordinator talk
+    speech: Serializer = JSON_SERIALIZER  # how workers and the coordinator talk
     coordinator_class: type[VirtualCoordinator] = VirtualCoordinator
     client_class: type[VirtualClient] = VirtualClient
 
@@ -177,8 +177,8 @@ class JobRun:
         self.scheduler = self._schedulers(*values, **more)
         return self.scheduler
 
-    def _make_wires(self) -> Wires:
-        return Wires(self.engine, lambda source, to, nbytes: self._delay_s())
+    def _make_wires(self) -> VirtualNetwork:
+        return VirtualNetwork(self.engine, lambda source, to, nbytes: self._delay_s())
 
     def _make_pipe(self, pipeline: int) -> Pipe:
         return Pipe(self.engine, self._delay_s)
@@ -186,9 +186,9 @@ class JobRun:
     def _make_worker(self, pipeline: int, stage: int, pipe: Pipe, incarnation: int) -> VirtualWorker:
         return VirtualWorker(self, Place(pipeline, stage, "host"), pipe, incarnation)
 
-    def make_mesh(self, machine: Machine, place: Place) -> VirtualMesh:
+    def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator:
         """That of a worker, which is new."""
-        return VirtualMesh(self.wires, machine, place.pipeline, machine.name, timeout_s=self.job.timeout_s)
+        return VirtualCommunicator(self.wires, machine, place.pipeline, machine.name, timeout_s=self.job.timeout_s)
 
     def _delay_s(self) -> float:
         return self.job.delay_s * (draw(self.job.seed, self.engine.count) % 1000) / 1000
@@ -213,7 +213,7 @@ class JobRun:
     def _of(self, pipeline: int) -> list[VirtualWorker]:
         return [self.workers[pipeline, stage] for stage in range(self.job.stages)]
 
-    def _befall(self, fate: Fate) -> None:
+    def _befall(self, fate: Fault) -> None:
         if is_server(fate.pipeline):
             if self._all_copies_count():
                 self.servers.befall(fate.pipeline - SERVERS, fate.kind, fate.seconds)
@@ -236,7 +236,7 @@ class JobRun:
         A server that was restarted is empty until it has been filled, even if nobody has noticed its loss yet. One that
         a worker has reported is about to be declared lost.
         """
-        if not self.servers.all_well or self.coordinator.director.lost_servers:
+        if not self.servers.all_running or self.coordinator.director.lost_servers:
             return False
         running = [worker for worker in self.workers.values() if worker.machine.alive and not worker.ended]
         return all(

@@ -26,7 +26,7 @@ from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
 Frame = tuple[Header, bytes]
 
 
-class Wires:
+class VirtualNetwork:
     """Everybody's addresses, and how long frames are on their way.
 
     Args:
@@ -37,7 +37,7 @@ class Wires:
         self, engine: Engine, delay_s: Callable[[str, str, int], float] = lambda source, to, nbytes: 0.0
     ) -> None:
         self.engine, self._delay_s = engine, delay_s
-        self.listeners: dict[str, VirtualMesh] = {}
+        self.listeners: dict[str, VirtualCommunicator] = {}
         self._free_at: dict[tuple[str, str], float] = {}
 
     def carry(self, source: str, to: str, nbytes: int, arrive: Callable[[], object]) -> None:
@@ -54,7 +54,7 @@ class Wires:
                 self.carry(address, other.address, 0, lambda other=other: other.broken(gone))  # type: ignore[misc]
 
 
-class VirtualMesh(Communicator):
+class VirtualCommunicator(Communicator):
     """One replica's end, of the stage that it is of.
 
     Args:
@@ -64,7 +64,7 @@ class VirtualMesh(Communicator):
 
     def __init__(
         self,
-        wires: Wires,
+        wires: VirtualNetwork,
         machine: Machine,
         pipeline: int,
         address: str,
@@ -129,11 +129,11 @@ class VirtualMesh(Communicator):
     def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[RpcConnection]:
         if self._mailbox.is_gone(peer) or peer not in self._peers:
             raise GroupBroken(peer)
-        yield VirtualPeerLine(self, peer, self._peers[peer], within_s)
+        yield VirtualRpcConnection(self, peer, self._peers[peer], within_s)
 
     @contextmanager
     def _line_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
-        yield VirtualPeerLine(self, peer, address)
+        yield VirtualRpcConnection(self, peer, address)
 
     def question(
         self, peer: Peer, address: str, header: Header, payload: Pieces, within_s: float | None = None
@@ -180,7 +180,7 @@ class VirtualMesh(Communicator):
 
         self._wires.engine.at(self._wires.engine.now, take, self._machine)
 
-    def serve_one(self, asker: VirtualMesh, future: Future[Frame], header: Header, data: bytes) -> None:
+    def serve_one(self, asker: VirtualCommunicator, future: Future[Frame], header: Header, data: bytes) -> None:
         """A question, answered by a task of its own, as by a thread of the real mesh."""
 
         def reply() -> None:
@@ -191,13 +191,13 @@ class VirtualMesh(Communicator):
 
         self._wires.engine.spawn(self._machine, reply)
 
-    def knows(self, other: VirtualMesh) -> bool:
+    def knows(self, other: VirtualCommunicator) -> bool:
         """Whether there is a connection to it."""
         return (
             other.address in self._met or other.address in self._peers.values() or other.address in self._asked.values()
         )
 
-    def broken(self, other: VirtualMesh) -> None:
+    def broken(self, other: VirtualCommunicator) -> None:
         """Its connections have ended without a goodbye."""
 
         def notice() -> None:
@@ -209,10 +209,10 @@ class VirtualMesh(Communicator):
         self._wires.engine.at(self._wires.engine.now, notice, self._machine)
 
 
-class VirtualPeerLine:
+class VirtualRpcConnection:
     """`talking.RpcConnection` on which nothing waits for its sending."""
 
-    def __init__(self, mesh: VirtualMesh, peer: Peer, address: str, within_s: float | None = None) -> None:
+    def __init__(self, mesh: VirtualCommunicator, peer: Peer, address: str, within_s: float | None = None) -> None:
         self._mesh, self._peer, self._address, self._within_s = mesh, peer, address, within_s
         self._asked: deque[Future[Frame]] = deque()
 

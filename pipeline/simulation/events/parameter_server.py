@@ -9,7 +9,7 @@ from typing import Literal
 from pipeline.core.peers import Peer, server
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
 from pipeline.simulation.events.engine import Machine
-from pipeline.simulation.events.p2p import VirtualMesh, Wires
+from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 
 
 def machine_of(number: int, incarnation: int = 0) -> str:
@@ -24,7 +24,7 @@ class VirtualServers:
         stores: what each keeps. addresses: where each listens, or did last.
     """
 
-    def __init__(self, wires: Wires, count: int, *, timeout_s: float) -> None:
+    def __init__(self, wires: VirtualNetwork, count: int, *, timeout_s: float) -> None:
         self._wires, self._timeout_s = wires, timeout_s
         self.alive: dict[str, ShardStore] = {}  # by address
         self.stores = [ShardStore() for _ in range(count)]
@@ -35,13 +35,13 @@ class VirtualServers:
 
     def _start(self, number: int, incarnation: int) -> None:
         store, machine = ShardStore(), Machine(machine_of(number, incarnation))
-        mesh = VirtualMesh(self._wires, machine, server(number), machine.name, timeout_s=self._timeout_s)
+        mesh = VirtualCommunicator(self._wires, machine, server(number), machine.name, timeout_s=self._timeout_s)
         serve(mesh, store)
         self.stores[number], self._machines[number], self.addresses[server(number)] = store, machine, mesh.address
         self.alive[mesh.address] = store
 
     @property
-    def all_well(self) -> bool:
+    def all_running(self) -> bool:
         """Whether none is dead or stands still."""
         return all(machine.alive and not machine.frozen for machine in self._machines)
 

@@ -37,7 +37,7 @@ from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.simulation.events.engine import Engine, Machine
-from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.nccl import VirtualPair
 from pipeline.simulation.events.ordered_transport import CheckedMixer, OrderedPipeEnd
 from pipeline.simulation.events.transport import Pipe, PipeEnd
@@ -65,7 +65,7 @@ class VirtualClock:
         self.wait(moment - self._engine.now)
 
 
-class InBackground:
+class VirtualBackgroundRunner:
     """`replicas.background.BackgroundRunner` as a task of its own machine."""
 
     def __init__(self, engine: Engine, machine: Machine) -> None:
@@ -89,10 +89,10 @@ class InBackground:
         return None
 
 
-class SentEarly:
+class VirtualEarlyGradients:
     """`replicas.early_gradients.EarlyGradients` whose gradients are all there when the last backward begins."""
 
-    def __init__(self, numbers: FewNumbers, background: BackgroundRunner, send: Callable[[Tensor, int], None]) -> None:
+    def __init__(self, numbers: FakeWeights, background: BackgroundRunner, send: Callable[[Tensor, int], None]) -> None:
         self._numbers, self._background, self._send = numbers, background, send
         self._flat = numbers.joined({})
         self._under_way: Any = None
@@ -127,13 +127,13 @@ class VirtualWorker:
         self._find_others()
         run.engine.spawn(self.machine, self.live)
 
-    def _make_numbers(self) -> FewNumbers:
+    def _make_numbers(self) -> FakeWeights:
         return self.job.numbers(self.job.seed, self.place.stage, self.place.pipeline)
 
     def _find_others(self) -> None:
         """The ways to the coordinator and to other replicas."""
         run, job, place = self.run, self.job, self.place
-        mesh = run.make_mesh(self.machine, place)
+        mesh = run.make_communicator(self.machine, place)
         self.assembly = ElasticGroup(
             mesh,  # type: ignore[arg-type]
             stage=place.stage,
@@ -240,7 +240,7 @@ class VirtualWorker:
             self.sync,
             self.assembly.contacts,
             guard=nullcontext(),
-            background=InlineRunner() if blocking else InBackground(engine, self.machine),
+            background=InlineRunner() if blocking else VirtualBackgroundRunner(engine, self.machine),
             early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
             now=engine.time,
         )
@@ -269,7 +269,7 @@ class VirtualWorker:
     def _make_early(self) -> Any:
         if not self.sync.sends_early:
             return None
-        return partial(SentEarly, self.numbers, InBackground(self.run.engine, self.machine))
+        return partial(VirtualEarlyGradients, self.numbers, VirtualBackgroundRunner(self.run.engine, self.machine))
 
     def _make_reducer(self) -> SynchroniserReducer:
         numbers: Any = self.numbers

@@ -36,7 +36,7 @@ MOST = 10  # complaints; the others are probably the same
 
 
 @dataclass(frozen=True, kw_only=True)
-class UnevenPipelines:
+class StalenessCase:
     """What they have to do, and how often each is the next to get on.
 
     counts: micro-batches of each. speeds: of each, in any unit. timing: when weights have what a push has brought.
@@ -49,13 +49,13 @@ class UnevenPipelines:
     speeds: tuple[float, ...]
 
 
-def random_pipelines(seed: int) -> UnevenPipelines:
+def random_staleness_case(seed: int) -> StalenessCase:
     """Small ones that have enough to do to come as far apart as they may."""
     chance = Random(seed)
     stages = chance.choice((1, 1, 2, 3))
     waves = Waves(stages=stages, length=chance.choice((stages, 1, 2, 3)), staleness=chance.choice((0, 0, 1, 2)))
     pipelines, most = chance.choice((2, 2, 3)), int(waves.bound) + 4
-    return UnevenPipelines(
+    return StalenessCase(
         seed=seed,
         waves=waves,
         counts=tuple(chance.randint(most // 2, most) for _ in range(pipelines)),
@@ -64,7 +64,7 @@ def random_pipelines(seed: int) -> UnevenPipelines:
     )
 
 
-def most_lacking(job: UnevenPipelines, make: Callable[..., HetPipe] = HetPipe) -> int:
+def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) -> int:
     """How many of the first p - 1 micro-batches of another pipeline the weights of any forward p lack, at the most.
 
     Of a pipeline that has less to do nothing more can be wanted. The paper allows `job.waves.bound`.
@@ -83,7 +83,7 @@ def most_lacking(job: UnevenPipelines, make: Callable[..., HetPipe] = HetPipe) -
     return course.lacking
 
 
-def _get_on(workers: dict[tuple[int, int], Iterator[bool]], job: UnevenPipelines) -> list[tuple[int, int]]:
+def _get_on(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCase) -> list[tuple[int, int]]:
     """Lets them get on in a random order; who waits when nobody can go on any more."""
     chance, waiting = Random(job.seed), dict[tuple[int, int], Iterator[bool]]()
     while workers:
@@ -149,9 +149,9 @@ class _Contents:
 
 
 class _Course:
-    """What the workers have in common. `lacking`: the answer of `most_lacking` so far."""
+    """What the workers have in common. `lacking`: the answer of `max_staleness` so far."""
 
-    def __init__(self, job: UnevenPipelines, make: Callable[..., HetPipe]) -> None:
+    def __init__(self, job: StalenessCase, make: Callable[..., HetPipe]) -> None:
         self._job, self._make = job, make
         self.servers = [_Sum(len(job.counts)) for _ in range(job.waves.stages)]
         self._clock = WaveClock(job.waves.stages)
@@ -220,10 +220,10 @@ class _Course:
         self.lacking = max(self.lacking, *map(int, others))
 
 
-def complaint(job: UnevenPipelines) -> str:
+def complaint(job: StalenessCase) -> str:
     """What is wrong with this order, in words; "" for nothing."""
     try:
-        lacking = most_lacking(job)
+        lacking = max_staleness(job)
     except RuntimeError as error:
         return str(error)
     return "" if lacking <= job.waves.bound else f"seed {job.seed}: weights lack {lacking} micro-batches: {job}"
@@ -236,7 +236,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     found = 0
     for seed in range(options.first, options.first + options.orders):
-        wrong = complaint(random_pipelines(seed))
+        wrong = complaint(random_staleness_case(seed))
         if wrong:
             found += 1
             print(wrong, flush=True)

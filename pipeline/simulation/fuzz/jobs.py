@@ -29,7 +29,7 @@ from pipeline.core.topologies.topology import read_topology
 from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.parameter_server.shard_store import LedgerEntry
-from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
+from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.simulation.events.tracing import record_job
 from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.sync.compression.cast import Uncompressed
@@ -82,15 +82,15 @@ GOSSIPS: Mapping[str, Callable[[], Synchroniser]] = {
     "beer": lambda: Motef(read_topology("ring"), Uncompressed(), follow=1.0),
     "osgp": lambda: Sgp(read_topology("exponential"), overlap=2),
 }
-OF_GRADIENTS: Mapping[str, Callable[[], Synchroniser]] = {
+GRADIENT_SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
     "ef-sgd": lambda: EfSgd(ScaledSign()),
     "signum": Signum,
     "powersgd": lambda: PowerSgd(LowRank(1)),
     "dgc": lambda: Dgc(TopK(0.5), momentum=0.9, warm_up=5),
     "dist-sync": lambda: DistSync(ParameterServerClient()),
 }
-EVERY_SYNC = {**SYNCS, **GOSSIPS, **OF_GRADIENTS}
-IN_TEAMS = ("local-sgd", *GOSSIPS, *(name for name in OF_GRADIENTS if name != "dist-sync"))
+ALL_SYNCS = {**SYNCS, **GOSSIPS, **GRADIENT_SYNCS}
+HIERARCHICAL_SYNCS = ("local-sgd", *GOSSIPS, *(name for name in GRADIENT_SYNCS if name != "dist-sync"))
 
 
 USUAL: Mapping[str, Any] = {"sync": "preduce", "hetero": "0", "samples": 40, "epochs": 1, "batch_size": 4}
@@ -105,7 +105,7 @@ class NamedSync:
     team: int
 
     def __call__(self) -> Synchroniser:
-        return make_hierarchical(EVERY_SYNC[self.name](), self.team, name=self.name)
+        return make_hierarchical(ALL_SYNCS[self.name](), self.team, name=self.name)
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,7 @@ class Case:
     @classmethod
     def read(cls, text: str) -> Case:
         values = json.loads(text)
-        return cls.of(**{**values, "fates": tuple(Fate(*fate) for fate in values.get("fates", ()))})
+        return cls.of(**{**values, "fates": tuple(Fault(*fate) for fate in values.get("fates", ()))})
 
 
 def random_case(seed: int) -> Case:
@@ -159,11 +159,13 @@ def random_case(seed: int) -> Case:
     if draw(seed) % 4 == 0:  # a draw of its own: the other jobs stay what they are when there is more to gossip with
         sync = list(GOSSIPS)[draw(seed, 1) % len(GOSSIPS)]
     elif draw(seed) % 4 == 1:
-        sync = list(OF_GRADIENTS)[draw(seed, 1) % len(OF_GRADIENTS)]
-    team = 2 if sync in IN_TEAMS and draw(seed, 2) % 3 == 0 else 1  # as many of them as there would be pipelines
+        sync = list(GRADIENT_SYNCS)[draw(seed, 1) % len(GRADIENT_SYNCS)]
+    team = (
+        2 if sync in HIERARCHICAL_SYNCS and draw(seed, 2) % 3 == 0 else 1
+    )  # as many of them as there would be pipelines
     schedule = "pipedream" if sync.startswith("hetpipe") else pick("pipedream", "pipedream", "1f1b", "gpipe")
     fates = tuple(
-        Fate(
+        Fault(
             pick(*range(0, 400)) / 2000,
             pick("killed", "killed", "frozen", "cut", "cut"),
             pick(*range(pipelines)) * team + draw(seed, 3) % team,
@@ -201,10 +203,10 @@ def random_case(seed: int) -> Case:
     )
 
 
-def _of_a_server(seed: int, number: int) -> Fate:
+def _of_a_server(seed: int, number: int) -> Fault:
     at, kind, victim, lasts = (draw(seed, 4, number, what) for what in range(4))
     kinds: tuple[Literal["killed", "frozen"], ...] = ("killed", "frozen")
-    return Fate(at % 1000 / 1000, kinds[kind % 2], server(victim % SERVERS), 0, (0.01, 0.6, 2.0)[lasts % 3])
+    return Fault(at % 1000 / 1000, kinds[kind % 2], server(victim % SERVERS), 0, (0.01, 0.6, 2.0)[lasts % 3])
 
 
 # --- the laws
@@ -267,7 +269,7 @@ def _unequal(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
             yield f"the mean of stage {stage} is {replicas[0].x.tolist()}, all updates make {expected.tolist()}"
         workers = [run.workers[pipeline, stage] for pipeline in range(case.job.pipelines)]
         apart = max(cast(ElasticReplicas, worker.replicas).distance for worker in workers)
-        if case.sync in OF_GRADIENTS and all(each.ends == workers[0].ends for each in workers) and apart > 1e-9:
+        if case.sync in GRADIENT_SYNCS and all(each.ends == workers[0].ends for each in workers) and apart > 1e-9:
             yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last stop"
 
 

@@ -26,7 +26,7 @@ from pipeline.simulation.perf.worker import TimedWorker
 from pipeline.stage.executor import NoReducer, Reducer
 
 
-class GradientSums:
+class TimedAllReduce:
     """The all-reduces of one stage: begun when all have begun their last backward, over when the last bytes have gone.
 
     Where gradients come about during the backward, the last bucket leaves at its end.
@@ -72,12 +72,12 @@ class GradientSums:
         self._engine.at(self._due.pop(update), lambda: self._over[update].set_result(None))
 
 
-class SumsOfOne:
+class TimedReducer:
     """`stage.executor.Reducer` of one replica."""
 
     bytes_sent = 0
 
-    def __init__(self, sums: GradientSums, now: Callable[[], float]) -> None:
+    def __init__(self, sums: TimedAllReduce, now: Callable[[], float]) -> None:
         self._sums, self._now, self._update = sums, now, 0
         self.waited_s = 0.0
 
@@ -94,7 +94,7 @@ class SumsOfOne:
         self.waited_s += self._now() - started
 
 
-class SharingReplicas(StaticReplicas):
+class AllReduceReplicas(StaticReplicas):
     """`StaticReplicas` with another reducer, and without torch.distributed."""
 
     def __init__(self, reducer: Reducer, plan: TrainSampler, segments: Segments) -> None:
@@ -110,7 +110,7 @@ class SharingReplicas(StaticReplicas):
         return None
 
 
-class SharingWorker(TimedWorker):
+class AllReduceWorker(TimedWorker):
     """A process of a job whose replicas all live."""
 
     def _find_others(self) -> None:
@@ -128,9 +128,9 @@ class SharingWorker(TimedWorker):
         segments = Segments(
             calendar=run.segments.calendar, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
         )
-        self.reducer = SumsOfOne(run.sums[self.place.stage], run.engine.time)
+        self.reducer = TimedReducer(run.sums[self.place.stage], run.engine.time)
         self.mixer = NullMixer()
-        self.replicas = SharingReplicas(NoReducer() if alone else self.reducer, plan, segments)
+        self.replicas = AllReduceReplicas(NoReducer() if alone else self.reducer, plan, segments)
         self._make_executor(job.shape(replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch))
         go_through(self.replicas, self, self, segments=len(segments.sync_points))
         self.position = self.ended = "finished"

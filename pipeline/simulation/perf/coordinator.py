@@ -14,12 +14,12 @@ from pipeline.coordination.rpc.messages import GroupFormed, JoinGroup, name_of
 from pipeline.coordination.rpc.serializer import Answered, Payload
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.core.peers import Group
-from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator, VirtualLine
+from pipeline.simulation.events.coordinator import VirtualClient, VirtualConnection, VirtualCoordinator
 
 READY = name_of(JoinGroup)
 
 
-class TimedLine(VirtualLine):
+class TimedConnection(VirtualConnection):
     """A worker's way to it."""
 
     _coordinator: TimedCoordinator
@@ -58,8 +58,8 @@ class TimedCoordinator(VirtualCoordinator):
         super().__init__(*given)
         self._under_way: dict[float, Outgoing] = {}  # to the director, by their arrival
 
-    def _make_line(self, client: VirtualClient) -> VirtualLine:
-        return TimedLine(self, client)
+    def _make_line(self, client: VirtualClient) -> VirtualConnection:
+        return TimedConnection(self, client)
 
     def post(self, name: bytes, payload: Payload) -> None:
         """What a worker says now."""

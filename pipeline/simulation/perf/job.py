@@ -10,10 +10,10 @@ from pipeline.core.actions import Op
 from pipeline.models.profile_file import SharedCores
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.job import VirtualJob
-from pipeline.simulation.perf.network import LinkPace
+from pipeline.simulation.perf.network import LinkSpeed
 
-FOR_EVER_S = 1e6
-AT_ONCE = LinkPace(0.0, float("inf"))
+NO_TIMEOUT_S = 1e6
+AT_ONCE = LinkSpeed(0.0, float("inf"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,7 +22,7 @@ class TimedJob(VirtualJob):
 
     Args:
         seconds: by host, of each stage of the model: those of a micro-batch, by operation, and of an update.
-        of_places: (pipeline, worker) -> the same, of a device that is not like the others of its host; several numbers
+        seconds_by_worker: (pipeline, worker) -> the same, of a device that is not like the others of its host; several numbers
             are those of one micro-batch after another, over and over.
         activation_bytes: of what each stage of the model gives the next one for a micro-batch.
         weight_bytes: of each worker's weights. link_bytes: of the tied parameters that one worker lends another.
@@ -41,16 +41,18 @@ class TimedJob(VirtualJob):
     activation_bytes: tuple[int, ...]
     weight_bytes: tuple[int, ...]
     link_bytes: Mapping[TieLink, int] = field(default_factory=dict)
-    of_places: Mapping[tuple[int, int], Sequence[Mapping[Op, float | Sequence[float]]]] = field(default_factory=dict)
+    seconds_by_worker: Mapping[tuple[int, int], Sequence[Mapping[Op, float | Sequence[float]]]] = field(
+        default_factory=dict
+    )
     vectors: int = 1
     server_hosts: tuple[str, ...] = ()
-    pace: Callable[[str, str], LinkPace] = lambda source, to: AT_ONCE
+    pace: Callable[[str, str], LinkSpeed] = lambda source, to: AT_ONCE
     recompute: bool = False
     cores: Mapping[str, SharedCores] = field(default_factory=dict)
     fixed: bool = False
     early: bool = False
     alike: bool = False
-    timeout_s: float = FOR_EVER_S
+    timeout_s: float = NO_TIMEOUT_S
 
     def shape(self, **more: Any) -> PipelineSpec:
         return super().shape(ties=tuple(self.link_bytes), **more)

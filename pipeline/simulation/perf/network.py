@@ -20,7 +20,7 @@ from pipeline.simulation.events.engine import Engine
 SMALL_BYTES = 1 << 14  # what is smaller slips in between
 
 
-class LinkPace(NamedTuple):
+class LinkSpeed(NamedTuple):
     """How long a message takes: `latency_s`, and its bytes at `bytes_per_s`."""
 
     latency_s: float
@@ -43,7 +43,7 @@ class HostLinks:
         way: (from, to, bytes) -> `due` of such a message; the same object for all who send them.
     """
 
-    def __init__(self, engine: Engine, pace: Callable[[str, str], LinkPace]) -> None:
+    def __init__(self, engine: Engine, pace: Callable[[str, str], LinkSpeed]) -> None:
         self._engine, self._pace = engine, cache(pace)
         self.way = cache(self._way)
         self._free_at: dict[tuple[str, str], float] = {}

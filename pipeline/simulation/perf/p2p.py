@@ -18,8 +18,8 @@ from pipeline.core.peers import Peer
 from pipeline.errors import GroupBroken
 from pipeline.placement import Place
 from pipeline.simulation.events.engine import Engine, Machine
-from pipeline.simulation.events.p2p import VirtualMesh
-from pipeline.simulation.perf.job import FOR_EVER_S
+from pipeline.simulation.events.p2p import VirtualCommunicator
+from pipeline.simulation.perf.job import NO_TIMEOUT_S
 from pipeline.sync.comm_ops import Payload
 
 if TYPE_CHECKING:
@@ -146,12 +146,12 @@ class Others(Mapping[Peer, Payload]):
         return len(self._said) - 1
 
 
-class AveragingMesh(VirtualMesh):
+class TimedAveragingCommunicator(VirtualCommunicator):
     """One replica's end, where others may leave. What it sends is counted by the links between hosts."""
 
     def __init__(self, run: TimedRun, machine: Machine, place: Place) -> None:
-        super().__init__(run.wires, machine, place.pipeline, machine.name, timeout_s=FOR_EVER_S)
-        self._run, self._place, self._stands_for = run, place, run.stands_for(place.stage)
+        super().__init__(run.wires, machine, place.pipeline, machine.name, timeout_s=NO_TIMEOUT_S)
+        self._run, self._place, self._stands_for = run, place, run.bytes_scale(place.stage)
 
     def average(
         self,
@@ -169,7 +169,7 @@ class AveragingMesh(VirtualMesh):
         return x  # as in a group of one
 
 
-class TimedMesh(AveragingMesh):
+class TimedCommunicator(TimedAveragingCommunicator):
     """The same where nobody does."""
 
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:

@@ -23,7 +23,7 @@ from pipeline.simulation.perf.run import TimedRun
 
 
 @dataclass(frozen=True, kw_only=True)
-class WorkerForecast:
+class WorkerPrediction:
     """One device. busy, waited: of the run's time, computing and waiting for other replicas; batches: that it did."""
 
     pipeline: int
@@ -36,7 +36,7 @@ class WorkerForecast:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Forecast:
+class Prediction:
     """A run from its first forward to the last average: `seconds`; shares are of 1, links [from, to, bytes]."""
 
     samples_per_s: float
@@ -45,7 +45,7 @@ class Forecast:
     makespan_bubble: float
     span_bubble: float
     waited: float
-    workers: tuple[WorkerForecast, ...]
+    workers: tuple[WorkerPrediction, ...]
     links: tuple[tuple[str, str, int], ...]
 
     def to_values(self) -> dict[str, Any]:
@@ -54,7 +54,7 @@ class Forecast:
 
 
 @contextmanager
-def seldom_collected() -> Iterator[None]:
+def reduced_gc() -> Iterator[None]:
     """Python looks for unreachable circles less often: among so many live objects that takes half of the time."""
     before = gc.get_threshold()
     gc.set_threshold(3_000_000, 50, 100)
@@ -70,18 +70,18 @@ def forecast(
     *,
     memory_bytes: Sequence[int],
     run: Callable[[TimedJob], TimedRun] = lambda job: TimedRun(job).run(),
-) -> Forecast:
+) -> Prediction:
     """What a job on these devices will show; `memory_bytes`: that a worker of each stage needs.
 
     Raises:
         RuntimeError: it does not come to its end: everybody waits for somebody.
     """
-    with seldom_collected():
+    with reduced_gc():
         devices = {(worker.pipeline, worker.stage): str(worker.device) for worker in placement.workers()}
         return _shown(run(job), devices=devices, memory_bytes=memory_bytes)
 
 
-def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_bytes: Sequence[int]) -> Forecast:
+def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_bytes: Sequence[int]) -> Prediction:
     if run.unfinished():
         raise RuntimeError(f"the simulated job got stuck: {'; '.join(run.unfinished()[:4])}")
     workers = run.timed_workers
@@ -90,7 +90,7 @@ def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_byte
     seconds = max(worker.stopped for worker in workers) - begun
     makespan = max(worker.last for worker in workers) - min(worker.first for worker in working)
     found = tuple(
-        WorkerForecast(
+        WorkerPrediction(
             pipeline=worker.place.pipeline,
             stage=worker.place.stage,
             device=devices[worker.place.pipeline, worker.place.stage],
@@ -101,7 +101,7 @@ def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_byte
         )
         for worker in workers
     )
-    return Forecast(
+    return Prediction(
         samples_per_s=run.job.samples / seconds,
         seconds=seconds,
         updates=run.segments.calendar.total_updates,
@@ -113,7 +113,7 @@ def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_byte
     )
 
 
-def in_words(found: Forecast, title: str) -> str:
+def in_words(found: Prediction, title: str) -> str:
     """A short table: the whole job, a line per stage with its mean over pipelines, and the links."""
     stages = sorted({worker.stage for worker in found.workers})
     lines = [

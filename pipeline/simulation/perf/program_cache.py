@@ -13,7 +13,7 @@ from pipeline.core.actions import Action
 from pipeline.schedules.orders import Program
 
 
-class SharedProgram:
+class CachedProgram:
     """What `write` makes of micro-batches from number `first` on."""
 
     def __init__(self, write: Callable[[Iterable[int]], Program], first: int) -> None:

@@ -17,20 +17,20 @@ from pipeline.placement import Place
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.coordinator import PassThroughSerializer, VirtualClient
 from pipeline.simulation.events.engine import Machine
-from pipeline.simulation.events.job import Fate, JobRun, Watched
-from pipeline.simulation.events.p2p import VirtualMesh, Wires
+from pipeline.simulation.events.job import Fault, JobRun, Watched
+from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.events.parameter_server import machine_of
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker
-from pipeline.simulation.perf.allreduce import GradientSums, SharingWorker
+from pipeline.simulation.perf.allreduce import AllReduceWorker, TimedAllReduce
 from pipeline.simulation.perf.coordinator import TimedClient, TimedCoordinator
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.memoized_sync import Talk
 from pipeline.simulation.perf.network import HostLinks
-from pipeline.simulation.perf.p2p import AveragingMesh, Exchanges, Meetings, TimedMesh
-from pipeline.simulation.perf.program_cache import SharedProgram
+from pipeline.simulation.perf.p2p import Exchanges, Meetings, TimedAveragingCommunicator, TimedCommunicator
+from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
-from pipeline.simulation.perf.worker import StillNumbers, TimedWorker
+from pipeline.simulation.perf.worker import ConstantWeights, TimedWorker
 from pipeline.sync.decentralized.base import Gossip
 
 
@@ -47,24 +47,24 @@ class TimedRun(JobRun):
         self._left, self._training = job.stages * job.pipelines, False
         sync = job.sync()
         self.gossips = isinstance(sync, Gossip)  # whoever has all for neighbours may be the only one
-        self.programs: dict[tuple[int, int, PipelineSpec], SharedProgram] = {}  # of workers who do the same
+        self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}  # of workers who do the same
         self.said: dict[Talk, int] = {}  # of dialogues that are the same for all members of a group
         if job.hetero.leaving:
             self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
         disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
-        self.engine.lets_run_ahead = not disturbed  # nothing happens to a worker, or beside it, while it computes
+        self.engine.allows_run_ahead = not disturbed  # nothing happens to a worker, or beside it, while it computes
 
-    def _make_wires(self) -> Wires:
+    def _make_wires(self) -> VirtualNetwork:
         job = self.job
         self.network = HostLinks(self.engine, job.pace)
         self.meetings = Meetings(self.engine, job.hosts)
         self.exchanges = Exchanges(self.engine, job.hosts, self.network.due)
         self.sums = (
-            [GradientSums(job, stage, self.engine, self.network) for stage in range(job.stages)] if job.fixed else []
+            [TimedAllReduce(job, stage, self.engine, self.network) for stage in range(job.stages)] if job.fixed else []
         )
         self._at = {machine_of(number): (host, 0.0) for number, host in enumerate(job.server_hosts)}
-        return Wires(self.engine, self._way_s)
+        return VirtualNetwork(self.engine, self._way_s)
 
     def run(self, until: float = float("inf")) -> TimedRun:
         super().run(until)
@@ -81,9 +81,9 @@ class TimedRun(JobRun):
         """All workers, in the order of ranks."""
         return [worker for worker in self.workers.values() if isinstance(worker, TimedWorker)]
 
-    def stands_for(self, stage: int) -> float:
+    def bytes_scale(self, stage: int) -> float:
         """How many bytes of real weights each byte of the numbers here stands for."""
-        return self.job.weight_bytes[stage] / (4 * StillNumbers.COUNT)
+        return self.job.weight_bytes[stage] / (4 * ConstantWeights.COUNT)
 
     def _way_s(self, source: str, to: str, nbytes: int) -> float:
         (host, one), (other, another) = self._at[source], self._at[to]
@@ -97,23 +97,23 @@ class TimedRun(JobRun):
         return TimedPipe(self.job, self.network, row, self.engine)
 
     def _make_worker(self, pipeline: int, stage: int, pipe: Pipe, incarnation: int) -> VirtualWorker:
-        kind = SharingWorker if self.job.fixed else TimedWorker
+        kind = AllReduceWorker if self.job.fixed else TimedWorker
         made = kind(self, Place(pipeline, stage, self.job.hosts[stage][pipeline]), pipe, incarnation)
         earlier = self.workers.get((pipeline, stage))
         if isinstance(earlier, TimedWorker):
-            made.go_on_from(earlier)
+            made.inherit_timings(earlier)
         return made
 
-    def make_mesh(self, machine: Machine, place: Place) -> VirtualMesh:
-        self._at[machine.name] = (place.host, self.stands_for(place.stage))
-        return (AveragingMesh if self.job.hetero.leaving else TimedMesh)(self, machine, place)
+    def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator:
+        self._at[machine.name] = (place.host, self.bytes_scale(place.stage))
+        return (TimedAveragingCommunicator if self.job.hetero.leaving else TimedCommunicator)(self, machine, place)
 
     def _start(self, pipeline: int, incarnation: int) -> None:
         super()._start(pipeline, incarnation)
         place, hetero = Place(pipeline, 0, self.job.hosts[0][pipeline]), self.job.hetero
         life, next_life = hetero.life(place, incarnation), hetero.life(place, incarnation + 1)
         if life is not None and next_life is not None:
-            end = Fate(self.engine.now + life.stays_s, "killed", pipeline, 0, next_life.away_s)
+            end = Fault(self.engine.now + life.stays_s, "killed", pipeline, 0, next_life.away_s)
             self.engine.at(end.at, partial(self._befall, end))
 
     def _kill(self, pipeline: int, seconds: float) -> None:

@@ -31,12 +31,12 @@ from pipeline.replicas.sync_driver import MixStats
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import recomputed_stages
-from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.memoized_sync import Alike
-from pipeline.simulation.perf.program_cache import SharedProgram
+from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.executor import Executor, look_ahead_for
@@ -77,7 +77,7 @@ OWN = frozenset(  # operations that know of others by messages and answers alone
 )
 
 
-class StillNumbers(FewNumbers):
+class ConstantWeights(FakeWeights):
     """Weights that stay what they are: what counts is how long it takes to send them."""
 
     COUNT = 1024
@@ -129,7 +129,7 @@ def _by_stage(handlers: Mapping[int | None, Act]) -> Act:
     return handlers.get(None) or (lambda action: handlers[action.stage](action))
 
 
-class TimeSpent(MixStats):
+class TimeOnlyStats(MixStats):
     """Counts seconds alone, for tasks, which need no lock."""
 
     def met(self, size: int, company: Iterable[Peer] = ()) -> None:
@@ -171,17 +171,17 @@ class TimedWorker(VirtualWorker):
         self.batches, self._engine = 0, run.engine
         super().__init__(run, place, pipe, incarnation)
 
-    def go_on_from(self, earlier: TimedWorker) -> None:
+    def inherit_timings(self, earlier: TimedWorker) -> None:
         """What its machine did until it was taken away."""
         self.began, self.stopped, self.first, self.last = earlier.began, earlier.stopped, earlier.first, earlier.last
         self.busy_s, self.batches, self.waited_before_s = earlier.busy_s, earlier.batches, earlier.waited_s
 
-    def _make_numbers(self) -> FewNumbers:
-        return StillNumbers(self.job.vectors)
+    def _make_numbers(self) -> FakeWeights:
+        return ConstantWeights(self.job.vectors)
 
     def _find_others(self) -> None:
         super()._find_others()
-        self.assembly.stats = TimeSpent()
+        self.assembly.stats = TimeOnlyStats()
 
     def _make_sync(self) -> Synchroniser:
         sync = super()._make_sync()
@@ -242,7 +242,7 @@ class TimedWorker(VirtualWorker):
     def _seconds(self) -> dict[Op, list[Iterator[float]]]:
         """Of the operations that take time, by stage of the model: those of one after another."""
         job, worker = self.job, self.place.stage
-        stages = job.of_places.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
+        stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
         found = {op: [_in_turn(stage[op]) for stage in stages] for op in SLOWED}
         for again in recomputed_stages(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
             found[Op.BACKWARD][again] = _together([stages[again][Op.FORWARD], stages[again][Op.BACKWARD]])
@@ -267,7 +267,7 @@ class TimedWorker(VirtualWorker):
         programs, first = self.run.programs, self.work.first * self.job.microbatches
         key = (self.place.stage, first, shape)
         if key not in programs:
-            programs[key] = SharedProgram(partial(super()._program, shape), first)
+            programs[key] = CachedProgram(partial(super()._program, shape), first)
         return programs[key].play(feed, ahead=look_ahead_for(self.job.stages))
 
     def execute(self, work: BatchAssignment) -> None:

@@ -28,11 +28,11 @@ from pipeline.coordination.rpc.messages import (
     QUESTIONS,
     Hello,
     JobRules,
-    NextTicket,
-    QuestionKind,
+    NextBatch,
     Refusal,
+    RequestKind,
 )
-from pipeline.coordination.rpc.session import Session, Settled
+from pipeline.coordination.rpc.session import Resolved, Session
 from pipeline.coordination.server import Coordinator, spawn_coordinator
 from pipeline.coordination.state.handlers import HANDLERS
 from pipeline.coordination.state.job import JobState
@@ -225,7 +225,7 @@ def sing(job: JobState, asker: Asker, question: Sing, now: float) -> Sung | Refu
 
 
 def test_a_new_question_is_a_class_a_line_in_the_table_and_a_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(QUESTIONS, "sing", QuestionKind(Sing, Sung, stages="first"))
+    monkeypatch.setitem(QUESTIONS, "sing", RequestKind(Sing, Sung, stages="first"))
     monkeypatch.setitem(HANDLERS, Sing, sing)
     with coordinator() as server, job(server.address, stages=2) as work:
         first, last, *_ = work.start()
@@ -238,14 +238,14 @@ def test_a_new_question_is_a_class_a_line_in_the_table_and_a_handler(monkeypatch
 
 def test_what_was_answered_ahead_of_time_is_not_asked_and_wakes_nobody() -> None:
     session = Session(Hello(0, 0, 0, "", 9.0, JobRules(stages=1, pipelines=2)))
-    first = session.ask(NextTicket(0, 0))
-    assert session.has_questions and len(session.payloads()) == 1 and not session.has_questions
+    first = session.ask(NextBatch(0, 0))
+    assert session.has_unsent_requests and len(session.payloads()) == 1 and not session.has_unsent_requests
     session.take(json.dumps({"n": first, "ticket": 5, "more": [8]}).encode(), 0.0)
-    second = session.ask(NextTicket(0, 1))
-    assert session.events() == [Settled(first, 5), Settled(second, 8)]
-    assert not session.has_questions and session.payloads() == []
-    session.ask(NextTicket(0, 2))
-    assert session.has_questions
+    second = session.ask(NextBatch(0, 1))
+    assert session.events() == [Resolved(first, 5), Resolved(second, 8)]
+    assert not session.has_unsent_requests and session.payloads() == []
+    session.ask(NextBatch(0, 2))
+    assert session.has_unsent_requests
 
 
 # --- strangers

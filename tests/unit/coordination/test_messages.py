@@ -11,17 +11,17 @@ from hypothesis import strategies as st
 
 from pipeline.coordination.rpc.codec import Malformed, Message, parse, read, write
 from pipeline.coordination.rpc.messages import (
-    NEWS,
+    NOTIFICATIONS,
     QUESTIONS,
+    Ack,
     Gathered,
     Hello,
     JobRules,
-    NextTicket,
-    Noted,
+    NextBatch,
     Refusal,
-    Welcomed,
+    WelcomeReply,
 )
-from pipeline.coordination.rpc.serializer import AS_TEXT
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER
 from pipeline.coordination.state.handlers import HANDLERS
 from pipeline.coordination.state.membership import TURNS, Phase, after
 
@@ -51,7 +51,7 @@ def of_type(hint: Any) -> st.SearchStrategy[Any]:
 
 
 CLASSES = {*(kind.asks for kind in QUESTIONS.values()), *(kind.answer for kind in QUESTIONS.values()), Refusal}
-MESSAGES = sorted({*CLASSES, *NEWS.values()}, key=lambda cls: cls.__name__)
+MESSAGES = sorted({*CLASSES, *NOTIFICATIONS.values()}, key=lambda cls: cls.__name__)
 
 
 @pytest.mark.parametrize("cls", MESSAGES, ids=lambda cls: cls.__name__)
@@ -78,15 +78,15 @@ def test_every_question_has_a_handler() -> None:
 )
 def test_a_field_that_is_missing_or_of_another_type_is_named(raw: dict[str, Any], complaint: str) -> None:
     with pytest.raises(Malformed, match=complaint):
-        read(NextTicket, raw, "ticket")
+        read(NextBatch, raw, "ticket")
 
 
 def test_what_a_field_is_made_of_is_checked_as_well() -> None:
-    known = parse(write(Welcomed(0, False, 0, 0, (0, 1), (0, 0), ((0, "a"), (1, "b")))))
-    assert read(Welcomed, known, "it").peers == ((0, "a"), (1, "b"))
+    known = parse(write(WelcomeReply(0, False, 0, 0, (0, 1), (0, 0), ((0, "a"), (1, "b")))))
+    assert read(WelcomeReply, known, "it").peers == ((0, "a"), (1, "b"))
     for change in ({"live": [0, "1"]}, {"live": 0}, {"peers": [[0, "a", 1]]}, {"peers": [["a", 0]]}, {"peers": [0]}):
         with pytest.raises(Malformed, match=f"it with {next(iter(change))} = "):
-            read(Welcomed, {**known, **change}, "it")
+            read(WelcomeReply, {**known, **change}, "it")
 
 
 def test_values_that_do_not_fit_together_are_malformed() -> None:
@@ -98,11 +98,11 @@ def test_values_that_do_not_fit_together_are_malformed() -> None:
 
 
 def test_the_same_answer_goes_to_many_questions() -> None:
-    assert AS_TEXT.answers(Gathered(0.5), 3, 12) == [
+    assert JSON_SERIALIZER.answers(Gathered(0.5), 3, 12) == [
         b'{"n":3,"value":0.5,"rows":null}',
         b'{"n":12,"value":0.5,"rows":null}',
     ]
-    assert AS_TEXT.answers(Noted(), 3) == [b'{"n":3}']
+    assert JSON_SERIALIZER.answers(Ack(), 3) == [b'{"n":3}']
 
 
 # --- the phases of a pipeline

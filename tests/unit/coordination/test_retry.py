@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from pipeline.coordination.rpc.retry import Patience
+from pipeline.coordination.rpc.retry import Backoff
 from pipeline.errors import PeerLost, PeerTimeout
 
 
 def test_pauses_grow_and_stay_within_the_limit() -> None:
-    patience, now, pauses = Patience("copying", limit_s=20.0, began=0.0), 0.0, []
+    patience, now, pauses = Backoff("copying", limit_s=20.0, began=0.0), 0.0, []
     with pytest.raises(PeerTimeout):
         while True:
             pauses.append(patience.pause_s("busy", now))
@@ -19,7 +19,7 @@ def test_pauses_grow_and_stay_within_the_limit() -> None:
 
 
 def test_the_last_word_names_the_reasons_of_all_refusals() -> None:
-    patience = Patience("copying a replica's state", limit_s=300.0, began=10.0)
+    patience = Backoff("copying a replica's state", limit_s=300.0, began=10.0)
     for reason in ["pipeline 1 refused: RuntimeError: out of memory", "pipeline 2 went away"]:
         patience.pause_s(reason, 10.0)
     with pytest.raises(PeerLost) as error:
@@ -31,7 +31,7 @@ def test_the_last_word_names_the_reasons_of_all_refusals() -> None:
 
 
 def test_a_thousand_different_reasons_are_not_all_told() -> None:
-    patience = Patience("copying", limit_s=1.0, began=0.0)
+    patience = Backoff("copying", limit_s=1.0, began=0.0)
     for number in range(1000):
         patience.pause_s(f"reason {number}", 0.5)
     with pytest.raises(PeerTimeout, match=r"reason 0; reason 1; reason 2; reason 3; 997 other reasons"):

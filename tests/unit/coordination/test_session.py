@@ -14,10 +14,10 @@ from pipeline.coordination.rpc.messages import (
     Hello,
     JobRules,
     JoinGroup,
-    Refreshed,
+    StateCopied,
 )
-from pipeline.coordination.rpc.session import Session, Settled
-from pipeline.coordination.state.machine import Director
+from pipeline.coordination.rpc.session import Resolved, Session
+from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 
 
@@ -26,7 +26,7 @@ class Network:
 
     def __init__(self, pipelines: int) -> None:
         rules = JobRules(stages=1, pipelines=pipelines, policy="all")
-        self.director = Director(0.0)
+        self.director = CoordinatorStateMachine(0.0)
         self.sessions = [Session(Hello(0, pipeline, 0, f"host{pipeline}", 9.0, rules)) for pipeline in range(pipelines)]
         self.cut: set[int] = set()
         self.answers: dict[tuple[int, int], tuple[Any, tuple[int, ...]]] = {}  # with who seemed live on arrival
@@ -52,14 +52,14 @@ class Network:
             if pipeline not in self.cut:
                 session.take(payload, 0.0)
                 for event in session.events():
-                    if isinstance(event, Settled):
+                    if isinstance(event, Resolved):
                         self.answers[pipeline, event.number] = event.value, session.live
 
     def lose(self, pipeline: int) -> None:
         self.deliver(self.director.lost(pipeline, "killed", 0.0))
 
     def rejoin(self, pipeline: int) -> None:
-        self.ask(pipeline, Refreshed())
+        self.ask(pipeline, StateCopied())
         assert pipeline in self.director.live
 
     def reconnect(self, pipeline: int) -> None:

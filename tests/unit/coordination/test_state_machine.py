@@ -13,7 +13,7 @@ from pipeline.coordination.rpc.codec import Malformed
 from pipeline.coordination.rpc.messages import JobRules
 from pipeline.coordination.state import reply_cache
 from pipeline.coordination.state.gather import REMEMBERED, WAITING
-from pipeline.coordination.state.machine import Director
+from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 
 Message = dict[str, Any]
@@ -29,7 +29,7 @@ class Job:
 
     def __init__(self, *, stages: int = 1, pipelines: int = 2, **rules: Any) -> None:
         self.rules = JobRules(**{"stages": stages, "pipelines": pipelines, "policy": "all", **rules})
-        self.director = Director(0.0)
+        self.director = CoordinatorStateMachine(0.0)
         self.now = 0.0
         self.told: dict[bytes, list[Message]] = {}
         self.generations: dict[bytes, int] = {}

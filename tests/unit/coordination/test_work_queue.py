@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline.coordination.state.work_queue import Shares
+from pipeline.coordination.state.work_queue import WorkQueue
 
 
 def test_first_come_first_served_and_all_stages_get_the_same_answer() -> None:
-    shares = Shares(2, even=False)
+    shares = WorkQueue(2, even=False)
     shares.begin(0, 10, 13)
     assert [shares.ask(0, 0, 0.0), shares.ask(1, 0, 0.0), shares.ask(1, 1, 0.0)] == [10, 11, 12]
     assert shares.over
@@ -27,7 +27,7 @@ def test_first_come_first_served_and_all_stages_get_the_same_answer() -> None:
 
 
 def test_a_segment_begins_once_and_batches_are_numbered_on() -> None:
-    shares = Shares(1, even=False)
+    shares = WorkQueue(1, even=False)
     shares.begin(0, 0, 1)
     assert [shares.ask(0, 0, 0.0), shares.ask(0, 1, 0.0)] == [0, None]
     shares.begin(1, 1, 2)
@@ -37,7 +37,7 @@ def test_a_segment_begins_once_and_batches_are_numbered_on() -> None:
 
 
 def test_even_shares_go_round_as_with_all_reduce() -> None:
-    shares = Shares(3, even=True)
+    shares = WorkQueue(3, even=True)
     shares.begin(0, 100, 108)
     asked = [[shares.ask(pipeline, k, 0.0) for k in range(4)] for pipeline in range(2)]
     assert asked == [[100, 103, 106, None], [101, 104, 107, None]]
@@ -45,7 +45,7 @@ def test_even_shares_go_round_as_with_all_reduce() -> None:
 
 
 def test_what_a_lost_pipeline_had_not_done_is_done_by_others() -> None:
-    shares = Shares(2, even=True)
+    shares = WorkQueue(2, even=True)
     shares.begin(0, 0, 6)
     assert [shares.ask(1, 0, 0.0), shares.ask(1, 1, 0.0)] == [1, 3]
     shares.done(1, 0, 1.0)
@@ -55,7 +55,7 @@ def test_what_a_lost_pipeline_had_not_done_is_done_by_others() -> None:
 
 
 def test_who_joins_gets_what_is_left() -> None:
-    shares = Shares(2, even=False)
+    shares = WorkQueue(2, even=False)
     shares.left(1)
     shares.begin(0, 0, 3)
     assert shares.ask(0, 0, 0.0) == 0
@@ -68,7 +68,7 @@ def test_who_joins_gets_what_is_left() -> None:
 
 
 def test_the_last_tickets_go_to_those_who_are_through_sooner() -> None:
-    shares = Shares(2, even=False)
+    shares = WorkQueue(2, even=False)
     shares.begin(0, 0, 15)
     learn(shares, 1, 10.0, 3)
     learn(shares, 0, 1.0, 5)
@@ -76,14 +76,14 @@ def test_the_last_tickets_go_to_those_who_are_through_sooner() -> None:
     assert [shares.ask(0, k, 30.0) for k in range(5, 13)] == [*range(8, 15), None]
 
 
-def learn(shares: Shares, pipeline: int, batch_s: float, batches: int) -> None:
+def learn(shares: WorkQueue, pipeline: int, batch_s: float, batches: int) -> None:
     for k in range(batches):
         assert shares.ask(pipeline, k, 0.0) is not None
         shares.done(pipeline, k, batch_s * (k + 1))
 
 
 def test_a_slow_one_goes_on_while_it_helps_and_when_nobody_else_can() -> None:
-    shares = Shares(3, even=False)
+    shares = WorkQueue(3, even=False)
     shares.begin(0, 0, 40)
     learn(shares, 0, 1.0, 5)
     learn(shares, 1, 10.0, 3)
@@ -96,9 +96,9 @@ def test_a_slow_one_goes_on_while_it_helps_and_when_nobody_else_can() -> None:
     assert shares.over
 
 
-def under_way(count: int, batches: int) -> Shares:
+def under_way(count: int, batches: int) -> WorkQueue:
     """Two replicas, `count` tickets; the first one has begun `batches` batches."""
-    shares = Shares(2, even=False)
+    shares = WorkQueue(2, even=False)
     shares.begin(0, 0, count)
     for k in range(batches):
         shares.ask(0, k, 0.0)
@@ -115,7 +115,7 @@ def test_news_that_comes_together_does_not_make_a_replica_look_infinitely_fast()
 
 @pytest.mark.parametrize("even", [False, True])
 def test_tickets_come_ahead_of_time_while_there_are_many(even: bool) -> None:
-    shares = Shares(2, even=even)
+    shares = WorkQueue(2, even=even)
     shares.begin(0, 0, 100)
     assert shares.ask(0, 0, 0.0) == 0 and not shares.ahead(0, 0), "its pace is not known"
     shares.done(0, 0, 1.0)
@@ -130,7 +130,7 @@ def test_tickets_come_ahead_of_time_while_there_are_many(even: bool) -> None:
 
 
 def test_the_last_tickets_are_handed_out_one_by_one() -> None:
-    shares = Shares(2, even=False)
+    shares = WorkQueue(2, even=False)
     shares.begin(0, 0, 100)
     learn(shares, 0, 1.0, 88)
     assert not shares.ahead(0, 87)
@@ -147,7 +147,7 @@ def test_several_batches_are_through_at_once() -> None:
 
 
 def test_rates_that_are_not_known_stop_nobody() -> None:
-    shares = Shares(2, even=False)
+    shares = WorkQueue(2, even=False)
     shares.begin(0, 0, 4)
     shares.ask(0, 0, 0.0)
     learn(shares, 1, 10.0, 2)
@@ -155,7 +155,7 @@ def test_rates_that_are_not_known_stop_nobody() -> None:
 
 
 def test_batches_that_cannot_be_asked_for_are_refused() -> None:
-    shares = Shares(1, even=False)
+    shares = WorkQueue(1, even=False)
     with pytest.raises(ValueError, match="no segment has begun"):
         shares.ask(0, 0, 0.0)
     shares.begin(0, 0, 5)
@@ -165,7 +165,7 @@ def test_batches_that_cannot_be_asked_for_are_refused() -> None:
 
 def test_who_was_away_when_a_segment_began_gets_its_even_share_of_the_rest() -> None:
     """It stood idle until the next segment, which may be hours away: all had been dealt out to the others."""
-    shares = Shares(3, even=True)
+    shares = WorkQueue(3, even=True)
     shares.left(0)
     shares.begin(0, 0, 14)
     assert [shares.ask(pipeline, 0, 0.0) for pipeline in (1, 2)] == [0, 1]
@@ -179,7 +179,7 @@ def test_who_was_away_when_a_segment_began_gets_its_even_share_of_the_rest() -> 
 
 def test_a_share_of_its_own_waits_for_whoever_was_lost() -> None:
     """It goes on where the others are by then, and nobody ever does a batch of another one's data."""
-    shares = Shares(3, even=True, fixed=True)
+    shares = WorkQueue(3, even=True, fixed=True)
     shares.begin(0, 0, 15)
     assert [[shares.ask(pipeline, k, 0.0) for k in range(2)] for pipeline in (0, 1)] == [[0, 3], [1, 4]]
     shares.done(1, 0, 1.0)
@@ -208,7 +208,7 @@ events = st.lists(
 @given(st.booleans(), st.integers(1, 4), st.integers(0, 60), events)
 def test_every_ticket_is_done_exactly_once(even: bool, pipelines: int, count: int, todo: list[tuple[str, int]]) -> None:
     """Handed out again only when its holder was lost; whoever is left at the end does the rest."""
-    shares = Shares(pipelines, even=even)
+    shares = WorkQueue(pipelines, even=even)
     shares.begin(0, 0, count)
     live, done, now = set(range(pipelines)), Counter[int](), 0.0
     held: dict[int, dict[int, int]] = {pipeline: {} for pipeline in range(pipelines)}
@@ -276,7 +276,7 @@ def test_every_ticket_is_done_exactly_once(even: bool, pipelines: int, count: in
 def test_the_end_is_near_the_ideal_with_and_without_a_slow_one(factor: float) -> None:
     """Without the tail rule a replica 30 times slower would take a last batch and let all wait for it."""
     slowness, now = [1.0, 1.0, 1.0, factor], 0.0
-    shares, heap, counts = Shares(4, even=False), [(0.0, pipeline) for pipeline in range(4)], Counter[int]()
+    shares, heap, counts = WorkQueue(4, even=False), [(0.0, pipeline) for pipeline in range(4)], Counter[int]()
     shares.begin(0, 0, 400)
     while heap:
         time, pipeline = heapq.heappop(heap)

@@ -14,9 +14,9 @@ import pytest
 
 from heturun.launch.cluster_config import load_cluster
 from pipeline.coordination.rpc.codec import Malformed
-from pipeline.coordination.rpc.messages import Hello, JobRules, NextTicket
-from pipeline.coordination.rpc.session import Misheard, Session
-from pipeline.coordination.state.machine import Director
+from pipeline.coordination.rpc.messages import Hello, JobRules, NextBatch
+from pipeline.coordination.rpc.session import MalformedMessage, Session
+from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.errors import CoordinatorLost, UserError
 from pipeline.hetero.parse import parse_profile
 from pipeline.models.bert_config import read_shape
@@ -73,7 +73,7 @@ def wire(message: dict[str, Any]) -> bytes:
     ],
 )  # fmt: skip
 def test_odd_rules_in_the_first_hello_are_dropped_and_the_next_hello_counts(change: dict[str, Any]) -> None:
-    director = Director(0.0)
+    director = CoordinatorStateMachine(0.0)
     with pytest.raises(Malformed, match="rules"):
         director.handle(b"odd", wire({**HELLO, "rules": {**RULES, **change}}), 0.0)
     assert not director.met and director.next_wake is None
@@ -126,7 +126,7 @@ def strange(chance: random.Random) -> dict[str, Any]:
 def test_no_message_ends_the_coordinator(seed: int) -> None:
     chance = random.Random(seed)
     for _ in range(100):
-        director = Director(0.0)
+        director = CoordinatorStateMachine(0.0)
         for place, (stage, pipeline) in enumerate([(0, 0), (1, 0), (0, 1), (1, 1)]):
             director.handle(b"abcd"[place : place + 1], wire({**HELLO, "stage": stage, "pipeline": pipeline}), 0.0)
         director.handle(b"a", wire({**FIELDS, "type": "begin", "n": 2, "first": 0, "stop": 9}), 0.0)
@@ -142,7 +142,7 @@ def test_no_message_ends_the_coordinator(seed: int) -> None:
 
 @pytest.mark.parametrize("depth", range(700, 1000, 7))
 def test_a_value_that_can_just_be_read_ends_nobody(depth: int) -> None:
-    director = Director(0.0)
+    director = CoordinatorStateMachine(0.0)
     for pipeline in (0, 1):
         for stage in (0, 1):
             director.handle(b"%d%d" % (pipeline, stage), wire({**HELLO, "stage": stage, "pipeline": pipeline}), 0.0)
@@ -181,20 +181,20 @@ def test_a_worker_says_so_and_goes_on_when_it_does_not_understand(message: dict[
         working.take(wire(message), 0.0)
     assert working.failure is None
     events = working.events()
-    assert len(events) == (0 if "n" in message else 1) and all(isinstance(event, Misheard) for event in events)
+    assert len(events) == (0 if "n" in message else 1) and all(isinstance(event, MalformedMessage) for event in events)
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{", b"\xff", b"[" * 100_000])
 def test_what_is_no_message_at_all_does_not_end_a_worker(text: bytes) -> None:
     working = session()
     working.take(text, 0.0)
-    assert [type(event) for event in working.events()] == [Misheard] and working.failure is None
+    assert [type(event) for event in working.events()] == [MalformedMessage] and working.failure is None
 
 
 @pytest.mark.parametrize("answer", [{}, {"ticket": 3}, {"more": 1}, {"error": "unheard of"}, {"error": ["fenced"]}])
 def test_an_answer_that_is_none_is_told_to_who_asked(answer: dict[str, Any]) -> None:
     working = session()
-    number = working.ask(NextTicket(0, 0))
+    number = working.ask(NextBatch(0, 0))
     working.take(wire({"n": number, **answer}), 0.0)
     (settled,) = working.events()
     assert isinstance(settled.error, CoordinatorLost) and "answered ticket with" in str(settled.error)

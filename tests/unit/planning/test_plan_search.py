@@ -34,7 +34,7 @@ from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question, Se
 from pipeline.planning.search import best_cut, search
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.simulation.perf.network import LinkPace
+from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.stage.memory_estimate import estimate_memory
 
 FAIR = Manner("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
@@ -192,7 +192,7 @@ def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_upda
     """Its gradient one way, its new value the other: `simulate` knew that, and `plan` did not."""
     asked = question([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
     two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
-    slow = LinkPace(0.0, 1e6)
+    slow = LinkSpeed(0.0, 1e6)
     found = simulate_proposal(
         given, replace(asked, tied=(TiedSize("b0", "b1", 10**6),)), lambda *hosts: slow, two_stages
     )
@@ -208,7 +208,7 @@ def test_a_plan_knows_what_cores_lose_side_by_side_and_takes_no_card_for_them() 
         kinds, devices = kinds_of(offers, measured, batch=32, parts=[FLUSHED.microbatches])
         asked = Question(kinds=kinds, devices=devices, ways=(FLUSHED,), moments=1)
         both = Proposal(FLUSHED, ((0, 1),), (1,), 0.0)
-        return 64 / simulate_proposal(given, asked, lambda *hosts: LinkPace(0.0, 1e12), both).samples_per_s
+        return 64 / simulate_proposal(given, asked, lambda *hosts: LinkSpeed(0.0, 1e12), both).samples_per_s
 
     assert batch_s([AvailableDevice(rcpu("w0", number)) for number in range(2)]) == pytest.approx(0.03 + 0.01, rel=0.01)
     assert batch_s([AvailableDevice(rgpu("w0", number), "A card", speed=1.0) for number in range(2)]) == pytest.approx(

@@ -51,7 +51,7 @@ class Room:
         self.servers: dict[tuple[int, str], Callable[[Peer, Payload], Payload | None]] = {}
 
 
-class Wires:
+class VirtualNetwork:
     """Client and mesh of one replica."""
 
     def __init__(self, room: Room, pipeline: int, error: Exception | None = None) -> None:
@@ -110,7 +110,7 @@ class Weights:
 
 
 def contacts(room: Room, pipeline: int, error: Exception | None = None) -> CommContext:
-    wires: Any = Wires(room, pipeline, error)
+    wires: Any = VirtualNetwork(room, pipeline, error)
     return CommContext(wires, wires, MixStats(), 0, pipeline)
 
 

@@ -14,9 +14,9 @@ from torch import Tensor
 from pipeline.coordination.groups.wait_policies import BURST
 from pipeline.coordination.rpc.messages import JoinGroup
 from pipeline.hetero.parse import parse_profile
-from pipeline.simulation.events.fake_weights import FewNumbers
-from pipeline.simulation.events.job import Fate, JobRun, VirtualJob
-from pipeline.simulation.fuzz.jobs import EVERY_SYNC, LONGEST_S, Case, broken, main, random_case, shrunk
+from pipeline.simulation.events.fake_weights import FakeWeights
+from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
+from pipeline.simulation.fuzz.jobs import ALL_SYNCS, LONGEST_S, Case, broken, main, random_case, shrunk
 from pipeline.sync.compression.two_bit import TwoBit
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
@@ -131,7 +131,7 @@ def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
 OVER_NCCL = {"stages": 3, "pipelines": 3, "ordered": True, "replica_transport": "nccl", "delay_s": 0.005}
 
 
-@pytest.mark.parametrize("sync", EVERY_SYNC)
+@pytest.mark.parametrize("sync", ALL_SYNCS)
 def test_sends_that_block_cannot_deadlock_with_any_synchroniser(sync: str) -> None:
     assert not broken(Case.of(sync=sync, seed=1, samples=24, **OVER_NCCL))
 
@@ -174,7 +174,7 @@ def test_stages_that_keep_replicas_waiting_never_deadlock() -> None:
         assert not broken(case), case.text()
 
 
-class Weightless(FewNumbers):
+class Weightless(FakeWeights):
     """The stage in the middle has no weights: it is all activations and pooling."""
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
@@ -190,9 +190,9 @@ def without_weights(case: Case, **more: Any) -> Case:
     return replace(case, job=replace(case.job, numbers=Weightless, **more))
 
 
-@pytest.mark.parametrize("sync", EVERY_SYNC)
+@pytest.mark.parametrize("sync", ALL_SYNCS)
 def test_a_stage_may_have_no_weights(sync: str) -> None:
-    fates = (Fate(0.03, "killed", 1, 1, 0.01),)
+    fates = (Fault(0.03, "killed", 1, 1, 0.01),)
     assert not broken(
         without_weights(Case.of(sync=sync, stages=3, pipelines=3, samples=60, checkpoint_every=4, fates=fates))
     )
@@ -211,7 +211,7 @@ def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> 
     def fails(case: Case) -> bool:
         return any(fate.kind == "killed" for fate in case.job.fates)
 
-    misfortunes = tuple(Fate(0.01 * n, kind, 0, 0, 0.1) for n, kind in enumerate(("cut", "killed", "frozen", "cut")))  # type: ignore[arg-type]
+    misfortunes = tuple(Fault(0.01 * n, kind, 0, 0, 0.1) for n, kind in enumerate(("cut", "killed", "frozen", "cut")))  # type: ignore[arg-type]
     large = Case.of(seed=3, stages=2, pipelines=3, epochs=3, samples=130, delay_s=0.03, fates=misfortunes)
     small = shrunk(large, fails)
     assert small == Case.of(seed=3, stages=1, pipelines=1, samples=16, fates=misfortunes[1:2])

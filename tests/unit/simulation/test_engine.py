@@ -74,7 +74,7 @@ def test_a_condition_wakes_all_or_lets_the_time_pass() -> None:
 
 def test_a_task_that_runs_ahead_causes_things_at_its_own_time_and_never_goes_back() -> None:
     engine, seen = Engine(), list[tuple[str, float]]()
-    engine.lets_run_ahead, answer = True, engine.future()
+    engine.allows_run_ahead, answer = True, engine.future()
 
     def busy() -> None:
         engine.busy_until(5.0)

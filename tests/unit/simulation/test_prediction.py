@@ -27,7 +27,7 @@ from pipeline.report.plots import draw_growth
 from pipeline.settings import Settings
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.perf.job import TimedJob
-from pipeline.simulation.perf.prediction import Forecast, forecast
+from pipeline.simulation.perf.prediction import Prediction, forecast
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
@@ -37,7 +37,7 @@ STEP_S = FORWARD_S + BACKWARD_S
 OF_BOTH = "--emulate 10,20 --batch-size 8 --momentum 0 --max-steps"
 
 
-def predicted(words: str, placement: Placement, **more: Any) -> Forecast:
+def predicted(words: str, placement: Placement, **more: Any) -> Prediction:
     return predict(settings_of("train_resnet.py", words.split()), placement, **{"profile": None, **more})
 
 
@@ -352,8 +352,8 @@ def test_workers_that_run_ahead_do_everything_at_the_time_at_which_they_else_wou
 
     def lived(*, ahead: bool) -> tuple[int, list[float]]:
         run = TimedRun(job)
-        assert run.engine.lets_run_ahead
-        run.engine.lets_run_ahead = ahead
+        assert run.engine.allows_run_ahead
+        run.engine.allows_run_ahead = ahead
         assert not run.run().unfinished()
         return run.engine.count, [each for one in run.timed_workers for each in (one.last, one.waited_s, one.batches)]
 

@@ -11,7 +11,7 @@ from pipeline.core.actions import Action, render
 from pipeline.schedules.orders import SCHEDULES, Program
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
-from pipeline.simulation.perf.program_cache import SharedProgram
+from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.stage.executor import LOOK_AHEAD
 
 SHAPES = (
@@ -65,7 +65,7 @@ def test_a_shared_program_is_the_one_that_each_would_have_written(shape: Pipelin
         def write(feed: Iterable[int], worker: int = worker) -> Program:
             return program(SCHEDULES[name], shape, worker, feed)
 
-        shared = SharedProgram(write, first)
+        shared = CachedProgram(write, first)
         for batches in (3, 8, 0, 5, 8, 9):
             numbers = range(first, first + batches * shape.microbatches)
             ours, alone = Asked(numbers), Asked(numbers)

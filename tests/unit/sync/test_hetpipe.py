@@ -13,9 +13,9 @@ from torch import Tensor
 
 from pipeline.core.stateless_rng import draw
 from pipeline.hetero.parse import parse_profile
-from pipeline.simulation.events.fake_weights import FewNumbers
+from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import JobRun, VirtualJob
-from pipeline.simulation.fuzz.hetpipe_staleness import most_lacking, random_pipelines
+from pipeline.simulation.fuzz.hetpipe_staleness import max_staleness, random_staleness_case
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe, Waves
 from pipeline.sync.protocol import CommGenerator
@@ -25,7 +25,7 @@ from tests.conftest import thorough
 MOST = 5  # pipelines
 
 
-class Counting(FewNumbers):
+class Counting(FakeWeights):
     """Weights that count: number q is how many updates of pipeline q they contain.
 
     seen: (pipeline, stage) -> what its weights were at each forward, in order.
@@ -112,8 +112,8 @@ def test_no_forward_lacks_more_than_the_paper_allows(part: int) -> None:
 
 def test_a_thousand_random_orders_keep_to_the_bound_and_most_reach_it() -> None:
     """Without time, wires and losses, half of them with --overlap-sync; `make search` looks at a hundred thousand."""
-    jobs = [random_pipelines(seed) for seed in range(1000)]
-    left = [job.waves.bound - most_lacking(job) for job in jobs]
+    jobs = [random_staleness_case(seed) for seed in range(1000)]
+    left = [job.waves.bound - max_staleness(job) for job in jobs]
     assert [seed for seed, less in enumerate(left) if less < 0] == []
     assert left.count(0) > 500
 
@@ -138,8 +138,8 @@ class Early(HetPipe):
 
 @pytest.mark.parametrize("wrong", [Hasty, Early])
 def test_a_pipeline_that_does_not_wait_long_enough_is_found(wrong: type[HetPipe]) -> None:
-    jobs = [random_pipelines(seed) for seed in range(100)]
-    assert any(most_lacking(job, wrong) > job.waves.bound for job in jobs)
+    jobs = [random_staleness_case(seed) for seed in range(100)]
+    assert any(max_staleness(job, wrong) > job.waves.bound for job in jobs)
 
 
 def test_what_servers_answer_counts_when_it_is_in_the_weights() -> None:
@@ -222,7 +222,7 @@ def adamw(x: Tensor, g: Tensor, memory: Memory, step: int) -> tuple[Tensor, Memo
     return x - 0.01 * (adapted + 0.1 * x), (m, v)
 
 
-class Quadratic(FewNumbers):
+class Quadratic(FakeWeights):
     """SGD with momentum on a quadratic of its own for every pipeline, from the weights that the forward had."""
 
     rule: ClassVar[Rule] = staticmethod(momentum)

@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.coordination.state.work_queue import Shares
+from pipeline.coordination.state.work_queue import WorkQueue
 from pipeline.errors import UserError
 from pipeline.settings import Settings
-from pipeline.simulation.events.fake_weights import FewNumbers
-from pipeline.simulation.events.job import Fate, JobRun
+from pipeline.simulation.events.fake_weights import FakeWeights
+from pipeline.simulation.events.job import Fault, JobRun
 from pipeline.simulation.fuzz.jobs import Case
 from pipeline.sync import make_synchroniser
 from tests.conftest import thorough
@@ -82,7 +82,7 @@ def test_where_mates_may_be_apart_there_are_no_teams() -> None:
 
 
 def test_mates_get_the_same_batches_to_do_a_part_of() -> None:
-    shares = Shares(4, even=True, team=2)
+    shares = WorkQueue(4, even=True, team=2)
     shares.begin(0, 10, 13)
     assert [[shares.ask(pipeline, k, 0.0) for k in range(3 - pipeline // 2)] for pipeline in range(4)] == [
         [10, 12, None],
@@ -113,7 +113,7 @@ def test_a_job_of_teams_equals_one_of_single_workers(tmp_path: Path) -> None:
     assert_close(teams, single, 1e-5)
 
 
-class Remembering(FewNumbers):
+class Remembering(FakeWeights):
     """What the weights were before every update."""
 
     def __init__(self, *place: int) -> None:
@@ -129,7 +129,7 @@ class Remembering(FewNumbers):
 def test_a_team_is_lost_and_comes_back_as_one(name: str) -> None:
     """One of pipelines 2 and 3 is killed in the first epoch and started again; in the second they are mates again."""
     case = Case.of(
-        seed=1, sync=name, pipelines=6, team=2, samples=240, epochs=3, fates=(Fate(0.02, "killed", 3, 0, 0.01),)
+        seed=1, sync=name, pipelines=6, team=2, samples=240, epochs=3, fates=(Fault(0.02, "killed", 3, 0, 0.01),)
     )
     run = JobRun(replace(case.job, numbers=Remembering)).run()
     assert not run.unfinished() and {worker.ended for worker in run.workers.values()} == {"finished"}
@@ -143,7 +143,7 @@ def test_a_team_is_lost_and_comes_back_as_one(name: str) -> None:
 
 def test_who_is_left_of_a_team_waits_for_its_mate_until_the_others_have_finished() -> None:
     case = Case.of(
-        seed=1, sync="choco", pipelines=6, team=2, samples=240, epochs=2, fates=(Fate(0.02, "killed", 2, 0, inf),)
+        seed=1, sync="choco", pipelines=6, team=2, samples=240, epochs=2, fates=(Fault(0.02, "killed", 2, 0, inf),)
     )
     run = JobRun(case.job).run()
     assert {pipeline: run.workers[pipeline, 0].ended for pipeline in range(6) if pipeline != 2} == {
