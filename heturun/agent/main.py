@@ -200,7 +200,7 @@ class Agent:
     def _obey(self) -> None:
         while (message := self.channel.receive()) is not None:
             if message["type"] == "took":
-                self.send_queue.took()
+                self.send_queue.acknowledge()
                 continue
             ranks = message.get("ranks")
             self.events.put(StopRequest(str(message["type"]), None if ranks is None else frozenset(ranks)))

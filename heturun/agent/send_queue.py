@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from pipeline.cluster.channel import ControlMessage
 
-UNDER_WAY_BYTES = 32 << 10  # that the launcher has not confirmed; fits into any socket's buffer
-MOST_BYTES = 4 << 20  # of output that waits
+IN_FLIGHT_BYTES = 32 << 10  # that the launcher has not confirmed; fits into any socket's buffer
+MAX_QUEUED_BYTES = 4 << 20  # of output that waits
 READS_S = 1.0  # a launcher that has confirmed something within this time is reading: it is waited for
 
 
@@ -50,15 +50,15 @@ class SendQueue:
         """To be sent; waits only for a launcher that keeps reading, though more slowly than the output comes."""
         size = len(json.dumps(message)) if message["type"] == "output" else 0
         with self._changed:
-            while size and self._bytes + size > MOST_BYTES and self._reads():
+            while size and self._bytes + size > MAX_QUEUED_BYTES and self._reads():
                 self._changed.wait(READS_S)
             self._waiting.append(_Queued(message, size))
             self._bytes += size
-            while self._bytes > MOST_BYTES:
+            while self._bytes > MAX_QUEUED_BYTES:
                 self._drop()
             self._changed.notify_all()
 
-    def took(self) -> None:
+    def acknowledge(self) -> None:
         """The launcher confirmed one message of output, the oldest that it had not."""
         with self._changed:
             if self._under_way:
@@ -117,7 +117,7 @@ class SendQueue:
         if not self._waiting:
             return False
         size = self._waiting[0].output_bytes
-        return not size or not self._under_way or sum(self._under_way) + size <= UNDER_WAY_BYTES
+        return not size or not self._under_way or sum(self._under_way) + size <= IN_FLIGHT_BYTES
 
 
 def _dropped(rank: int, count: int) -> ControlMessage:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 
 from heturun.launch.supervisor.root_cause import ProgressUpdate
 
-MOST_BYTES = 4 << 20  # that wait
+MAX_QUEUED_BYTES = 4 << 20  # that wait
 BATCH_LINES = 64
 LOOK_EVERY_S = 0.1
 READS_S = 0.2  # whoever has taken something within this time is reading, and waited for before lines are dropped
@@ -24,7 +24,7 @@ READS_S = 0.2  # whoever has taken something within this time is reading, and wa
 class Backlog:
     """Waiting lines of at most `most` bytes; what is dropped for that is counted. Not for several threads."""
 
-    def __init__(self, most: int = MOST_BYTES) -> None:
+    def __init__(self, most: int = MAX_QUEUED_BYTES) -> None:
         self._most, self._bytes, self._dropped = most, 0, 0
         self._lines: deque[bytes] = deque()
 

@@ -55,7 +55,7 @@ class StatusClient:
         self.job = job
         self._channel = channel.connect(job.address, job.key, timeout_s=CONNECT_S)
 
-    def look(self) -> JobSnapshot | None:
+    def poll(self) -> JobSnapshot | None:
         """The job as it is now; None when it has ended."""
         try:
             self._channel.send({"type": "look"})

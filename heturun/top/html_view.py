@@ -5,7 +5,7 @@ from __future__ import annotations
 from html import escape
 
 from heturun.top.snapshot import JobSnapshot, WorkerSnapshot
-from heturun.top.table import COLUMNS, TableRow, head, losses, notes, rows_of
+from heturun.top.table import COLUMNS, TableRow, head, losses, notes, select_rows
 
 MOST_ROWS = 200
 BAR = 120  # units of a bar's width
@@ -59,13 +59,13 @@ def page(snapshot: JobSnapshot) -> str:
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         f"<title>heturun top</title>\n<style>{STYLE}</style>\n</head>\n<body>\n"
-        f'<main>{middle(snapshot)}</main>\n<p id="over"></p>\n<script>{SCRIPT}</script>\n</body>\n</html>\n'
+        f'<main>{render_body(snapshot)}</main>\n<p id="over"></p>\n<script>{SCRIPT}</script>\n</body>\n</html>\n'
     )
 
 
-def middle(snapshot: JobSnapshot) -> str:
+def render_body(snapshot: JobSnapshot) -> str:
     """What changes."""
-    rows, more = rows_of(snapshot, MOST_ROWS)
+    rows, more = select_rows(snapshot, MOST_ROWS)
     titles = "".join(
         f'<th{_kind(column.numbers)} title="{escape(column.meaning)}">{escape(column.title)}</th>' for column in COLUMNS
     )

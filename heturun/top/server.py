@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from urllib.parse import parse_qs, urlsplit
 
 from heturun.top.discovery import StatusClient
-from heturun.top.html_view import middle, page
+from heturun.top.html_view import page, render_body
 from heturun.top.snapshot import JobSnapshot
 from pipeline.cluster.channel import join_address, split_address
 from pipeline.errors import UserError
@@ -58,10 +58,10 @@ class CachedStatusClient:
         self._time = 0.0
         self.over = threading.Event()
 
-    def look(self) -> JobSnapshot | None:
+    def poll(self) -> JobSnapshot | None:
         with self._lock:
             if not self.over.is_set() and (self._seen is None or time.monotonic() >= self._time + FRESH_S):
-                self._seen, self._time = self._viewer.look(), time.monotonic()
+                self._seen, self._time = self._viewer.poll(), time.monotonic()
                 if self._seen is None:
                     self.over.set()
             return self._seen
@@ -98,10 +98,10 @@ class PageRequest(BaseHTTPRequestHandler):
             self._answer(HTTPStatus.FORBIDDEN, "Open the address that heturun top has printed: its token is missing.")
         elif asked.path not in ("/", "/now"):
             self._answer(HTTPStatus.NOT_FOUND, "There is only one page.")
-        elif (snapshot := self.server.shared.look()) is None:
+        elif (snapshot := self.server.shared.poll()) is None:
             self._answer(HTTPStatus.GONE, "The job has ended.")
         else:
-            self._answer(HTTPStatus.OK, page(snapshot) if asked.path == "/" else middle(snapshot))
+            self._answer(HTTPStatus.OK, page(snapshot) if asked.path == "/" else render_body(snapshot))
 
     def _answer(self, status: HTTPStatus, text: str) -> None:
         body = text.encode()
@@ -132,7 +132,7 @@ def serve(client: StatusClient, where: str) -> None:
     print(f"heturun: the job is at {server.url}", flush=True)
     try:
         while not server.shared.over.wait(1.0):
-            server.shared.look()  # nobody may have the page open when the job ends
+            server.shared.poll()  # nobody may have the page open when the job ends
         time.sleep(FAREWELL_S)
     finally:
         server.shutdown()

@@ -99,7 +99,7 @@ def _loss(loss: float) -> str:
 # --- rows
 
 
-def rows_of(snapshot: JobSnapshot, room: int | None = None) -> tuple[list[TableRow], str]:
+def select_rows(snapshot: JobSnapshot, room: int | None = None) -> tuple[list[TableRow], str]:
     """At most `room` rows (None: any number), and a line about pipelines that have none."""
     workers = [row for pipeline in snapshot.pipelines for row in _stages(pipeline, snapshot.workers)]
     if room is None or len(workers) <= room:
@@ -165,14 +165,14 @@ def notes(snapshot: JobSnapshot) -> list[str]:
     return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in snapshot.notes]
 
 
-def as_lines(snapshot: JobSnapshot, *, width: int | None = None, height: int | None = None) -> list[str]:
+def render_lines(snapshot: JobSnapshot, *, width: int | None = None, height: int | None = None) -> list[str]:
     """The whole picture; None: as wide, or as high, as it needs to be."""
     top = [f"heturun top  {snapshot.command}", head(snapshot), ""]
     below = losses(snapshot)
     if height is not None:
         below = below[: max(1, height // 6)]
     room = None if height is None else max(2, height - len(top) - 2 - len(below))
-    rows, more = rows_of(snapshot, room)
+    rows, more = select_rows(snapshot, room)
     lines = [*top, *_aligned(rows, width), *([more] if more else []), *below]
     said = notes(snapshot)
     if height is None or height - len(lines) > 1:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from heturun.top.discovery import StatusClient
 from heturun.top.snapshot import JobSnapshot
-from heturun.top.table import as_lines
+from heturun.top.table import render_lines
 from pipeline.core.io.encoding import write_line
 
 if TYPE_CHECKING:
@@ -21,11 +21,11 @@ COLOURS = {"trains": "green", "lost": "bold red", "silent": "bold red", "joins":
 
 def show_once(client: StatusClient) -> bool:
     """Prints the job as it is now; whether it still runs."""
-    snapshot = client.look()
+    snapshot = client.poll()
     if snapshot is None:
         return False
     wide = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-    for line in as_lines(snapshot, width=wide):
+    for line in render_lines(snapshot, width=wide):
         write_line(line, sys.stdout)
     return True
 
@@ -46,7 +46,7 @@ def _follow_in_place(client: StatusClient) -> None:
 
     last, console = None, Console()
     with Live(console=console, screen=True, auto_refresh=False) as live:
-        while (snapshot := client.look()) is not None:
+        while (snapshot := client.poll()) is not None:
             last = snapshot
             live.update(coloured(snapshot, width=console.width, height=console.height), refresh=True)
             time.sleep(EVERY_S)
@@ -58,7 +58,7 @@ def coloured(snapshot: JobSnapshot, *, width: int, height: int | None) -> Text:
     """The lines of the picture with the states in colours."""
     from rich.text import Text
 
-    lines = as_lines(snapshot, width=width, height=height)
+    lines = render_lines(snapshot, width=width, height=height)
     text = Text("\n".join(lines), no_wrap=True, overflow="crop")
     text.stylize("bold", 0, len(lines[0]))
     text.highlight_regex(r"(?m)^pipeline +stage .*$", style="underline")

@@ -21,8 +21,8 @@ from heturun.launch.cluster_config import this_machine
 from heturun.launch.process_plan import ProcessPlan, plan_job
 from heturun.launch.roles import LAST_CHECKPOINT_S, ROLES, Helper
 from heturun.launch.supervisor.elastic_policy import (
-    CUT_OFF,
     END_S,
+    HOST_UNREACHABLE,
     AbandonPipeline,
     CleanUpPipeline,
     FaultPolicy,
@@ -110,7 +110,7 @@ def test_a_pipeline_that_is_killed_before_all_have_begun_is_left_out() -> None:
     assert told.job_state.elastic == 1
     assert told.job_state.over
     cut_off = Told(elastic=None, least=1)
-    assert cut_off.at(1.0, HostUnresponsive((2, 3), True))[0] == NotifyHelpers(1, 0, CUT_OFF)
+    assert cut_off.at(1.0, HostUnresponsive((2, 3), True))[0] == NotifyHelpers(1, 0, HOST_UNREACHABLE)
     assert cut_off.verdict(9.0) is None
 
 
@@ -279,7 +279,7 @@ def test_a_coordinator_that_failed_a_moment_later_is_the_reason_all_the_same() -
 def test_a_silent_host_ends_a_job_that_is_not_elastic_yet() -> None:
     told = Told(elastic=None)
     told.at(1.0, HostUnresponsive((2, 3), True))
-    assert told.verdict(1.0 + SETTLE_S) == RootCause(2, None, CUT_OFF)
+    assert told.verdict(1.0 + SETTLE_S) == RootCause(2, None, HOST_UNREACHABLE)
 
 
 def test_a_silent_host_is_waited_for_until_another_pipeline_has_ended_well() -> None:
@@ -287,9 +287,9 @@ def test_a_silent_host_is_waited_for_until_another_pipeline_has_ended_well() -> 
     assert told.at(1.0, HostUnresponsive((2, 3), True)) == []
     assert told.at(90.0, HostUnresponsive((2, 3), False), HostUnresponsive((3,), True)) == []
     assert told.at(95.0, *ends(0)) == []
-    verdict = RootCause(2, None, CUT_OFF)
+    verdict = RootCause(2, None, HOST_UNREACHABLE)
     assert told.at(95.1, *ends(1)) == [
-        NotifyHelpers(1, 0, CUT_OFF),
+        NotifyHelpers(1, 0, HOST_UNREACHABLE),
         AbandonPipeline(1, 0, verdict, 1),
         CleanUpPipeline(1, 0),
     ]
@@ -301,7 +301,9 @@ def test_a_host_that_falls_silent_when_the_others_have_ended_is_not_waited_for()
     told = Told()
     assert told.at(1.0, *ends(0), *ends(1)) == []
     assert told.at(1.1, HostUnresponsive((2,), True), *ends(2)) == []  # it was through
-    assert told.at(6.0, HostUnresponsive((3,), True))[1] == AbandonPipeline(1, 0, RootCause(3, None, CUT_OFF), 1)
+    assert told.at(6.0, HostUnresponsive((3,), True))[1] == AbandonPipeline(
+        1, 0, RootCause(3, None, HOST_UNREACHABLE), 1
+    )
     assert told.job_state.over
 
 

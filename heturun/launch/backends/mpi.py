@@ -121,7 +121,7 @@ def _transports(mpirun: Mpirun, world: Sequence[Process]) -> list[str]:
     return ["--mca", "btl", "self,sm" if mpirun.major >= 5 else "self,vader"]
 
 
-def cause_last(lines: Sequence[str]) -> list[str]:
+def ssh_errors_last(lines: Sequence[str]) -> list[str]:
     """What mpirun printed, its own pages (between rules of dashes) first: what ssh or a program said is the cause."""
     pages, others = list[str](), list[str]()
     inside = False

@@ -120,8 +120,8 @@ class ControlServer:
     ) -> None:
         self._key, self._start, self._deliver, self._lost_s = key, start, deliver, lost_s
         self._board, self._mail = KeyValueStore(), PushQueues()
-        self.looks = StatusPoller()
-        self._inquiry = HangReporter(self.looks, deliver)
+        self.poller = StatusPoller()
+        self._inquiry = HangReporter(self.poller, deliver)
         self._agents: dict[wire.Channel, AgentRanks] = {}
         self._silent: set[wire.Channel] = set()  # agents that were said to be
         self._closed = threading.Event()
@@ -248,12 +248,12 @@ class ControlServer:
 
     def _serve_process(self, channel: wire.Channel, rank: int, incarnation: int) -> None:
         self._mail.connected(rank, channel)
-        self.looks.connected(rank, channel)
+        self.poller.connected(rank, channel)
         try:
             while (message := channel.receive()) is not None:
                 self._hear(channel, message, rank, incarnation)
         finally:
-            self.looks.gone(rank, channel)
+            self.poller.gone(rank, channel)
 
     def _hear(self, channel: wire.Channel, message: wire.ControlMessage, rank: int, incarnation: int) -> None:
         """One message of a process."""
@@ -276,7 +276,7 @@ class ControlServer:
             self._deliver(_failed(message, rank, incarnation))
             _send(channel, {"type": "noted", "number": message["number"]})
         elif kind == "seen":
-            self.looks.told(rank, list(message["rows"]))
+            self.poller.told(rank, list(message["rows"]))
         elif kind == "overdue":
             noted = {"type": "noted", "number": message["number"]}
             self._inquiry.begin(rank, then=partial(_send, channel, noted))

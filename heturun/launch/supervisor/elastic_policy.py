@@ -34,7 +34,7 @@ from heturun.launch.supervisor.root_cause import (
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED
 from pipeline.core.server_ring import ServerRing
 
-CUT_OFF = "its host was switched off or cut off"
+HOST_UNREACHABLE = "its host was switched off or cut off"
 END_S = 20.0  # for the other pipelines when one has ended well: they end together, but one may be frozen or starting
 
 
@@ -272,7 +272,7 @@ class SupervisorState:
         if isinstance(event, Signalled):
             return self
         if isinstance(event, HostUnresponsive) and event.silent and self.elastic is None:
-            event = Lost(event.ranks, CUT_OFF, event.incarnation)
+            event = Lost(event.ranks, HOST_UNREACHABLE, event.incarnation)
         return replace(
             self,
             pipelines=tuple(pipeline.after(event, now) for pipeline in self.pipelines),
@@ -322,7 +322,7 @@ class SupervisorState:
         if self.elastic is not None or self.least is None:
             return frozenset()
         lost = {loss.pipeline for loss in self.losses}
-        return frozenset(p.number for p in self.pipelines if p.number in lost or p.outcome.ended_from_outside)
+        return frozenset(p.number for p in self.pipelines if p.number in lost or p.outcome.killed_externally)
 
     @property
     def _at_fault(self) -> RankStates:
@@ -339,7 +339,7 @@ class SupervisorState:
             return self
         end_by = min(self.end_by, now + END_S)
         late = f"it had not ended {END_S:g} s after the others" if now >= end_by else None
-        whys = [CUT_OFF if pipeline.unreachable else late for pipeline in self.pipelines]
+        whys = [HOST_UNREACHABLE if pipeline.unreachable else late for pipeline in self.pipelines]
         pipelines = [p if why is None else p.given_up(why, now) for p, why in zip(self.pipelines, whys, strict=True)]
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 

@@ -25,11 +25,11 @@ class HangReporter:
     """Asks the workers once, however many of them complain.
 
     Args:
-        looks: the way to them. deliver: is called with what they have said.
+        poller: the way to them. deliver: is called with what they have said.
     """
 
-    def __init__(self, looks: StatusPoller, deliver: Callable[[HangReport], None]) -> None:
-        self._looks, self._deliver = looks, deliver
+    def __init__(self, poller: StatusPoller, deliver: Callable[[HangReport], None]) -> None:
+        self._looks, self._deliver = poller, deliver
         self._one = threading.Lock()  # inquiry at a time
         self._ended = -AGAIN_S
 
@@ -51,7 +51,7 @@ class HangReporter:
     def _ask_all(self) -> dict[int, WorkerStatus | None]:
         """By rank; None: no answer. A process answers for one worker as a rule, and for all where they are threads."""
         began = time.monotonic() - PATIENCE_S  # somebody else may have asked just now
-        accounts = {rank: told for rank, told in self._looks.look(within_s=PATIENCE_S).items() if told.time >= began}
+        accounts = {rank: told for rank, told in self._looks.poll(within_s=PATIENCE_S).items() if told.time >= began}
         silent: dict[int, WorkerStatus | None] = dict.fromkeys(self._looks.ranks - accounts.keys())
         return silent | {row["rank"]: _whereabouts(*row["standing"]) for told in accounts.values() for row in told.rows}
 

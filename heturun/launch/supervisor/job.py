@@ -35,7 +35,7 @@ from heturun.launch.backends.launchers import (
     start_message,
     tied,
 )
-from heturun.launch.backends.mpi import Mpirun, cause_last
+from heturun.launch.backends.mpi import Mpirun, ssh_errors_last
 from heturun.launch.backends.mpi import environment as mpi_environment
 from heturun.launch.console import Console
 from heturun.launch.error_hints import hint_for
@@ -105,10 +105,10 @@ class Job:
         def start(ranks: Sequence[int], incarnation: int) -> ControlMessage:
             return {**told(ranks, incarnation), "ignored": ignored}
 
-        self.hub = ControlServer(
+        self.control = ControlServer(
             self.key, local_only=routes.local_only, lost_s=plan.lost_s, start=start, deliver=self.deliver
         )
-        self.launch_commands = LaunchCommands(plan, routes, mpirun, self.hub.port, folder)
+        self.launch_commands = LaunchCommands(plan, routes, mpirun, self.control.port, folder)
         self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
         ranks = [[process.rank for process in pipeline] for pipeline in plan.pipelines()]
         self.job_state = SupervisorState.of(
@@ -180,15 +180,15 @@ class Job:
         """From the first event to the last word; the exit status."""
         for running in self.running:
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
-        self.hub.serve()
+        self.control.serve()
         end = self._until_something_ends_it()
         if end is None:
             self.stopping = True
-            self.hub.order("stop")  # the helpers, for everybody else has ended
+            self.control.order("stop")  # the helpers, for everybody else has ended
             self._until(lambda: all(self._is_lost(running) for running in self._alive()), FINISH_S)
         else:
             self._stop()
-        self.leave_nothing()
+        self.kill_all()
         return self._conclude(end)
 
     def _watch(self, running: LaunchedProcess) -> None:
@@ -276,10 +276,10 @@ class Job:
         if isinstance(order, NotifyHelpers):
             told = {"type": "lost", "pipeline": number, "incarnation": order.incarnation, "message": order.message}
             for helper in self.plan.helpers:
-                self.hub.push(helper.rank, told)
+                self.control.push(helper.rank, told)
         elif isinstance(order, AbandonPipeline):
             self.console.say(f"pipeline {number} is lost: {self._why(order.verdict)}; {_go_on(order.left)}")
-            self.hub.give_up(ranks, order.incarnation)
+            self.control.give_up(ranks, order.incarnation)
             self._dismiss(lambda starter: bool(self.job_state.unstarted(starter.ranks, starter.incarnation)), ranks)
         elif isinstance(order, CleanUpPipeline):
             self._dismiss(lambda starter: not self.job_state.open(starter.ranks, starter.incarnation), ranks)
@@ -316,7 +316,7 @@ class Job:
 
         One that a signal ended, and not ours, has taken its processes along, even if its agents still ended them.
         """
-        starter, words = ended.running.starter, cause_last(ended.running.words)
+        starter, words = ended.running.starter, ssh_errors_last(ended.running.words)
         status = _shell_status(ended.status)
         taken = ended.status < 0 and not ended.running.told
         ranks = starter.ranks if taken else self.job_state.open(starter.ranks, starter.incarnation)
@@ -347,7 +347,7 @@ class Job:
             f"not started within {self.rules.start_s:g} s: {named}; check those hosts, or give more time with --timeout"
         )
         late = [running for running in self.running if set(running.starter.ranks) & set(self.job_state.missing)]
-        words = [f"{running.starter.name}: {word}" for running in late for word in cause_last(running.words)]
+        words = [f"{running.starter.name}: {word}" for running in late for word in ssh_errors_last(running.words)]
         return RootCause(self.job_state.missing[0], None, "\n".join([*words, first]))
 
     def _alive(self) -> list[LaunchedProcess]:
@@ -356,24 +356,24 @@ class Job:
     def _stop(self) -> None:
         """Asks everything to end; returns when it has, after STOP_S, or at a second signal."""
         self.stopping = True
-        self.hub.order("stop")
+        self.control.order("stop")
         for running in self._alive():
             if self.job_state.unstarted(running.starter.ranks, running.starter.incarnation):
                 running.signal(signal.SIGTERM)  # it may still be on its way to the host
-        if self._until(lambda: self.job_state.closed and not self.hub.has_agents(), STOP_S):
+        if self._until(lambda: self.job_state.closed and not self.control.has_agents(), STOP_S):
             self._until(self._ended, LEAVE_S)
 
-    def leave_nothing(self) -> None:
+    def kill_all(self) -> None:
         """Ends what is still there, at once; harmless when nothing is, or done twice."""
         self.stopping = True
         if not self._ended():
-            self.hub.order("kill")
+            self.control.order("kill")
             for running in self._alive():
                 running.signal(signal.SIGTERM)
             self._until(self._ended, KILL_S)
         for running in self._alive():
             running.kill()
-        self.hub.close()
+        self.control.close()
 
     def _is_lost(self, running: LaunchedProcess) -> bool:
         """Whether nobody waits for a starter: it may be on a host that is gone."""
@@ -381,7 +381,7 @@ class Job:
 
     def _ended(self) -> bool:
         """Whether nothing is left, here or on another host: agents leave when all of theirs has ended."""
-        return not self._alive() and not self.hub.has_agents()
+        return not self._alive() and not self.control.has_agents()
 
     def _until(self, done: Callable[[], bool], within_s: float) -> bool:
         """Handles events until `done()`, the deadline, or a signal; whether it is done."""
@@ -470,7 +470,7 @@ def run_job(
             start_status_server(job, folder)
             return job.run()
         finally:
-            job.leave_nothing()
+            job.kill_all()
 
 
 def _shell_status(status: int) -> int:

@@ -288,7 +288,7 @@ class RankStates:
         return None
 
     @property
-    def ended_from_outside(self) -> bool:
+    def killed_externally(self) -> bool:
         """Whether these ranks did nothing wrong: a signal ended the first of them, or its host went away."""
         if self.primary is not None:
             return self._taken(self.primary.rank)

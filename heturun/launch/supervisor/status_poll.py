@@ -57,7 +57,7 @@ class StatusPoller:
             self._asked.discard(rank)
             self._changed.notify_all()
 
-    def look(self, *, within_s: float = ANSWER_S) -> dict[int, StatusReply]:
+    def poll(self, *, within_s: float = ANSWER_S) -> dict[int, StatusReply]:
         """What every process says of its workers now, by rank."""
         with self._changed:
             channels = {rank: channel for rank, channel in self._channels.items() if rank not in self._asked}

@@ -78,7 +78,7 @@ def start_status_server(job: Job, folder: Path) -> None:
     command, began = shlex.join(job.plan.command), time.monotonic()
 
     def picture() -> dict[str, Any]:
-        told, now, bar = job.hub.looks.look(), time.monotonic(), job.console.bar
+        told, now, bar = job.control.poller.poll(), time.monotonic(), job.console.bar
         snapshot = seen(
             job.plan.processes,
             job.job_state,

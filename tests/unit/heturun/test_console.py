@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from heturun.agent.send_queue import MOST_BYTES, UNDER_WAY_BYTES, SendQueue
+from heturun.agent.send_queue import IN_FLIGHT_BYTES, MAX_QUEUED_BYTES, SendQueue
 from heturun.launch.console import PLAIN_EVERY_S, PlainLines
 from heturun.launch.nonblocking_writer import Backlog, NonBlockingWriter
 from heturun.launch.supervisor.root_cause import ProgressUpdate
@@ -97,17 +97,17 @@ def test_an_agent_waits_for_no_launcher_that_stands_still_and_drops_no_news() ->
     send_queue, gone = SendQueue(sent.append), threading.Event()
     send_queue.start()
     send_queue.put({"type": "started", "rank": 0})
-    send_queue.put(output(0, "x" * UNDER_WAY_BYTES))
+    send_queue.put(output(0, "x" * IN_FLIGHT_BYTES))
     time_before = time.monotonic()
     for i in range(50):
-        send_queue.put(output(0, f"{i}" + "x" * (MOST_BYTES // 10)))  # one is under way, and not confirmed
+        send_queue.put(output(0, f"{i}" + "x" * (MAX_QUEUED_BYTES // 10)))  # one is under way, and not confirmed
     assert time.monotonic() - time_before < SOON_S
     send_queue.put({"type": "exit", "rank": 0})
     send_queue.put({"type": "closed", "rank": 0})
     ended = threading.Thread(target=send_queue.finish, args=(gone,))
     ended.start()
     while ended.is_alive():
-        send_queue.took()
+        send_queue.acknowledge()
         ended.join(0.01)
     kinds = [message["type"] for message in sent]
     assert (kinds[0], kinds[-2:]) == ("started", ["exit", "closed"])

@@ -60,8 +60,8 @@ def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> N
 
 def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all_is_said() -> None:
     told: list[HangReport] = []
-    looks, asked = StatusPoller(), list[int]()
-    inquiry = HangReporter(looks, told.append)
+    poller, asked = StatusPoller(), list[int]()
+    inquiry = HangReporter(poller, told.append)
 
     class Line:
         def __init__(self, rank: int) -> None:
@@ -69,10 +69,10 @@ def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all
 
         def send(self, message: Any) -> None:
             asked.append(self.rank)
-            looks.told(self.rank, [{"rank": self.rank, "standing": ["F0", 1.0, "", []]}])
+            poller.told(self.rank, [{"rank": self.rank, "standing": ["F0", 1.0, "", []]}])
 
     for rank in (0, 1):
-        looks.connected(rank, Line(rank))  # type: ignore[arg-type]
+        poller.connected(rank, Line(rank))  # type: ignore[arg-type]
     noted = [Event(), Event()]
     for rank, event in enumerate(noted):
         inquiry.begin(rank, then=event.set)

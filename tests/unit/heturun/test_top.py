@@ -27,10 +27,10 @@ from heturun.launch.supervisor.root_cause import Closed, Elastic, Exited, Publis
 from heturun.launch.supervisor.status_poll import StatusPoller, StatusReply
 from heturun.launch.supervisor.status_server import StatusServer
 from heturun.top.discovery import StatusClient, attach, find_jobs
-from heturun.top.html_view import middle, page
+from heturun.top.html_view import page, render_body
 from heturun.top.server import PageServer
 from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, seen
-from heturun.top.table import as_lines, rows_of
+from heturun.top.table import render_lines, select_rows
 from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
 from pipeline.cluster.world import join_world
@@ -122,7 +122,7 @@ def job_state(*events: Any) -> SupervisorState:
     return made
 
 
-def look(
+def poll(
     made: SupervisorState, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0
 ) -> JobSnapshot:
     told = {rank: StatusReply(heard, [row]) for rank, row in rows.items()}
@@ -135,12 +135,12 @@ def states(snapshot: JobSnapshot) -> list[str]:
 
 def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
     everybody = {rank: row(rank) for rank in range(4)}
-    assert states(look(job_state(), everybody)) == ["trains", "trains"]
-    assert states(look(job_state(), {})) == ["runs", "runs"]  # a program that says nothing
-    assert states(look(job_state(), everybody, now=9.0)) == ["silent", "silent"]
+    assert states(poll(job_state(), everybody)) == ["trains", "trains"]
+    assert states(poll(job_state(), {})) == ["runs", "runs"]  # a program that says nothing
+    assert states(poll(job_state(), everybody, now=9.0)) == ["silent", "silent"]
     at_a_stop = {rank: row(rank, trains=False, updates=9 * (rank < 2)) for rank in range(4)}
-    assert states(look(job_state(), at_a_stop)) == ["pauses", "begins"]
-    assert states(look(SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy()), {})) == [
+    assert states(poll(job_state(), at_a_stop)) == ["pauses", "begins"]
+    assert states(poll(SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy()), {})) == [
         "starts",
         "starts",
     ]
@@ -149,20 +149,20 @@ def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
 def test_losses_are_counted_until_a_pipeline_is_back() -> None:
     """One that was frozen was never started again: the others have seen its loss."""
     frozen = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)} | {rank: row(rank) for rank in (2, 3)}
-    assert look(job_state(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joins", lost=1, joined=0)
+    assert poll(job_state(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joins", lost=1, joined=0)
     back = {rank: row(rank, lost=[1] * (rank < 2)) for rank in range(4)}
-    assert look(job_state(), back).pipelines[1] == PipelineSnapshot(number=1, state="trains", lost=1, joined=1)
+    assert poll(job_state(), back).pipelines[1] == PipelineSnapshot(number=1, state="trains", lost=1, joined=1)
 
 
 def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
     killed = job_state(Exited(2, 137, False), Closed(2), Exited(3, 1, False))
     left = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)}
     killed, _ = killed.orders(9.0)
-    assert look(killed, left).pipelines[1] == PipelineSnapshot(number=1, state="lost", lost=1)
+    assert poll(killed, left).pipelines[1] == PipelineSnapshot(number=1, state="lost", lost=1)
     killed, _ = killed.after(Closed(3), 9.0).orders(9.0)
     again = PipelineSnapshot(number=1, state="starts", lost=1, restarts=1)
-    assert look(killed, left).pipelines[1] == again
-    assert look(killed.after(Published(0, "x", "y"), 9.0), left).pipelines[1] == again
+    assert poll(killed, left).pipelines[1] == again
+    assert poll(killed.after(Published(0, "x", "y"), 9.0), left).pipelines[1] == again
 
 
 def test_threads_of_one_process_are_workers_all_the_same() -> None:
@@ -174,7 +174,7 @@ def test_threads_of_one_process_are_workers_all_the_same() -> None:
 
 
 def test_a_sight_is_the_same_after_its_journey() -> None:
-    snapshot = replace(look(job_state(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
+    snapshot = replace(poll(job_state(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
     assert JobSnapshot.from_values(json.loads(json.dumps(snapshot.to_values()))) == snapshot
 
 
@@ -182,8 +182,8 @@ def test_a_sight_is_the_same_after_its_journey() -> None:
 
 
 def test_the_table_of_a_small_job() -> None:
-    snapshot = look(job_state(), {rank: row(rank) for rank in range(4)})
-    assert as_lines(snapshot)[:7] == [
+    snapshot = poll(job_state(), {rank: row(rank) for rank in range(4)})
+    assert render_lines(snapshot)[:7] == [
         "heturun top  train.py",
         "0:01:01  84.0 samples/s  2 of 2 pipelines train",
         "",
@@ -221,7 +221,7 @@ def large(pipelines: int, stages: int, *, lost: int) -> JobSnapshot:
 @pytest.mark.parametrize("stages", [1, 4])
 def test_every_job_fits_a_terminal_of_80_by_24(pipelines: int, stages: int) -> None:
     snapshot = large(pipelines, stages, lost=pipelines - 1)
-    lines = as_lines(snapshot, width=80, height=24)
+    lines = render_lines(snapshot, width=80, height=24)
     assert len(lines) <= 24 and max(map(len, lines)) <= 80
     assert any(line.startswith(f"{pipelines - 1} lost") for line in lines), "the one that needs a look is there"
     rows = [line for line in lines if re.match(r"\d+ (trains|lost)|  +\d", line)]
@@ -231,21 +231,21 @@ def test_every_job_fits_a_terminal_of_80_by_24(pipelines: int, stages: int) -> N
 def test_colours_change_no_letter_and_mark_who_was_lost() -> None:
     snapshot = large(16, 1, lost=11)
     text = coloured(snapshot, width=80, height=24)
-    assert text.plain.splitlines() == as_lines(snapshot, width=80, height=24)
+    assert text.plain.splitlines() == render_lines(snapshot, width=80, height=24)
     assert [text.plain[span.start : span.end] for span in text.spans if span.style == COLOURS["lost"]] == ["11 lost"]
 
 
 def test_what_is_left_out_is_no_slower_than_what_is_shown() -> None:
     snapshot = large(256, 4, lost=200)
-    rows, more = rows_of(snapshot, 10)
+    rows, more = select_rows(snapshot, 10)
     assert [row.pipeline.number for row in rows] == [*range(8), 200]
     assert more == "and 247 more (trains), none slower than these"
 
 
 def test_nothing_that_a_job_says_becomes_part_of_the_page() -> None:
     snapshot = replace(large(2, 1, lost=1), command="<script>x</script>", notes=((1.0, "<b>"),), progress="<i>")
-    assert not re.search(r"<script>x|<b>|<i>", middle(snapshot))
-    assert middle(snapshot) in page(snapshot)
+    assert not re.search(r"<script>x|<b>|<i>", render_body(snapshot))
+    assert render_body(snapshot) in page(snapshot)
 
 
 # --- the way there
@@ -266,9 +266,9 @@ def window(folder: Path, snapshot: JobSnapshot) -> Iterator[StatusClient]:
 
 
 def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path) -> None:
-    snapshot = look(job_state(), {})
+    snapshot = poll(job_state(), {})
     with window(tmp_path, snapshot) as client:
-        assert client.look() == snapshot
+        assert client.poll() == snapshot
         assert (tmp_path / "heturun-x" / "window.json").stat().st_mode & 0o077 == 0
         (job,) = find_jobs([str(tmp_path)])
         dead = tmp_path / "heturun-dead"
@@ -295,17 +295,17 @@ def test_who_does_not_answer_is_not_asked_again() -> None:
         def send(self, message: channel.ControlMessage) -> None:
             self.asked += 1
             if self is awake:
-                threading.Thread(target=looks.told, args=(0, [{"asked": self.asked}])).start()
+                threading.Thread(target=poller.told, args=(0, [{"asked": self.asked}])).start()
 
-    looks, awake, frozen = StatusPoller(), Line(), Line()
-    looks.connected(0, awake)  # type: ignore[arg-type]
-    assert looks.look(within_s=60.0)[0].rows == [{"asked": 1}]
-    looks.connected(1, frozen)  # type: ignore[arg-type]
-    looks.look(within_s=0.01)
-    looks.look(within_s=60.0)
+    poller, awake, frozen = StatusPoller(), Line(), Line()
+    poller.connected(0, awake)  # type: ignore[arg-type]
+    assert poller.poll(within_s=60.0)[0].rows == [{"asked": 1}]
+    poller.connected(1, frozen)  # type: ignore[arg-type]
+    poller.poll(within_s=0.01)
+    poller.poll(within_s=60.0)
     assert (awake.asked, frozen.asked) == (3, 1)
-    looks.gone(0, awake)  # type: ignore[arg-type]
-    assert looks.look(within_s=60.0) == {}
+    poller.gone(0, awake)  # type: ignore[arg-type]
+    assert poller.poll(within_s=60.0) == {}
 
 
 # --- the page
@@ -360,7 +360,7 @@ def test_a_browser_shows_the_page_and_keeps_it_up_to_date(tmp_path: Path) -> Non
     snapshot = large(4, 2, lost=2)
     with window(tmp_path, snapshot) as client, served(client) as server:
         looked = iter(range(1000))
-        server.shared.look = lambda: replace(snapshot, command=f"look {next(looked)}")  # type: ignore[method-assign]
+        server.shared.poll = lambda: replace(snapshot, command=f"look {next(looked)}")  # type: ignore[method-assign]
         picture = Path(os.environ.get("HETURUN_SCREENSHOT", tmp_path / "page.png"))
         text = browse(server.url, tmp_path, "--dump-dom", f"--screenshot={picture}")
     found = re.search(r"<h1>look (\d+)</h1>", text)
@@ -468,7 +468,7 @@ def in_full_swing(folder: Path, job: subprocess.Popen[bytes]) -> JobSnapshot:
         assert job.poll() is None, "it ended"
         found = find_jobs([str(folder)])
         client = attach(None, found) if found else None
-        while client is not None and (snapshot := client.look()) is not None:
+        while client is not None and (snapshot := client.poll()) is not None:
             if all(w.samples_per_s and len(w.together) == 2 and w.loss for w in snapshot.workers):
                 client.close()
                 return snapshot
