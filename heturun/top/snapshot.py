@@ -12,7 +12,7 @@ from heturun.launch.supervisor.status_poll import StatusReply
 
 SILENT_S = 3.0  # a worker that says nothing for longer, though it was asked, is frozen or cut off
 
-WorkerReport = Mapping[str, Any]  # what a worker says of itself: `pipeline.train.trainer.Trainer.seen`
+WorkerReport = Mapping[str, Any]  # what a worker says of itself: `pipeline.train.trainer.Trainer.build_snapshot`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +86,7 @@ class JobSnapshot:
         )
 
 
-def seen(
+def build_snapshot(
     processes: Sequence[Process],
     job_state: SupervisorState,
     told: Mapping[int, StatusReply],

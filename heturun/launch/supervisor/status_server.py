@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from heturun.top.snapshot import seen
+from heturun.top.snapshot import build_snapshot
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections
 
@@ -79,7 +79,7 @@ def start_status_server(job: Job, folder: Path) -> None:
 
     def picture() -> dict[str, Any]:
         told, now, bar = job.control.poller.poll(), time.monotonic(), job.console.bar
-        snapshot = seen(
+        snapshot = build_snapshot(
             job.plan.processes,
             job.job_state,
             told,

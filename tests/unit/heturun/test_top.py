@@ -29,7 +29,7 @@ from heturun.launch.supervisor.status_server import StatusServer
 from heturun.top.discovery import StatusClient, attach, find_jobs
 from heturun.top.html_view import page, render_body
 from heturun.top.server import PageServer
-from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, seen
+from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, build_snapshot
 from heturun.top.table import render_lines, select_rows
 from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
@@ -126,7 +126,7 @@ def poll(
     made: SupervisorState, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0
 ) -> JobSnapshot:
     told = {rank: StatusReply(heard, [row]) for rank, row in rows.items()}
-    return seen(tuple(map(process, range(4))), made, told, now=now, command="train.py", seconds=61.0)
+    return build_snapshot(tuple(map(process, range(4))), made, told, now=now, command="train.py", seconds=61.0)
 
 
 def states(snapshot: JobSnapshot) -> list[str]:
@@ -168,7 +168,7 @@ def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
 def test_threads_of_one_process_are_workers_all_the_same() -> None:
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
     told = {0: StatusReply(1.0, [row(rank) for rank in range(4)])}
-    snapshot = seen((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
+    snapshot = build_snapshot((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
     assert [(each.pipeline, each.stage) for each in snapshot.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
     assert states(snapshot) == ["trains", "trains"]
 
@@ -411,7 +411,7 @@ def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
     launcher.rows.append(launcher.tell())
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
     sights = [
-        seen((process(0),), made, {0: StatusReply(1.0, [row])}, now=1.0, command="", seconds=1.0)
+        build_snapshot((process(0),), made, {0: StatusReply(1.0, [row])}, now=1.0, command="", seconds=1.0)
         for row in launcher.rows
     ]
     assert [states(snapshot) for snapshot in sights] == [*[["trains"]] * (len(sights) - 1), ["pauses"]]
