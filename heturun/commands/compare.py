@@ -58,7 +58,7 @@ def main(words: Sequence[str]) -> int:
     options, launcher, command = _read(words)
 
     from heturun.compare.results import Comparison, plan_trials, resume_comparison
-    from heturun.compare.storage import lock_directory, read_comparison, show
+    from heturun.compare.storage import lock_directory, read_comparison, write_report
     from heturun.compare.table import aggregate_results, markdown
     from heturun.compare.variants import check_variants, expand_heteros, parse_variants
 
@@ -76,7 +76,7 @@ def main(words: Sequence[str]) -> int:
             return 0
         comparison = _carry_out_all(comparison, trials, out)
     print(markdown(aggregate_results(comparison.results), for_terminal=True))
-    print(show(out, {"": comparison}))
+    print(write_report(out, {"": comparison}))
     return 1 if any(result.why for result in comparison.results) else 0
 
 
@@ -127,13 +127,13 @@ def _lacking(comparison: Comparison, variant: Variant) -> list[str]:
 
 def _carry_out_all(comparison: Comparison, trials: Sequence[Trial], out: Path) -> Comparison:
     """Trial after trial, each kept at once; whoever is interrupted goes on from there another time."""
-    from heturun.compare.progress import Screen
+    from heturun.compare.progress import ProgressDisplay
     from heturun.compare.results import next_trial
     from heturun.compare.runner import exit_on_signal, run_trial
-    from heturun.compare.storage import keep, show
+    from heturun.compare.storage import save_comparison, write_report
 
     failed: list[Trial] = []
-    with Screen(len(trials)) as screen, exit_on_signal():
+    with ProgressDisplay(len(trials)) as screen, exit_on_signal():
         try:
             if next_trial(trials, comparison, failed) is None:
                 screen.say(f"{out} has figures of all of it; more --rounds measure again, as does another --out")
@@ -141,12 +141,12 @@ def _carry_out_all(comparison: Comparison, trials: Sequence[Trial], out: Path) -
                 screen.begin(trials.index(trial), str(trial))
                 result = run_trial(trial, comparison, out, printed=screen.printed)
                 comparison = comparison.with_result(result)
-                keep(out, comparison)
+                save_comparison(out, comparison)
                 failed += [trial] if result.why else []
                 screen.say(str(result))
         except SystemExit:
             screen.say(f"stopped; the same command goes on from what is in {out}")
             if comparison.results:
-                screen.say(f"so far: {show(out, {'': comparison})}")
+                screen.say(f"so far: {write_report(out, {'': comparison})}")
             raise
     return comparison

@@ -22,7 +22,7 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument("--out", type=Path, metavar="DIR", help="where the page goes (default: the DIR, if it is one)")
     options = parser.parse_args(words)
 
-    from heturun.compare.storage import find_comparisons, load_standalone_runs, read_comparison, show
+    from heturun.compare.storage import find_comparisons, load_standalone_runs, read_comparison, write_report
 
     missing = next((place for place in options.places if not place.exists()), None)
     if missing is not None:
@@ -37,5 +37,5 @@ def main(words: Sequence[str]) -> int:
     out = options.out or (options.places[0] if len(options.places) == 1 and options.places[0].is_dir() else None)
     if out is None:
         raise UserError("--out: where is the page of several to go? give --out DIR")
-    print(show(out, comparisons))
+    print(write_report(out, comparisons))
     return 0

@@ -25,8 +25,8 @@ ROOM = 1.35  # for the numbers beside the longest bar
 class Theme(NamedTuple):
     """What is drawn on, and with what."""
 
-    ground: str
-    ink: str
+    background: str
+    foreground: str
 
 
 LIGHT, DARK = Theme("#ffffff", "#24292f"), Theme("#16191d", "#d6dbe1")
@@ -67,27 +67,33 @@ def _times(value: float | None, factor: float) -> float | None:
     return None if value is None else value * factor
 
 
-def draw_charts(scores: Sequence[Aggregate], theme: Theme) -> dict[str, bytes]:
+def draw_charts(aggregates: Sequence[Aggregate], theme: Theme) -> dict[str, bytes]:
     """The name of each picture there is something to draw for, and its PNG."""
     rows = {"speed": [SPEED], "costs": COSTS}
-    drawn = {name: [bars for bars in each if any(map(bars.length, scores))] for name, each in rows.items()}
-    found = {name: draw_bars(scores, each, theme) for name, each in drawn.items() if each}
+    drawn = {name: [bars for bars in each if any(map(bars.length, aggregates))] for name, each in rows.items()}
+    found = {name: draw_bars(aggregates, each, theme) for name, each in drawn.items() if each}
     for against in AGAINST:
-        if any(against.curves(score) for score in scores):
-            found[against.name] = draw_losses(scores, theme, against)
+        if any(against.curves(aggregate) for aggregate in aggregates):
+            found[against.name] = draw_losses(aggregates, theme, against)
     return found
 
 
-def draw_bars(scores: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme) -> bytes:
+def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme) -> bytes:
     """A panel per row and --hetero, a bar per contender with its number; for speeds the range of the rounds, too."""
-    colours, columns = _colours(scores), _by_hetero(scores)
+    colours, columns = _colours(aggregates), _by_hetero(aggregates)
     height = len(rows) * (0.7 + 0.28 * len(colours))
     with _panels(len(rows), len(columns), height=height, theme=theme) as (figure, panels):
         for bars, across in zip(rows, panels, strict=True):
-            longest = max(bars.length(score) or 0.0 for score in scores)
+            longest = max(bars.length(aggregate) or 0.0 for aggregate in aggregates)
             for (hetero, here), axes in zip(columns.items(), across, strict=True):
-                for score in here:
-                    _draw_bar(axes, score, bars, place=list(colours).index(score.label), colour=colours[score.label])
+                for aggregate in here:
+                    _draw_bar(
+                        axes,
+                        aggregate,
+                        bars,
+                        place=list(colours).index(aggregate.label),
+                        colour=colours[aggregate.label],
+                    )
                 axes.set_yticks(range(len(colours)), [fill(label, 28) for label in colours], fontsize=8)
                 axes.set_ylim(len(colours) - 0.5, -0.5)
                 axes.set_xlim(0, ROOM * longest or 1.0)
@@ -95,28 +101,28 @@ def draw_bars(scores: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme) -
         return _png(figure)
 
 
-def _draw_bar(axes: Any, score: Aggregate, bars: Bars, *, place: int, colour: str) -> None:
-    length, said = bars.length(score), " failed" if score.why else ""
+def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str) -> None:
+    length, said = bars.length(aggregate), " failed" if aggregate.why else ""
     if length is not None:
         axes.barh(place, length, color=colour, height=0.7)
         said = f" {length:,.0f}" if length >= 100 else f" {length:.3g}"
-    if bars is SPEED and score.speeds:
-        axes.plot([min(score.speeds), max(score.speeds)], [place, place], color="#000000", linewidth=1.2)
-        said += f"   {score.speed_up:.2f}x" if score.speed_up is not None else ""
-    axes.text(max((length or 0.0, *(score.speeds if bars is SPEED else ()))), place, said, va="center", fontsize=8)
+    if bars is SPEED and aggregate.speeds:
+        axes.plot([min(aggregate.speeds), max(aggregate.speeds)], [place, place], color="#000000", linewidth=1.2)
+        said += f"   {aggregate.speed_up:.2f}x" if aggregate.speed_up is not None else ""
+    axes.text(max((length or 0.0, *(aggregate.speeds if bars is SPEED else ()))), place, said, va="center", fontsize=8)
 
 
-def draw_losses(scores: Sequence[Aggregate], theme: Theme, against: LossChart) -> bytes:
+def draw_losses(aggregates: Sequence[Aggregate], theme: Theme, against: LossChart) -> bytes:
     """Losses against what they took: a panel per --hetero, a line per contender and round."""
     from matplotlib.ticker import LogLocator
 
-    colours, columns = _colours(scores), _by_hetero(scores)
+    colours, columns = _colours(aggregates), _by_hetero(aggregates)
     lines = {}
     with _panels(1, len(columns), height=3.6, theme=theme) as (figure, panels):
         for (hetero, here), axes in zip(columns.items(), panels[0], strict=True):
-            for score in here:
-                for curve in against.curves(score):
-                    (lines[score.label],) = axes.plot(*zip(*curve, strict=True), color=colours[score.label])
+            for aggregate in here:
+                for curve in against.curves(aggregate):
+                    (lines[aggregate.label],) = axes.plot(*zip(*curve, strict=True), color=colours[aggregate.label])
             _name(axes, "loss", hetero)
             axes.set_xlabel(against.unit, fontsize=8)
             if against.doubles:
@@ -129,12 +135,15 @@ def draw_losses(scores: Sequence[Aggregate], theme: Theme, against: LossChart) -
         return _png(figure)
 
 
-def _colours(scores: Sequence[Aggregate]) -> dict[str, str]:
-    return dict(zip(dict.fromkeys(score.label for score in scores), cycle(COLOURS), strict=False))
+def _colours(aggregates: Sequence[Aggregate]) -> dict[str, str]:
+    return dict(zip(dict.fromkeys(aggregate.label for aggregate in aggregates), cycle(COLOURS), strict=False))
 
 
-def _by_hetero(scores: Sequence[Aggregate]) -> dict[str, list[Aggregate]]:
-    return {name: [score for score in scores if score.hetero == name] for name in {score.hetero: 0 for score in scores}}
+def _by_hetero(aggregates: Sequence[Aggregate]) -> dict[str, list[Aggregate]]:
+    return {
+        name: [aggregate for aggregate in aggregates if aggregate.hetero == name]
+        for name in {aggregate.hetero: 0 for aggregate in aggregates}
+    }
 
 
 def _name(axes: Any, what: str, hetero: str) -> None:
@@ -150,7 +159,9 @@ def _panels(rows: int, columns: int, *, height: float, theme: Theme) -> Iterator
     from matplotlib.figure import Figure
 
     inked = ("text.color", "axes.edgecolor", "axes.labelcolor", "xtick.color", "ytick.color")
-    look: Any = dict.fromkeys(inked, theme.ink) | dict.fromkeys(("figure.facecolor", "axes.facecolor"), theme.ground)
+    look: Any = dict.fromkeys(inked, theme.foreground) | dict.fromkeys(
+        ("figure.facecolor", "axes.facecolor"), theme.background
+    )
     look |= {"axes.spines.top": False, "axes.spines.right": False, "text.parse_math": False}
     with matplotlib.rc_context(look):
         figure = Figure(figsize=(2.5 + 4.5 * columns, height), dpi=110, layout="constrained")

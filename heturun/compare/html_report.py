@@ -50,7 +50,7 @@ class Section(NamedTuple):
 
     heading: str
     comparison: Comparison
-    scores: Sequence[Aggregate]
+    aggregates: Sequence[Aggregate]
     pictures: Mapping[str, Chart]
 
 
@@ -66,13 +66,13 @@ def page(sections: Sequence[Section]) -> str:
 
 
 def _section(section: Section) -> str:
-    columns, _ = table_cells(section.scores)
+    columns, _ = table_cells(section.aggregates)
     meanings = [f"<dt>{escape(each.title)}</dt><dd>{escape(each.meaning)}</dd>" for each in columns if each.meaning]
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
-        *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in conclusions(section.scores)),
+        *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in conclusions(section.aggregates)),
         _picture("speed", section.pictures),
-        _table(section.scores),
+        _table(section.aggregates),
         _picture("losses", section.pictures),
         _picture("traffic", section.pictures),
         _picture("costs", section.pictures),
@@ -82,8 +82,8 @@ def _section(section: Section) -> str:
     return "\n".join(part for part in parts if part)
 
 
-def _table(scores: Sequence[Aggregate]) -> str:
-    columns, rows = table_cells(scores)
+def _table(aggregates: Sequence[Aggregate]) -> str:
+    columns, rows = table_cells(aggregates)
     kinds = [' class="number"' if column.numbers else "" for column in columns]
     head = "".join(f"<th{kind}>{escape(each.title)}</th>" for kind, each in zip(kinds, columns, strict=True))
     body = "\n".join(

@@ -8,7 +8,7 @@ from heturun.compare.metrics import SPEED
 from heturun.compare.results import WINDOWS
 
 
-class Screen:
+class ProgressDisplay:
     """The bar moves with the speed lines of a trial; no thread draws it, for a trial is started by a fork."""
 
     def __init__(self, trials: int) -> None:
@@ -22,7 +22,7 @@ class Screen:
         self._task = self._bar.add_task("", total=trials)
         self._begun = self._lines = 0
 
-    def __enter__(self) -> Screen:
+    def __enter__(self) -> ProgressDisplay:
         self._bar.start()
         return self
 

@@ -134,13 +134,13 @@ def load_standalone_runs(places: Sequence[Path]) -> Comparison:
     return Comparison(results=tuple(results))
 
 
-def keep(folder: Path, comparison: Comparison) -> None:
+def save_comparison(folder: Path, comparison: Comparison) -> None:
     """Writes results.json, whole or not at all."""
     with atomic_replace(f"--out {folder}", folder / RESULTS) as unfinished:
         unfinished.write_text(to_json(comparison.to_values(), indent=1) + "\n", encoding="utf-8")
 
 
-def show(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
+def write_report(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
     """Writes table, pictures and page of comparisons, by their headings; returns the page.
 
     Raises:
@@ -148,11 +148,13 @@ def show(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
     """
     sections, tables = [], []
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
-        scores = aggregate_results(comparison.results)
-        light, dark = draw_charts(scores, LIGHT), draw_charts(scores, DARK)
+        aggregates = aggregate_results(comparison.results)
+        light, dark = draw_charts(aggregates, LIGHT), draw_charts(aggregates, DARK)
         pictures = {name: Chart(light[name], dark[name]) for name in light}
-        sections.append(Section(heading, comparison, scores, pictures))
-        tables.append(f"## {escape_markdown(heading)}\n\n{markdown(scores)}\n" if heading else f"{markdown(scores)}\n")
+        sections.append(Section(heading, comparison, aggregates, pictures))
+        tables.append(
+            f"## {escape_markdown(heading)}\n\n{markdown(aggregates)}\n" if heading else f"{markdown(aggregates)}\n"
+        )
         for name, picture in pictures.items():
             _write(folder, f"{name}-{number}.png" if len(comparisons) > 1 else f"{name}.png", picture.light)
     _write(folder, "table.md", "\n".join(tables).encode())

@@ -122,13 +122,15 @@ def _share(value: float | None) -> str:
     return "" if value is None else f"{value:.0%}"
 
 
-def _speed(score: Aggregate) -> str:
-    spread = f" ({_number(min(score.speeds))} to {_number(max(score.speeds))})" if len(score.speeds) > 1 else ""
-    return _number(score.figures.samples_per_s) + spread
+def _speed(aggregate: Aggregate) -> str:
+    spread = (
+        f" ({_number(min(aggregate.speeds))} to {_number(max(aggregate.speeds))})" if len(aggregate.speeds) > 1 else ""
+    )
+    return _number(aggregate.figures.samples_per_s) + spread
 
 
-def _speed_up(score: Aggregate) -> str:
-    return "" if score.speed_up is None else f"{score.speed_up:.2f}x"
+def _speed_up(aggregate: Aggregate) -> str:
+    return "" if aggregate.speed_up is None else f"{aggregate.speed_up:.2f}x"
 
 
 COLUMNS = (
@@ -147,20 +149,20 @@ COLUMNS = (
 )
 
 
-def table_cells(scores: Sequence[Aggregate]) -> tuple[list[Column], list[list[str]]]:
+def table_cells(aggregates: Sequence[Aggregate]) -> tuple[list[Column], list[list[str]]]:
     """Those columns in which any row has something, and the rows."""
     named = [
         Column("run", "", lambda s: s.label, numbers=False),
         Column("machines", "what --hetero made of them", lambda s: hetero_label(s.hetero), numbers=False),
         *COLUMNS,
     ]
-    columns = [column for column in named if any(column.cell(score) for score in scores)]
-    return columns, [[column.cell(score) for column in columns] for score in scores]
+    columns = [column for column in named if any(column.cell(aggregate) for aggregate in aggregates)]
+    return columns, [[column.cell(aggregate) for column in columns] for aggregate in aggregates]
 
 
-def markdown(scores: Sequence[Aggregate], *, for_terminal: bool = False) -> str:
+def markdown(aggregates: Sequence[Aggregate], *, for_terminal: bool = False) -> str:
     """The table in Markdown; for a terminal, where people read it as it is, only | is escaped."""
-    columns, rows = table_cells(scores)
+    columns, rows = table_cells(aggregates)
     rules = ["---:" if column.numbers else "---" for column in columns]
     lines = [[column.title for column in columns], rules, *rows]
     escaped = _escape_pipes if for_terminal else escape_markdown
@@ -171,20 +173,24 @@ def _escape_pipes(cell: str) -> str:
     return cell.replace("|", "\\|")
 
 
-def conclusions(scores: Sequence[Aggregate]) -> list[str]:
+def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
     """What the table comes to, a sentence for each --hetero."""
     said = []
-    for hetero in dict.fromkeys(score.hetero for score in scores):
-        here = [score for score in scores if score.hetero == hetero]
-        quick = max((score for score in here if score.speed_up), key=lambda s: s.speed_up or 0, default=None)
+    for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
+        here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
+        quick = max(
+            (aggregate for aggregate in here if aggregate.speed_up), key=lambda s: s.speed_up or 0, default=None
+        )
         if quick is None or len(here) < 2:
             continue
         first = "is the quickest" if quick is here[0] else f"trains {_speed_up(quick)} as fast as {here[0].label}"
-        learnt = [score for score in here if score.equal_loss is not None and math.isfinite(score.equal_loss)]
+        learnt = [
+            aggregate for aggregate in here if aggregate.equal_loss is not None and math.isfinite(aggregate.equal_loss)
+        ]
         best = min(learnt, key=lambda s: s.equal_loss or 0, default=None)
         second = "" if best is None else f"; {best.label} has the lowest loss at equal time"
         where = f"{hetero_label(hetero)}: " if hetero else ""
         said.append(f"{where}{quick.label} {first}{second}.")
-        idle = [f"{score.label}: {score.idle}." for score in here if score.idle]
+        idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
         said += idle[:1]
     return said

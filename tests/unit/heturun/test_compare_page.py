@@ -12,7 +12,7 @@ import pytest
 
 from heturun.compare.charts import COLOURS, DARK, LIGHT, draw_charts
 from heturun.compare.results import Comparison, Trial
-from heturun.compare.storage import keep, read_comparison, show
+from heturun.compare.storage import read_comparison, save_comparison, write_report
 from heturun.compare.table import aggregate_results
 from heturun.compare.variants import Variant
 from tests.unit.heturun.test_compare import SLOW, A, B, line, result
@@ -34,7 +34,7 @@ def text_of(html: str) -> str:
 
 
 def test_the_page_says_what_the_table_says_and_needs_nothing_else(tmp_path: Path) -> None:
-    page = show(tmp_path, {"": comparison()}).read_text()
+    page = write_report(tmp_path, {"": comparison()}).read_text()
     said = text_of(page)
     assert f"{SLOW}: b trains 5.00x as fast as a" in said
     for words in ("95 (90 to 100)", "475 (450 to 500)", "status 1: MemoryError", "&lt;b&gt;odd&lt;/b&gt; &amp; $x_1$"):
@@ -47,12 +47,12 @@ def test_the_page_says_what_the_table_says_and_needs_nothing_else(tmp_path: Path
 
 
 def test_pictures_have_every_run_in_its_colour_on_both_papers(tmp_path: Path) -> None:
-    scores = aggregate_results(comparison().results)
+    aggregates = aggregate_results(comparison().results)
     for theme in (LIGHT, DARK):
-        for name, png in draw_charts(scores, theme).items():
+        for name, png in draw_charts(aggregates, theme).items():
             (tmp_path / name).write_bytes(png)
             shown = colours(tmp_path / name)
-            for colour in (theme.ground, *COLOURS[:2]):
+            for colour in (theme.background, *COLOURS[:2]):
                 assert tuple(bytes.fromhex(colour[1:])) in shown, (name, colour)
     assert sorted(file.name for file in tmp_path.iterdir()) == ["losses", "speed"], "nobody knows what it cost"
 
@@ -60,16 +60,16 @@ def test_pictures_have_every_run_in_its_colour_on_both_papers(tmp_path: Path) ->
 def test_losses_are_drawn_against_megabytes_where_those_were_counted() -> None:
     first = comparison().results[0]
     counted = dataclasses.replace(first, figures=dataclasses.replace(first.figures, sent_bytes=4e6))
-    (score,) = aggregate_results([counted])
-    assert score.costs[0][-1][0] == 4.0
-    assert draw_charts([score], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
+    (aggregate,) = aggregate_results([counted])
+    assert aggregate.costs[0][-1][0] == 4.0
+    assert draw_charts([aggregate], LIGHT).keys() == {"speed", "costs", "losses", "traffic"}
 
 
 def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
-    keep(tmp_path / "a", comparison())
+    save_comparison(tmp_path / "a", comparison())
     again = read_comparison(tmp_path / "a")
     assert again == comparison()
-    said = text_of(show(tmp_path, {"speeds": comparison(), "losses": comparison()}).read_text())
+    said = text_of(write_report(tmp_path, {"speeds": comparison(), "losses": comparison()}).read_text())
     assert said.index(" speeds ") < said.index(" losses ")
     assert {file.name for file in tmp_path.glob("*.png")} == {
         "speed-1.png",
@@ -82,7 +82,7 @@ def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
 @pytest.mark.skipif(BROWSER is None, reason="no browser here (apt-get install chromium)")
 def test_a_browser_shows_the_page_with_its_pictures(tmp_path: Path) -> None:
     """A script, in this copy only, writes down how many pictures there are, and how wide the browser found them."""
-    page = show(tmp_path, {"": comparison()})
+    page = write_report(tmp_path, {"": comparison()})
     count = "document.title = [...document.images].map(image => image.naturalWidth).join(' ')"
     page.write_text(page.read_text().replace("</body>", f"<script>onload = () => {{ {count} }}</script></body>"))
     command = [str(BROWSER), "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}/profile"]

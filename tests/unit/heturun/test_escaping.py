@@ -11,7 +11,7 @@ from tensorboard.plugin_util import markdown_to_safe_html
 
 from heturun.__main__ import main
 from heturun.compare.metrics import RunMetrics
-from heturun.compare.progress import Screen
+from heturun.compare.progress import ProgressDisplay
 from heturun.compare.results import Result, Trial
 from heturun.compare.table import aggregate_results, markdown
 from heturun.compare.variants import Variant
@@ -48,7 +48,7 @@ def test_a_setting_shows_as_typed_in_tensorboard(text):
 
 
 def test_lines_above_the_bar_of_a_comparison_show_as_typed(capsys):
-    Screen(1).say("fd00:100:ab::1 [bold] [/x]")
+    ProgressDisplay(1).say("fd00:100:ab::1 [bold] [/x]")
     assert capsys.readouterr().err == "fd00:100:ab::1 [bold] [/x]\n"
 
 
