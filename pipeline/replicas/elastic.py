@@ -232,7 +232,7 @@ class ElasticReplicas:
             self._assembly.client.done(k)
         if self._assembly.diary.open:
             mixed = self._assembly.stats.now().mixed
-            self._assembly.diary.note("update", k=k, batch_index=batch_index, mixed=mixed, **self.sync.notes())
+            self._assembly.diary.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
         if self._probe.looks:
             self._probe.updated(self._segments.update(batch_index) + 1)
 
