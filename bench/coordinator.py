@@ -222,9 +222,11 @@ def show(name: str, measured: Sequence[Measured], busy: float | None = None) -> 
     sizes = [size for one in measured for size in one.sizes]
     rate = len(latencies) / max(one.seconds for one in measured)
     p50, p99 = (percentile(latencies, share) * 1e3 for share in (0.5, 0.99))
-    company = sum(size > 1 for size in sizes) / len(sizes)
+    participants = sum(size > 1 for size in sizes) / len(sizes)
     core = "" if busy is None else f"{busy:.0%}"
-    print(f"{name:20} {rate:12,.0f} {p50:8.2f} {p99:8.2f} {statistics.mean(sizes):10.2f} {company:11.1%} {core:>6}")
+    print(
+        f"{name:20} {rate:12,.0f} {p50:8.2f} {p99:8.2f} {statistics.mean(sizes):10.2f} {participants:11.1%} {core:>6}"
+    )
     sys.stdout.flush()
 
 

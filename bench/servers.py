@@ -203,18 +203,18 @@ def timed(go: Callable[[], object]) -> float:
 def served(way: Way, x: Any, mesh: Any, stage: int) -> Callable[[], object]:
     """Pushes x, which the servers add to what they have, and may pull the sum."""
     from pipeline.replicas.parameter_server import sharding
-    from pipeline.replicas.sync_driver import CommContext, MixStats, converse
+    from pipeline.replicas.sync_driver import CommContext, MixStats, drive_generator
     from pipeline.sync.compression import make_compressor
     from pipeline.sync.parameter_server.client import ParameterServerClient
 
-    contacts = CommContext(Alone(), mesh, MixStats(), stage, 0, shares=sharding.even(way.servers))
+    comm_context = CommContext(Alone(), mesh, MixStats(), stage, 0, shares=sharding.even(way.servers))
     compressor = None if way.compressor is None else make_compressor(way.compressor, None)
     weights = ParameterServerClient(compressor=compressor, rules={"compressor": way.compressor})
     weights.begin(())
-    assert converse(weights.start(x), contacts) is not None, "the servers did not answer"
+    assert drive_generator(weights.start(x), comm_context) is not None, "the servers did not answer"
 
     def go() -> None:
-        assert converse(weights.add(x, factor=1e-3, reply=way.pulls), contacts) is not None
+        assert drive_generator(weights.add(x, factor=1e-3, reply=way.pulls), comm_context) is not None
 
     return go
 
@@ -244,17 +244,17 @@ def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], obj
     )
     vector = StageVector(stage, gradients=sync.updates_elsewhere)
     sync.begin(vector.read(), vector.parts)
-    contacts = CommContext(Alone(), mesh, MixStats(), stage_number, 0, shares=(1.0,))
+    comm_context = CommContext(Alone(), mesh, MixStats(), stage_number, 0, shares=(1.0,))
     beside = ThreadRunner("exchanging gradients", longest_s=TIMEOUT_S)
     watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=beside)
     early = (lambda send: watching(send=send)) if way.overlaps else None
     mixer, reducer = NoMixer(), NoReducer()
     if sync.updates_elsewhere:
         kind = ReceivingMixer if way.overlaps else Mixer
-        mixer = kind(vector, sync, contacts, guard=nullcontext(), background=beside, early=early)
+        mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=beside, early=early)
     else:
         reducer = SynchroniserReducer(
-            stage.weights, vector, sync, contacts, mixer, early, beside if way.overlaps else None
+            stage.weights, vector, sync, comm_context, mixer, early, beside if way.overlaps else None
         )
 
     def go() -> None:

@@ -27,8 +27,8 @@ class Collectives(Protocol):
     Attributes:
         job: the same on all ranks of a job that may go on without some of them.
         late: whether the others are already training; known after `connect`.
-        decides: whether this rank's is the value that `broadcast_from_zero` hands to all.
-        outlives_this: whether the job may go on when this process has ended.
+        is_leader: whether this rank's is the value that `broadcast_from_zero` hands to all.
+        is_elastic: whether the job may go on when this process has ended.
     """
 
     world: World
@@ -37,9 +37,9 @@ class Collectives(Protocol):
     @property
     def late(self) -> bool: ...
     @property
-    def decides(self) -> bool: ...
+    def is_leader(self) -> bool: ...
     @property
-    def outlives_this(self) -> bool: ...
+    def is_elastic(self) -> bool: ...
 
     def connect(self) -> None:
         """Joins the others; a second call does nothing. Raises as `World.connect`."""
@@ -76,7 +76,7 @@ class Collectives(Protocol):
 
     # what is said for all
 
-    def speaks(self) -> bool:
+    def is_logging_rank(self) -> bool:
         """Whether the last stage of this pipeline logs for all; waits for nobody."""
 
     def listeners(self) -> Listeners:
@@ -87,7 +87,7 @@ class Collectives(Protocol):
 
     # who writes for all; these wait for nobody
 
-    def leads(self) -> bool:
+    def is_lead_pipeline(self) -> bool:
         """Whether this pipeline acts for all at the start."""
 
     def may_write(self) -> bool:
@@ -100,12 +100,12 @@ class Collectives(Protocol):
 class StaticCollectives:
     """Of a job all of whose processes must live."""
 
-    late = outlives_this = False
+    late = is_elastic = False
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.job = secrets.token_hex(8)
-        self.decides = world.rank == 0
+        self.is_leader = world.rank == 0
         self._last_row: Any = None
         self._column: Any = None
         self._connected = False
@@ -181,7 +181,7 @@ class StaticCollectives:
         self.world.close()
         self._connected, self._column, self._last_row = False, None, None
 
-    def speaks(self) -> bool:
+    def is_logging_rank(self) -> bool:
         return self.world.pipeline == 0
 
     def listeners(self) -> Listeners:
@@ -191,7 +191,7 @@ class StaticCollectives:
         """Only the one that speaks uses it."""
         return own
 
-    def leads(self) -> bool:
+    def is_lead_pipeline(self) -> bool:
         return self.world.pipeline == 0
 
     def may_write(self) -> bool:

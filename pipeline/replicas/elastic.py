@@ -32,7 +32,7 @@ from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup
 from pipeline.replicas.loop import Participants, ReplicaState
 from pipeline.replicas.mixers import Mixer, NullMixer
-from pipeline.replicas.sync_driver import DEFERRED_ERRORS, converse, mean_of
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.stage.executor import Reducer
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.protocol import Synchroniser
@@ -52,7 +52,7 @@ class ElasticReplicas:
 
     def __init__(
         self,
-        assembly: ElasticGroup,
+        elastic_group: ElasticGroup,
         *,
         late: bool,
         segments: Segments,
@@ -70,11 +70,11 @@ class ElasticReplicas:
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
     ) -> None:
-        self.segment, self.k, self.saver = 0, 0, 0
+        self.segment, self.k, self.writer_pipeline = 0, 0, 0
         self.reducer, self.mixer, self.sync = reducer, mixer, sync
-        self.lost = assembly.lost
+        self.lost = elastic_group.lost
         self.distance = 0.0  # between this replica and the mean, at the last stop
-        self._assembly, self._late = assembly, late
+        self._elastic_group, self._late = elastic_group, late
         self._segments, self._plan, self._book, self._probe = segments, plan, book, probe
         self._begin, self._returned, self._momenta_differ, self._follows = (
             begin,
@@ -96,22 +96,22 @@ class ElasticReplicas:
 
         When the first pipeline is lost meanwhile, everybody takes those of the next one.
         """
-        self._held, assembly = held, self._assembly
-        assembly.mesh.serve_state(self._give)
+        self._held, elastic_group = held, self._elastic_group
+        elastic_group.mesh.serve_state(self._give)
         self._begin()
         if self._late:
             self._rejoin()
             return
-        assembly.gather("serving", None, scope="stage", fold="nothing")
+        elastic_group.gather("serving", None, scope="stage", fold="nothing")
         patience, copied = self._patience(), False
         while not copied:
             refusal = self._copy_the_first()
-            assembly.mesh.connect()
-            copied = assembly.gather("copied", refusal is None, scope="all", fold="all")
+            elastic_group.mesh.connect()
+            copied = elastic_group.gather("copied", refusal is None, scope="all", fold="all")
             if refusal is not None:
                 self._pause(patience.pause_s(refusal, self._now()))
         recalled = held.recall()
-        if not assembly.gather("recalled", recalled, scope="all", fold="all"):
+        if not elastic_group.gather("recalled", recalled, scope="all", fold="all"):
             self.sync.load_values({})  # not all know what they knew of each other
         if recalled:
             self._begin()
@@ -120,9 +120,9 @@ class ElasticReplicas:
 
     def _copy_the_first(self) -> str | None:
         """Takes over the state of the first pipeline that is live, if that is another one; why that was impossible."""
-        first = min(self._assembly.live_pipelines())
-        address = self._assembly.client.peers.get(first)
-        if first == self._assembly.pipeline:
+        first = min(self._elastic_group.live_pipelines())
+        address = self._elastic_group.client.peers.get(first)
+        if first == self._elastic_group.pipeline:
             return None
         if address is None:
             return f"pipeline {first} has been lost since"
@@ -141,7 +141,7 @@ class ElasticReplicas:
         except Fenced:
             pass
         while True:
-            self._assembly.diary.note("fenced", segment=self.segment)
+            self._elastic_group.diary.note("fenced", segment=self.segment)
             self._book.part(self.k)
             with suppress(Fenced):
                 self._rejoin()
@@ -155,8 +155,8 @@ class ElasticReplicas:
         self.segment = copied = -1  # whoever copies this one now has to do it again
         if not self._follows:
             copied = self._copy_a_replica()
-        welcome = self._assembly.client.refreshed().result()
-        self._assembly.update_peers()
+        welcome = self._elastic_group.client.refreshed().result()
+        self._elastic_group.update_peers()
         self._probe.begin_anew()
         self._book.life = welcome.generation
         if copied < welcome.segment < len(self._segments.sync_points):
@@ -168,7 +168,7 @@ class ElasticReplicas:
         self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # what comes next is due for all others
         self._held.replaced(self.k * self._plan.microbatches)
         self._returned()
-        self._assembly.diary.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
+        self._elastic_group.diary.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
 
     def _copy_a_replica(self, *, of_segment: int = 0) -> int:
         """Takes over the state of whoever can give it, in that segment or a later one; the segment it is of.
@@ -178,8 +178,8 @@ class ElasticReplicas:
         """
         patience = self._patience()
         while True:
-            giver, address = self._assembly.client.giver().result()
-            if giver == self._assembly.pipeline:  # whoever had newer weights is lost: others copy these
+            giver, address = self._elastic_group.client.giver().result()
+            if giver == self._elastic_group.pipeline:  # whoever had newer weights is lost: others copy these
                 return of_segment
             copied = self._adopt(giver, address)
             if isinstance(copied, int) and copied >= of_segment:
@@ -192,19 +192,19 @@ class ElasticReplicas:
         started = self._now()
         tensors, values = self._held.give()
         paused_s = self._now() - started
-        self._assembly.diary.note_state("gave", _of_stage(tensors), paused_s=paused_s, segment=self.segment)
+        self._elastic_group.diary.note_state("gave", _of_stage(tensors), paused_s=paused_s, segment=self.segment)
         return tensors, {"states": values, "segment": self.segment}
 
     def _adopt(self, giver: int, address: str) -> int | str:
         """Takes over a replica's state, bit for bit; the segment it was in, or why it cannot be had from there."""
         try:
-            tensors, values = self._assembly.mesh.pull_state(giver, address)
+            tensors, values = self._elastic_group.mesh.pull_state(giver, address)
         except GroupBroken:
             return f"pipeline {giver} went away"
         except PeerLost as error:
             return str(error)
         mine = self._held.take(tensors, values["states"])
-        self._assembly.diary.note_state("took", _of_stage(mine), giver=giver)
+        self._elastic_group.diary.note_state("took", _of_stage(mine), giver=giver)
         segment: int = values["segment"]
         return segment
 
@@ -212,8 +212,8 @@ class ElasticReplicas:
 
     def work(self) -> BatchAssignment:
         segment, book, plan = self.segment, self._book, self._plan
-        self._assembly.begin_segment(segment)
-        self._assembly.client.begin(segment, *self._segments.batch_indices(segment))
+        self._elastic_group.begin_segment(segment)
+        self._elastic_group.client.begin(segment, *self._segments.batch_indices(segment))
         book.begin(segment, self.k)
         return BatchAssignment(
             segments=self._segments,
@@ -228,11 +228,11 @@ class ElasticReplicas:
     def updated(self, work: BatchAssignment, microbatch: int) -> None:
         k = microbatch // self._plan.microbatches
         batch_index = self._ticket = work.batch_index(k)
-        if self._assembly.stage == 0:
-            self._assembly.client.done(k)
-        if self._assembly.diary.open:
-            mixed = self._assembly.stats.now().mixed
-            self._assembly.diary.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
+        if self._elastic_group.stage == 0:
+            self._elastic_group.client.done(k)
+        if self._elastic_group.diary.open:
+            mixed = self._elastic_group.stats.now().mixed
+            self._elastic_group.diary.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
         if self._probe.looks:
             self._probe.updated(self._segments.update(batch_index) + 1)
 
@@ -245,25 +245,25 @@ class ElasticReplicas:
         if stop > first:  # the last probes are of all as well, whoever did the last tickets
             self._probe.updated(self._segments.update(stop - 1) + 1)
         if self._book.abandoned:
-            raise self._assembly.client.failure or CoordinatorLost("the coordinator is gone")
-        self._assembly.mesh.memory.clear()  # buffers of updates do not fit a vector with statistics, nor the other way
+            raise self._elastic_group.client.failure or CoordinatorLost("the coordinator is gone")
+        self._elastic_group.mesh.memory.clear()  # buffers of updates do not fit a vector with statistics, nor the other way
         mine = self._held.read()
         mean, members = self._average(mine)
-        self._assembly.mesh.memory.clear()
+        self._elastic_group.mesh.memory.clear()
         self._held.write(mean)
         self._held.replaced(self.k * self._plan.microbatches)
         self.mixer.step = self._steps_before(self.segment + 1)  # though some have made an update more than others
         if self.sync.at_stops == "keep":
             self._own = mine
         self.distance = _distance(mine, mean)
-        self._assembly.diary.note_state(
+        self._elastic_group.diary.note_state(
             "averaged", {"x": mean}, segment=self.segment, members=members, **self.sync.notes()
         )
         try:
-            self._live = self._assembly.live_pipelines()
+            self._live = self._elastic_group.live_pipelines()
         except DEFERRED_ERRORS:  # the other stages may be past this point: all meet the error at the next final average
             self._live = members
-        self.saver = min(self._live, default=self.saver)
+        self.writer_pipeline = min(self._live, default=self.writer_pipeline)
 
     def _steps_before(self, segment: int) -> int:
         """What every replica counts at the beginning of a segment, so that the same is due after the same step.
@@ -275,11 +275,13 @@ class ElasticReplicas:
 
     def _average(self, mine: Tensor) -> tuple[Tensor, Sequence[int]]:
         """The mean, and over whom."""
-        client, segment = self._assembly.client, self.segment
+        client, segment = self._elastic_group.client, self.segment
         for attempt in count():
             group = client.final(segment, attempt).result()
             lost = client.lost_servers
-            mean = converse(self.sync.settle(mine, group), self._assembly.contacts)  # None: the survivors try again
+            mean = drive_generator(
+                self.sync.settle(mine, group), self._elastic_group.comm_context
+            )  # None: the survivors try again
             # copies on servers may differ in their last bits: all must have read the same ones
             read = None if mean is None or lost != client.lost_servers else sorted(lost)
             # of all stages: nobody begins the next segment while others still average
@@ -292,9 +294,9 @@ class ElasticReplicas:
 
     def _fill_servers(self, members: Sequence[int]) -> None:
         """Lets lost servers that are there again have what others keep; nobody goes on, and changes it, before."""
-        if min(members) == self._assembly.pipeline:
-            self._assembly.restore_servers(self.sync.slices)
-        self._assembly.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
+        if min(members) == self._elastic_group.pipeline:
+            self._elastic_group.restore_servers(self.sync.slices)
+        self._elastic_group.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
 
     def go_on(self) -> None:
         own, self._own = self._own, None
@@ -308,7 +310,7 @@ class ElasticReplicas:
 
     def end(self) -> None:
         self.mixer.close()
-        self._assembly.begin_segment(len(self._segments.sync_points))
+        self._elastic_group.begin_segment(len(self._segments.sync_points))
 
     # --- who does what for all
 
@@ -330,38 +332,38 @@ class ElasticReplicas:
         self._held.write(mean)
 
     def shares(self) -> tuple[int, int]:
-        if self._assembly.pipeline not in self._live:
+        if self._elastic_group.pipeline not in self._live:
             raise Fenced("the others agreed on going on without this pipeline")
-        return len(self._live), list(self._live).index(self._assembly.pipeline)
+        return len(self._live), list(self._live).index(self._elastic_group.pipeline)
 
     def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
-        mine = self.saver == self._assembly.pipeline
+        mine = self.writer_pipeline == self._elastic_group.pipeline
         if self._deserted or not last:
             if mine:
                 write()
             return
         written = False
         while not written:
-            mine = self.saver == self._assembly.pipeline
+            mine = self.writer_pipeline == self._elastic_group.pipeline
             if mine:
                 write()
-            written = self._assembly.gather("written", mine, scope="all", fold="any")
+            written = self._elastic_group.gather("written", mine, scope="all", fold="any")
             if not written:
-                self.saver = min(self._assembly.live_pipelines(), default=self.saver)
+                self.writer_pipeline = min(self._elastic_group.live_pipelines(), default=self.writer_pipeline)
 
     def may_write(self) -> None:
         if self._deserted:  # there is nobody to ask, and no other who would write
             return
-        self._assembly.gather("writes", None, scope="pipeline", fold="nothing")
-        if self._assembly.client.fenced:  # it knows already, and asked in its new life
-            raise Fenced(f"pipeline {self._assembly.pipeline} was declared lost before its checkpoint was written")
+        self._elastic_group.gather("writes", None, scope="pipeline", fold="nothing")
+        if self._elastic_group.client.fenced:  # it knows already, and asked in its new life
+            raise Fenced(f"pipeline {self._elastic_group.pipeline} was declared lost before its checkpoint was written")
 
     def emergency_checkpoint_step(self) -> int | None:
         """The coordinator is gone: the calendar's batch that the run has come to, if this pipeline is to save it."""
-        client = self._assembly.client
-        if client.fenced or self._assembly.pipeline != min(client.live, default=0):
+        client = self._elastic_group.client
+        if client.fenced or self._elastic_group.pipeline != min(client.live, default=0):
             return None
-        self.saver, self._deserted = self._assembly.pipeline, True
+        self.writer_pipeline, self._deserted = self._elastic_group.pipeline, True
         calendar = self._segments.calendar
         return calendar.batch_after(calendar.updates_after(self._segments.batch(self._ticket)))
 
@@ -369,7 +371,7 @@ class ElasticReplicas:
 
     def mixing(self) -> dict[str, float]:
         """What mixing did so far, in numbers."""
-        stats = self._assembly.stats.now()
+        stats = self._elastic_group.stats.now()
         return {
             "partner": mean_of(stats.sizes),
             "waited_s": stats.waited_s,
@@ -377,16 +379,16 @@ class ElasticReplicas:
             "replicas_s": stats.blocked_s,
             "staleness": mean_of(stats.staleness),
             "distance": self.distance,
-            "mixed_bytes": self._assembly.mesh.sent.frames,
-            "payload_bytes": self._assembly.mesh.sent.payload,
+            "mixed_bytes": self._elastic_group.mesh.sent.frames,
+            "payload_bytes": self._elastic_group.mesh.sent.payload,
             "broken": stats.broken,
             "lost": len(self.lost),
             **{name: number for name, number in self.sync.notes().items() if name in ("lacked", "allowed")},
             **{f"groups_of_{size}": times for size, times in sorted(stats.sizes.items())},
         }
 
-    def company(self) -> Participants:
-        return Participants(tuple(self._assembly.client.live), self._assembly.stats.company)
+    def participants(self) -> Participants:
+        return Participants(tuple(self._elastic_group.client.live), self._elastic_group.stats.participants)
 
 
 def _distance(x: Tensor, y: Tensor) -> float:

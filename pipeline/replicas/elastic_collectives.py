@@ -104,11 +104,11 @@ class ElasticCollectives:
     """`Collectives` through the coordinator, and the other ways to the replicas.
 
     Attributes (after `connect`):
-        assembly: the live workers of the job. welcome: what the coordinator said at the start.
+        elastic_group: the live workers of the job. welcome: what the coordinator said at the start.
     """
 
-    assembly: ElasticGroup
-    outlives_this = True
+    elastic_group: ElasticGroup
+    is_elastic = True
 
     def __init__(self, world: World, settings: Settings) -> None:
         self.world, self.settings = world, settings
@@ -132,10 +132,10 @@ class ElasticCollectives:
         self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
         diary = Diary.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
         mesh = TcpCommunicator(world.pipeline, key, address=world.address, timeout_s=world.timeout_s)
-        self.assembly = ElasticGroup(
+        self.elastic_group = ElasticGroup(
             mesh, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary
         )
-        self.assembly.client = client = self._client = Client(
+        self.elastic_group.client = client = self._client = Client(
             address,
             key,
             self._rules(),
@@ -144,9 +144,9 @@ class ElasticCollectives:
             incarnation=world.incarnation,
             mesh_address=mesh.address,
             timeout_s=world.timeout_s,
-            on_lost=self.assembly.on_lost,
-            on_joined=self.assembly.on_joined,
-            on_server=self.assembly.on_server,
+            on_lost=self.elastic_group.on_lost,
+            on_joined=self.elastic_group.on_joined,
+            on_server=self.elastic_group.on_server,
             patience_s=OUTAGE_S,
         )
         mesh.on_broken = client.suspect
@@ -157,14 +157,14 @@ class ElasticCollectives:
         if make_synchroniser(self.settings).uses_servers:
             self._find_servers(key)
         self._leader = world.rank_of(min(client.live, default=0), 0)  # pipeline 0 may have been lost before
-        self.assembly.update_peers()
-        if self.assembly.copies > 1:
+        self.elastic_group.update_peers()
+        if self.elastic_group.copies > 1:
             self._watch_servers()
         if world.control is not None:
             world.control.elastic(self.settings.min_replicas)
 
     @property
-    def decides(self) -> bool:
+    def is_leader(self) -> bool:
         return self.world.rank == self._leader
 
     def _rules(self) -> JobRules:
@@ -185,16 +185,21 @@ class ElasticCollectives:
                 f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: all servers keep as much of {what}",
                 flush=True,
             )
-        self.assembly.shares, self.assembly.copies = given or sharding.even(len(found)), self.settings.server_replicas
-        self.assembly.servers = {server(number): address for number, (_, address) in enumerate(found)}
+        self.elastic_group.shares, self.elastic_group.copies = (
+            given or sharding.even(len(found)),
+            self.settings.server_replicas,
+        )
+        self.elastic_group.servers = {server(number): address for number, (_, address) in enumerate(found)}
 
     def _watch_servers(self) -> None:
         """For those whose weights others have as well: their loss, and their return, is to be found out."""
         world, limit_s = self.world, self.settings.heartbeat_timeout
-        returns = ServerRecovery(self.assembly, lambda number: lookup_server(world, world.identity.servers[number][0]))
-        self.assembly.restore_servers = returns.fill
-        for number in range(len(self.assembly.servers)):
-            values = (self.assembly.mesh, returns, number)
+        returns = ServerRecovery(
+            self.elastic_group, lambda number: lookup_server(world, world.identity.servers[number][0])
+        )
+        self.elastic_group.restore_servers = returns.fill
+        for number in range(len(self.elastic_group.servers)):
+            values = (self.elastic_group.mesh, returns, number)
             more = {"limit_s": limit_s, "pause": self._closing.wait}
             threading.Thread(target=watch, args=values, kwargs=more, name=f"watch-{number}", daemon=True).start()
 
@@ -230,7 +235,7 @@ class ElasticCollectives:
         world = self.world
         if self._nccl is None:
             self._nccl = NcclCarrier(
-                self.assembly.mesh,
+                self.elastic_group.mesh,
                 world.device,
                 lambda rank: TorchPair(nccl_backend, rank, world.device, world.timeout_s),
                 report=self.report_tcp_fallback,
@@ -242,42 +247,42 @@ class ElasticCollectives:
         """Print one line for the whole job: that of the first worker that falls back."""
         mine = [self.world.rank, self.world.incarnation]
         with suppress(*DEFERRED_ERRORS):
-            if self.assembly.client.first("tcp fallback", mine).result() == mine:
+            if self.elastic_group.client.first("tcp fallback", mine).result() == mine:
                 print(f"--replica-transport nccl: falling back to TCP, because {reason}", flush=True)
 
     # --- who writes for all
 
-    def leads(self) -> bool:
-        return not self.late and self.speaks()
+    def is_lead_pipeline(self) -> bool:
+        return not self.late and self.is_logging_rank()
 
     def may_write(self) -> bool:
-        return self.world.pipeline in sorted(self.assembly.client.live)[:MAX_WRITERS]
+        return self.world.pipeline in sorted(self.elastic_group.client.live)[:MAX_WRITERS]
 
     def lives(self) -> tuple[int, Mapping[int, int]]:
-        return self.assembly.client.generation, self.assembly.client.generations
+        return self.elastic_group.client.generation, self.elastic_group.client.generations
 
     # --- values from and to others
 
     def agree_on_run_name(self, own: str) -> str:
         """The run's name that was proposed first, so that whoever speaks later writes to the same folder."""
         with suppress(Fenced):  # whoever was declared lost so early meets it again in the training loop
-            return self.assembly.agree("run name", own)
+            return self.elastic_group.agree("run name", own)
         return own
 
-    def speaks(self) -> bool:
+    def is_logging_rank(self) -> bool:
         """That of the lowest pipeline that is live."""
-        return self.world.pipeline == min(self.assembly.client.live, default=-1)
+        return self.world.pipeline == min(self.elastic_group.client.live, default=-1)
 
     def listeners(self) -> Listeners:
-        return AtWill(self, self.speaks)
+        return AtWill(self, self.is_logging_rank)
 
     def tell(self, value: Any) -> None:
         """Sends a value to the one that speaks; nobody waits for it."""
-        self.assembly.client.tell(value)
+        self.elastic_group.client.tell(value)
 
     def told(self) -> list[Any]:
         """What was told to this one since the last call."""
-        return self.assembly.client.told()
+        return self.elastic_group.client.told()
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
         """Alone, a pipeline that was declared lost, or that has lost the coordinator, has only its own.
@@ -293,7 +298,7 @@ class ElasticCollectives:
 
     def _sum(self, sums: dict[str, float], scope: str) -> dict[str, float]:
         try:
-            added: dict[str, float] = self.assembly.gather("sums", sums, scope=scope, fold="sum")
+            added: dict[str, float] = self.elastic_group.gather("sums", sums, scope=scope, fold="sum")
         except (Fenced, CoordinatorLost, TooFewReplicas):
             return dict(sums)
         return added
@@ -301,7 +306,7 @@ class ElasticCollectives:
     def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
         """The same for the one that speaks, {} for the others: for sums whose names are many."""
         try:
-            rows = self.assembly.gather("sums to speaker", sums, scope="last", fold="rows to speaker")
+            rows = self.elastic_group.gather("sums to speaker", sums, scope="last", fold="rows to speaker")
         except (Fenced, CoordinatorLost, TooFewReplicas):
             return dict(sums)
         return {} if rows is None else add_up(rows.values())
@@ -313,48 +318,48 @@ class ElasticCollectives:
         if group is not None:  # needs no coordinator, which may be gone
             return broadcast_value(value, group, source=self.world.num_stages - 1)
         mine = fit(value, MESSAGE_BYTES) if self.world.is_last_stage else None
-        return self.assembly.gather("from last", mine, scope="pipeline", fold="given")
+        return self.elastic_group.gather("from last", mine, scope="pipeline", fold="given")
 
     def broadcast_from_zero(self, value: Any) -> Any:
         """Rank 0's value, or the `UserError` that it found instead; one who joins later gets what was agreed then."""
         zero: Any = None
         if not self.late:
-            zero = self.assembly.gather(
-                "from zero", to_envelope(value) if self.decides else None, scope="all", fold="given"
+            zero = self.elastic_group.gather(
+                "from zero", to_envelope(value) if self.is_leader else None, scope="all", fold="given"
             )
             if zero is None:
                 raise PeerLost(
                     f"rank {self._leader} was lost before it could say what all must know; start the job again"
                 )
-        return from_envelope(self.assembly.agree("from zero", zero), f"rank {self._leader}")
+        return from_envelope(self.elastic_group.agree("from zero", zero), f"rank {self._leader}")
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         """Every live rank's value, on the lowest of them; long lists in it are thinned, for it must fit a message."""
         mine = fit(value, share_bytes(self.world.size), newest=NEWEST)
-        rows: dict[int, Any] | None = self.assembly.gather("to zero", mine, scope="all", fold="rows to first")
+        rows: dict[int, Any] | None = self.elastic_group.gather("to zero", mine, scope="all", fold="rows to first")
         return None if rows is None else [rows[rank] for rank in sorted(rows)]
 
     def reference_value(self, mine: Any) -> Any:
         """The value that reached the coordinator first, so that no particular rank has to be alive."""
         with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
-            return self.assembly.agree("reference", mine)
+            return self.elastic_group.agree("reference", mine)
         return mine
 
     def first_problem(self, mine: str | None) -> str | None:
         if not self.late:
             with suppress(Fenced):
-                problem: str | None = self.assembly.gather("problem", mine, scope="all", fold="given")
+                problem: str | None = self.elastic_group.gather("problem", mine, scope="all", fold="given")
                 return problem or mine
         return mine
 
     def any_of(self, mine: bool) -> bool:
         """Whether any rank says so, when all who are live have come."""
-        return bool(self.assembly.gather("any of", mine, scope="all", fold="any"))
+        return bool(self.elastic_group.gather("any of", mine, scope="all", fold="any"))
 
     def barrier(self) -> None:
-        if not self.late or self.assembly.begun:
+        if not self.late or self.elastic_group.begun:
             with suppress(Fenced):  # whoever was declared lost meets it again in the training loop
-                self.assembly.gather("barrier", None, scope="all", fold="nothing")
+                self.elastic_group.gather("barrier", None, scope="all", fold="nothing")
 
     def close(self) -> None:
         if not self._joined:
@@ -364,6 +369,6 @@ class ElasticCollectives:
         self._client.close()
         if self._nccl is not None:
             self._nccl.close()
-        self.assembly.mesh.close()
+        self.elastic_group.mesh.close()
         self.world.close()
         self._joined = False

@@ -52,7 +52,7 @@ class ElasticGroup:
         self._calls: Counter[str] = Counter()
 
     @property
-    def contacts(self) -> CommContext:
+    def comm_context(self) -> CommContext:
         return CommContext(
             self.client,
             self.mesh,

@@ -52,12 +52,12 @@ class Replicas(Protocol):
 
     Attributes:
         segment: the next one, from 0. reducer, mixer: for the executor.
-        saver: the pipeline that writes for all. lost: pipelines, in the order of their losses.
+        writer_pipeline: the pipeline that writes for all. lost: pipelines, in the order of their losses.
         own: how the kinds of tensors begin that each has for itself (`pipeline.train.stateful.kind_of`).
     """
 
     segment: int
-    saver: int
+    writer_pipeline: int
 
     @property
     def own(self) -> tuple[str, ...]: ...
@@ -115,7 +115,7 @@ class Replicas(Protocol):
     def mixing(self) -> dict[str, float]:
         """What mixing did and cost so far; {} where replicas do not mix."""
 
-    def company(self) -> Participants:
+    def participants(self) -> Participants:
         """As far as is known here at this moment; for any thread."""
 
 

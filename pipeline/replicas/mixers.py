@@ -23,7 +23,7 @@ from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
-from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, converse
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.stage.executor import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import Synchroniser
@@ -58,7 +58,7 @@ class Mixer:
         self,
         weights: FlatWeights,
         sync: Synchroniser,
-        contacts: CommContext,
+        comm_context: CommContext,
         *,
         guard: AbstractContextManager[Any],
         background: BackgroundRunner,
@@ -68,7 +68,7 @@ class Mixer:
         settle: Callable[[], object] = lambda: None,
     ) -> None:
         self._settle = settle
-        self._weights, self._sync, self._contacts, self._guard = weights, sync, contacts, guard
+        self._weights, self._sync, self._comm_context, self._guard = weights, sync, comm_context, guard
         self._background, self._momentum, self._now = background, momentum or KeepMomentum(), now
         self._policy = TIMINGS[sync.timing]
         self.step = 0
@@ -96,7 +96,7 @@ class Mixer:
             MixOp.HIDE: self._hide,
         }
         for stream in sync.serves:
-            contacts.wires.serve(stream, lambda peer, payload, stream=stream: self._answer(peer, payload, stream))  # type: ignore[misc]
+            comm_context.wires.serve(stream, lambda peer, payload, stream=stream: self._answer(peer, payload, stream))  # type: ignore[misc]
 
     # --- what the program says
 
@@ -106,7 +106,7 @@ class Mixer:
             self._carry_out(MixPoint.DRAIN)
             if self._sync.renews(microbatch):  # else what was under way is enough
                 self._at_once(lambda x: self._sync.renew(x, self.step))
-            self._contacts.stats.spent(waiting_s=self._now() - started)
+            self._comm_context.stats.spent(waiting_s=self._now() - started)
 
     def request(self, rate: float) -> None:
         """Before an update at this rate."""
@@ -118,7 +118,9 @@ class Mixer:
             self._early.open()
 
     def _send_early(self, gradient: Tensor, start: int) -> None:
-        converse(self._sync.send_early(gradient, start, self._requested, learning_rate=self._rate), self._contacts)
+        drive_generator(
+            self._sync.send_early(gradient, start, self._requested, learning_rate=self._rate), self._comm_context
+        )
 
     def updated(self) -> None:
         self.step += 1
@@ -128,19 +130,19 @@ class Mixer:
         if self._early is not None:
             started = self._now()
             self._early.wait()
-            self._contacts.stats.spent(mixing_s=self._now() - started)
+            self._comm_context.stats.spent(mixing_s=self._now() - started)
 
     def mix(self) -> None:
         started = self._now()
         self._carry_out(MixPoint.MIX)
-        self._contacts.stats.spent(mixing_s=self._now() - started)
+        self._comm_context.stats.spent(mixing_s=self._now() - started)
 
     def drain(self) -> None:
         """Returns when nothing is under way any more, and the weights have all corrections."""
         started = self._now()
         self._carry_out(MixPoint.DRAIN)
         self._at_once(lambda x: self._sync.wind_up(x, self.step, learning_rate=self._rate))
-        self._contacts.stats.spent(waiting_s=self._now() - started)
+        self._comm_context.stats.spent(waiting_s=self._now() - started)
 
     def close(self) -> None:
         self._background.close()
@@ -152,7 +154,7 @@ class Mixer:
     def _at_once(self, talk: Callable[[Tensor], CommGenerator[Tensor]]) -> None:
         """Carries a dialogue out while nothing else goes on, and adopts its result."""
         x = self._begin_with()
-        result = converse(talk(x), self._contacts)
+        result = drive_generator(talk(x), self._comm_context)
         if result is not None and result is not x:
             self._result = result
             self._adopt()
@@ -167,13 +169,13 @@ class Mixer:
             self._settle()
         if grouped and self._sync.partners == "partial" and self._x.is_cuda:  # whose host runs ahead of it
             torch.cuda.current_stream(self._x.device).synchronize()
-        self._asked = self._contacts.groups.ready(self.step + 1, scope or "") if grouped else None
+        self._asked = self._comm_context.groups.ready(self.step + 1, scope or "") if grouped else None
 
     def _meet(self) -> None:
         if self._asked is not None:
             started = self._now()
             self._asked.exception()
-            self._contacts.stats.spent(waiting_s=self._now() - started)
+            self._comm_context.stats.spent(waiting_s=self._now() - started)
 
     def _start(self) -> None:
         step, rate, asked, self._asked = self.step, self._rate, self._asked, None
@@ -197,10 +199,10 @@ class Mixer:
         group = None
         if self._sync.partners != "none":
             try:
-                group = self._contacts.met(asked or self._contacts.groups.ready(step, scope))
+                group = self._comm_context.met(asked or self._comm_context.groups.ready(step, scope))
             except DEFERRED_ERRORS:
                 return
-        result = converse(self._sync.mix(x, step, group, learning_rate=rate), self._contacts)
+        result = drive_generator(self._sync.mix(x, step, group, learning_rate=rate), self._comm_context)
         if result is None or result is x:
             return
         if self._sync.timing == "blocking":
@@ -229,7 +231,7 @@ class Mixer:
             with self._guard:
                 self._weights.add(correction)
             self._sync.adopted()
-            self._contacts.stats.corrected(self.step - self._since)
+            self._comm_context.stats.corrected(self.step - self._since)
             self._momentum.mixed(self._rate)
 
     def _raise_error(self) -> None:
@@ -270,7 +272,7 @@ class Mixer:
                 return None
             given, delta = self._sync.answer(self._shown, payload, stream)
             self._add_locked(delta, self.step)
-        self._contacts.stats.met(2, (self._contacts.pipeline, peer))
+        self._comm_context.stats.met(2, (self._comm_context.pipeline, peer))
         return given
 
 
@@ -283,11 +285,11 @@ class ReceivingMixer(Mixer):
         started, step, rate = self._now(), self.step, self._rate
         x = self._begin_with()  # which waits for all that was still to come
         arriving, talk = IncomingVector(x[: self._weights.weights]), self._sync.mix(x, step, None, learning_rate=rate)
-        arriving.bring(lambda: arriving.complete(converse(talk, self._contacts, arriving)), self._background)
+        arriving.bring(lambda: arriving.complete(drive_generator(talk, self._comm_context, arriving)), self._background)
         arriving.wait(1)
         with self._guard:
-            self._weights.receive(arriving.x, self._contacts.stats.counted(arriving.wait, self._now))
-        self._contacts.stats.spent(mixing_s=self._now() - started)
+            self._weights.receive(arriving.x, self._comm_context.stats.counted(arriving.wait, self._now))
+        self._comm_context.stats.spent(mixing_s=self._now() - started)
 
 
 class NullMixer(NoMixer):

@@ -25,7 +25,7 @@ from pipeline.errors import GroupBroken, PeerLost, PeerOverdue
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, converse
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.replicas.unused import UnusedParameters
 from pipeline.stage.executor import WeightMixer
 from pipeline.stage.weights import Slot, Weights
@@ -234,7 +234,7 @@ class SynchroniserReducer:
         weights: Weights,
         vector: StageVector,
         sync: Synchroniser,
-        contacts: CommContext,
+        comm_context: CommContext,
         mixer: WeightMixer,
         early: EarlyGradientsFactory | None = None,
         beside: BackgroundRunner | None = None,
@@ -246,7 +246,7 @@ class SynchroniserReducer:
     ) -> None:
         self._parts = vector.parts if find_unused_parameters else ()
         self._uneven, self._ends_epoch = uneven, ends_epoch
-        self._weights, self._vector, self._sync, self._contacts = weights, vector, sync, contacts
+        self._weights, self._vector, self._sync, self._comm_context = weights, vector, sync, comm_context
         self._mixer = mixer
         self._early = None if early is None else early(self._send_early)
         self._beside, self._now = beside, now
@@ -263,7 +263,7 @@ class SynchroniserReducer:
             self._early.open()
 
     def _send_early(self, gradient: Tensor, start: int) -> None:
-        converse(self._sync.send_early(gradient, start, self._step), self._contacts)
+        drive_generator(self._sync.send_early(gradient, start, self._step), self._comm_context)
 
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """The mean of the normalisers, scalars, over those with whom the next update's gradients are combined.
@@ -273,17 +273,17 @@ class SynchroniserReducer:
         """
         if not averages_gradients(self._sync):
             return self._share_in_team(counts)
-        if not (self._uneven or self._ends_epoch(self._step) or any(self._contacts.groups.generations.values())):
+        if not (self._uneven or self._ends_epoch(self._step) or any(self._comm_context.groups.generations.values())):
             return counts
         if self._uneven and not self._sync.joins:
             group = self._group = self._join()
         else:
             group = self._join_for_counts()
-        if group is None or len(group.members) == 1 or self._contacts.groups.fenced:
+        if group is None or len(group.members) == 1 or self._comm_context.groups.fenced:
             return counts
         members, generations, flat = group.members, group.generations, torch.stack(counts)
         try:
-            return tuple(self._contacts.wires.average(flat, members, group.round, part=1, generations=generations))
+            return tuple(self._comm_context.wires.average(flat, members, group.round, part=1, generations=generations))
         except GroupBroken:  # the gradients will not be combined either
             return counts
 
@@ -291,7 +291,7 @@ class SynchroniserReducer:
         """Where replicas mix weights or vote, only the members of a team average gradients."""
         if not self._uneven or not isinstance(self._sync, HierarchicalSynchroniser):
             return counts
-        mean = converse(self._sync.mean_of_counts(torch.stack(counts)), self._contacts)
+        mean = drive_generator(self._sync.mean_of_counts(torch.stack(counts)), self._comm_context)
         return counts if mean is None else tuple(mean)
 
     def _join_for_counts(self) -> Group | None:
@@ -299,11 +299,11 @@ class SynchroniserReducer:
             return None
         started = self._now()
         try:
-            return self._contacts.groups.ready(self._step, COUNTS).result()
+            return self._comm_context.groups.ready(self._step, COUNTS).result()
         except DEFERRED_ERRORS:
             return None
         finally:
-            self._contacts.stats.spent(waiting_s=self._now() - started)
+            self._comm_context.stats.spent(waiting_s=self._now() - started)
 
     def finish(self, decay_only: Collection[str] = ()) -> None:
         """Leaves the combined gradients; the parameters in `decay_only` have one, but were not used here."""
@@ -323,7 +323,7 @@ class SynchroniserReducer:
             combined, unused = self._combine(flat, group, unused)
             if combined is not None and (combined is not flat or decay_only):
                 self._take(combined, {part.name for part in unused})
-        self._contacts.stats.spent(mixing_s=self._now() - met)
+        self._comm_context.stats.spent(mixing_s=self._now() - met)
 
     def _take(self, combined: Tensor, unused: Collection[str]) -> None:
         parts, weights = self._vector.parameters(combined), self._weights
@@ -335,15 +335,15 @@ class SynchroniserReducer:
         """The combined gradient, and which of the parameters that are `unused` here no other replica used either."""
         sync = self._sync
         if isinstance(sync, DistSync) and unused:
-            return converse(sync.combine_without(flat, self._step, unused), self._contacts) or (None, unused)
+            return drive_generator(sync.combine_without(flat, self._step, unused), self._comm_context) or (None, unused)
         talk = sync.combine(flat, self._step, group)
         if not self._parts:
-            return converse(talk, self._contacts), unused
+            return drive_generator(talk, self._comm_context), unused
         found = UnusedParameters(self._parts, {part.name for part in unused})
         gossips = "parameters" in sync.acts_on
         if not gossips:
             found.save_state(sync)
-        combined = converse(found.attach(talk), self._contacts)
+        combined = drive_generator(found.attach(talk), self._comm_context)
         if not gossips:
             found.restore_state(sync)
         elif combined is not None:  # gradient tracking learns of the others' gradients by gossip, not in `combine`
@@ -353,9 +353,9 @@ class SynchroniserReducer:
     def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, beside: BackgroundRunner) -> Tensor:
         """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""
         arriving = IncomingVector(flat)
-        arriving.bring(lambda: converse(talk, self._contacts, arriving), beside)
+        arriving.bring(lambda: drive_generator(talk, self._comm_context, arriving), beside)
         arriving.wait(1)
-        self._weights.coming = self._contacts.stats.counted(arriving.wait, self._now)
+        self._weights.coming = self._comm_context.stats.counted(arriving.wait, self._now)
         return flat
 
     def _join(self) -> Group | None:
@@ -364,8 +364,8 @@ class SynchroniserReducer:
         if scope is None or self._sync.partners == "none":
             return None
         try:
-            group = self._contacts.met(self._contacts.groups.ready(step, scope))
+            group = self._comm_context.met(self._comm_context.groups.ready(step, scope))
         except DEFERRED_ERRORS as error:  # the other stages of this pipeline count on its going on
-            group = Group(-1, (self._contacts.pipeline,), str(error))
-        self._contacts.stats.spent(waiting_s=self._now() - started)
+            group = Group(-1, (self._comm_context.pipeline,), str(error))
+        self._comm_context.stats.spent(waiting_s=self._now() - started)
         return group

@@ -29,7 +29,7 @@ class StaticReplicas:
         plan: of this pipeline's samples. late: parameters that receive gradient after the backward (tied ones).
     """
 
-    segment, saver = 0, 0
+    segment, writer_pipeline = 0, 0
     lost: tuple[int, ...] = ()
 
     def __init__(
@@ -112,7 +112,7 @@ class StaticReplicas:
         return self._pipelines, self._collectives.world.pipeline
 
     def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
-        if self._collectives.world.pipeline == self.saver:
+        if self._collectives.world.pipeline == self.writer_pipeline:
             write()
 
     def may_write(self) -> None:
@@ -124,6 +124,6 @@ class StaticReplicas:
     def mixing(self) -> dict[str, float]:
         return {}
 
-    def company(self) -> Participants:
+    def participants(self) -> Participants:
         everybody = tuple(range(self._pipelines))
         return Participants(everybody, everybody)

@@ -48,7 +48,7 @@ DEFERRED_ERRORS = (
 )  # the training loop meets them again where it can act on them
 
 
-class Mixed(NamedTuple):
+class MixTotals(NamedTuple):
     """What mixing has done and cost: group sizes, updates between a copy and its correction, seconds, broken groups."""
 
     sizes: Counter[int]
@@ -83,15 +83,15 @@ class MixStats:
         self._staleness: Counter[int] = Counter()
         self._waited_s = self._mixed_s = 0.0
         self._broken = 0
-        self.company: tuple[Peer, ...] = ()  # this replica and those it has met last
+        self.participants: tuple[Peer, ...] = ()  # this replica and those it has met last
 
-    def now(self) -> Mixed:
+    def now(self) -> MixTotals:
         with self._lock:
-            return Mixed(self._sizes.copy(), self._staleness.copy(), self._waited_s, self._mixed_s, self._broken)
+            return MixTotals(self._sizes.copy(), self._staleness.copy(), self._waited_s, self._mixed_s, self._broken)
 
-    def met(self, size: int, company: Iterable[Peer] = ()) -> None:
+    def met(self, size: int, participants: Iterable[Peer] = ()) -> None:
         with self._lock:
-            self.company = tuple(sorted(company))
+            self.participants = tuple(sorted(participants))
             self._sizes[size] += 1
 
     def corrected(self, updates: int) -> None:
@@ -247,7 +247,9 @@ class CommContext:
         return group
 
 
-def converse(dialogue: CommGenerator[T], contacts: CommContext, arriving: IncomingVector | None = None) -> T | None:
+def drive_generator(
+    dialogue: CommGenerator[T], comm_context: CommContext, arriving: IncomingVector | None = None
+) -> T | None:
     """Carries a dialogue out to its end: the new x, or None where it came to nothing, and weights stay as they are.
 
     arriving: where the vector goes that it asks servers for, of one that comes to that (`Synchroniser.gives_early`).
@@ -262,10 +264,10 @@ def converse(dialogue: CommGenerator[T], contacts: CommContext, arriving: Incomi
         except (GroupBroken, *DEFERRED_ERRORS):  # the dialogue has no answer to it
             return None
         try:
-            answer = contacts.answer(request, arriving)
+            answer = comm_context.answer(request, arriving)
         except (GroupBroken, *DEFERRED_ERRORS) as error:
             if isinstance(error, GroupBroken):
-                contacts.stats.broke()
+                comm_context.stats.broke()
             reply = partial(dialogue.throw, error)
         else:
             reply = partial(dialogue.send, answer)

@@ -110,12 +110,12 @@ class AtWill:
 
     in_step = False
 
-    def __init__(self, post: Reporter, speaks: Callable[[], bool]) -> None:
-        self._post, self._speaks = post, speaks
+    def __init__(self, post: Reporter, is_logging_rank: Callable[[], bool]) -> None:
+        self._post, self._is_logging_rank = post, is_logging_rank
         self.total, self.at_speaker = post.sum_over_pipelines, post.sum_to_logging_rank
 
     def share(self, own: list[Row]) -> list[Row]:
-        if not self._speaks():
+        if not self._is_logging_rank():
             if own:
                 self._post.tell([[update, finite(sums)] for update, sums in own])
             return own
@@ -127,7 +127,7 @@ class TrainingLog:
     """The log of one last stage. A window is what all pipelines have done since the last line.
 
     Args:
-        speaks: whether this is the one that prints and writes; it may become so later.
+        is_logging_rank: whether this is the one that prints and writes; it may become so later.
         length: samples that the whole job has in a ticket.
         run_name: of TensorBoard's folder, the same whoever speaks.
         own_writer: gets every event on this rank, whoever speaks, and of this pipeline alone `update`, whose sums may
@@ -141,7 +141,7 @@ class TrainingLog:
         calendar: StepSchedule,
         criterion: Criterion,
         *,
-        speaks: Callable[[], bool],
+        is_logging_rank: Callable[[], bool],
         listeners: Listeners,
         length: Callable[[int], int],
         rate: Callable[[int], float],
@@ -154,14 +154,16 @@ class TrainingLog:
         say: Callable[[str], None] | None = None,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
-        self._settings, self._calendar, self._speaks = settings, calendar, speaks
+        self._settings, self._calendar, self._is_logging_rank = settings, calendar, is_logging_rank
         self._listeners, self._length = listeners, length
         self._rate, self._clock, self._progress = rate, clock, progress
         self._busy_s, self._device = busy_s, device
         self._names, self._means, self._watch = criterion.names, criterion.means, LossWatch(settings.nan)
         means = tuple(criterion.means({}))
         writers = [
-            WhoeverSpeaks(speaks, lambda first: _writers(settings, run_name, means, append=resumed or not first))
+            WhoeverSpeaks(
+                is_logging_rank, lambda first: _writers(settings, run_name, means, append=resumed or not first)
+            )
         ]
         self._own_writer: WhoeverSpeaks | None = None
         if own_writer is not None:
@@ -337,7 +339,7 @@ class TrainingLog:
         self.log.validation(epoch=epoch, update=self._calendar.updates_after(batches), sums=total)
 
     def _show_progress(self, batches: int) -> None:
-        if self._speaks():
+        if self._is_logging_rank():
             epoch = (batches - 1) // self._calendar.batches_per_epoch
             text = f"epoch {epoch + 1}/{self._settings.epochs}"
             if self.log.losses.last is not None:
@@ -360,7 +362,7 @@ class TrainingLog:
         sums = {name: _number(value) for name, value in state["epoch_sums"].items()}
         if sums:  # what was not measured from the beginning of the epoch says nothing of it
             sums = dict.fromkeys(self._names, math.nan) | sums
-        self._epoch_sums = sums if self._speaks() else {}
+        self._epoch_sums = sums if self._is_logging_rank() else {}
         self.log.losses.restore((x, _number(y)) for x, y in state["curve"])
         self.log.validations = [(x, _number(y)) for x, y in state["validations"]]
         self.log.reached = [(x, _number(y)) for x, y in state.get("reached", ())]
@@ -370,7 +372,7 @@ class TrainingLog:
         self.log.close()
 
     def _say(self, line: str) -> None:
-        if self._speaks():
+        if self._is_logging_rank():
             print_line(line)
 
 
@@ -409,14 +411,16 @@ class WhoeverSpeaks:
         open_writers: whether it is the first event of the run -> the writers.
     """
 
-    def __init__(self, speaks: Callable[[], bool], open_writers: Callable[[bool], tuple[ScalarWriter, ...]]) -> None:
-        self._speaks, self._open = speaks, open_writers
+    def __init__(
+        self, is_logging_rank: Callable[[], bool], open_writers: Callable[[bool], tuple[ScalarWriter, ...]]
+    ) -> None:
+        self._is_logging_rank, self._open = is_logging_rank, open_writers
         self._events = 0
         self._writers: tuple[ScalarWriter, ...] | None = None
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
         self._events += 1
-        if self._speaks():
+        if self._is_logging_rank():
             if self._writers is None:
                 self._writers = self._open(self._events == 1)
             for writer in self._writers:

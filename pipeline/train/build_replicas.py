@@ -135,16 +135,16 @@ def _elastic(
     returned: Callable[[], object],
     uneven: bool,
 ) -> SyncComponents:
-    settings, world, assembly = plan.settings, collectives.world, collectives.assembly
+    settings, world, elastic_group = plan.settings, collectives.world, collectives.elastic_group
     sync = make_synchroniser(settings)
     vector = _make_vector(settings, sync, stage)
     mixes = "parameters" in sync.acts_on
     mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport) if mixes else NullMixer()
     book = BatchDispatcher(
-        assembly.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
+        elastic_group.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )
     replicas = ElasticReplicas(
-        assembly,
+        elastic_group,
         late=collectives.late,
         segments=segments,
         plan=batches,
@@ -153,13 +153,13 @@ def _elastic(
         reducer=_make_reducer(plan, sync, stage, vector, collectives, mixer, uneven=uneven),
         mixer=mixer,
         probe=ConsensusProbe(
-            assembly.client.gather,
+            elastic_group.client.gather,
             StageVector(stage).look,
             every=settings.consensus_every,
             stages=world.num_stages,
             tell=tell,
         ),
-        begin=lambda: begin_anew(sync, vector.look().clone(), vector.parts, assembly.contacts.standing),
+        begin=lambda: begin_anew(sync, vector.look().clone(), vector.parts, elastic_group.comm_context.standing),
         returned=returned,
         timeout_s=world.timeout_s,
         per_replica_momentum=mixes and state_keys(stage.optimizer) != frozenset(),
@@ -192,13 +192,13 @@ def _make_reducer(
 ) -> Reducer:
     if "gradients" not in sync.acts_on:
         return NoReducer()
-    contacts, longest_s = collectives.assembly.contacts, MANY * collectives.world.timeout_s
+    comm_context, longest_s = collectives.elastic_group.comm_context, MANY * collectives.world.timeout_s
     make = partial(
         SynchroniserReducer,
         stage.weights,
         vector,
         sync,
-        contacts,
+        comm_context,
         mixer,
         find_unused_parameters=True,
         uneven=uneven,
@@ -235,9 +235,12 @@ def _make_mixer(
     guard: AbstractContextManager[Any],
     transport: Transport,
 ) -> Mixer:
-    contacts, on_device = collectives.assembly.contacts, mixes_on_device(plan.settings.replica_transport, sync)
+    comm_context, on_device = (
+        collectives.elastic_group.comm_context,
+        mixes_on_device(plan.settings.replica_transport, sync),
+    )
     if on_device:
-        contacts = replace(contacts, carrier=collectives.nccl_carrier())
+        comm_context = replace(comm_context, carrier=collectives.nccl_carrier())
     elif plan.settings.replica_transport == "nccl":
         how = "parameter servers" if sync.uses_servers else "a background thread"
         collectives.report_tcp_fallback(f"{plan.settings.synchroniser}, as it is set, mixes through {how}")
@@ -248,7 +251,7 @@ def _make_mixer(
     return (ReceivingMixer if receives else Mixer)(
         vector,
         sync,
-        contacts,
+        comm_context,
         guard=guard,
         background=background,
         momentum=_momentum_policy(plan.settings, sync, stage),

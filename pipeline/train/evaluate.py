@@ -15,7 +15,7 @@ from pipeline.train.data_check import check_same_data
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.plan import Task, plan_run, with_launch_order
 from pipeline.train.profiling.profile_cache import ProfileCache
-from pipeline.train.run import broadcast_resume_state, choose_cut, export, say_on_rank_zero, start_from
+from pipeline.train.run import broadcast_resume_state, export, resolve_partition, say_on_rank_zero, start_from
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, needs_launch_order
 
@@ -33,7 +33,7 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     task = replace(task, model=with_all_ties(task.model))
     others, say = StaticCollectives(world), say_on_rank_zero(world)
-    counts = choose_cut(settings, task, others, say, profile=ProfileCache(settings, task, world.device))
+    counts = resolve_partition(settings, task, others, say, profile=ProfileCache(settings, task, world.device))
     begun = broadcast_resume_state(settings, others, samples=None)
     settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=say, begun=begun)

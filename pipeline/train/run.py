@@ -131,11 +131,11 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     lease = lease_of(hetero, world)
     lease.come_back()
     profile = ProfileCache(settings, task, world.device)
-    counts = choose_cut(settings, task, others, say, profile=profile)
+    counts = resolve_partition(settings, task, others, say, profile=profile)
     begun = broadcast_resume_state(settings, others, samples=task.train.size)
     settings, task = with_trained_pooling(settings, task, begun, say)
     plan = plan_run(
-        settings, task, counts, pipelines=world.num_pipelines, say=say, elastic=others.outlives_this, begun=begun
+        settings, task, counts, pipelines=world.num_pipelines, say=say, elastic=others.is_elastic, begun=begun
     )
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     say(describe_run(plan, world))
@@ -213,7 +213,7 @@ def check_layout(settings: Settings, world: World) -> None:
         )
 
 
-def choose_cut(
+def resolve_partition(
     settings: Settings, task: Task, others: Collectives, say: Say, *, profile: ProfileCache
 ) -> tuple[int, ...]:
     """Blocks per stage: as given, as the reference cuts this model, or balanced by a profile that rank 0 measures."""
@@ -222,7 +222,7 @@ def choose_cut(
         return given
     others.connect()
     found: Any = None
-    if others.decides and not others.late:
+    if others.is_leader and not others.late:
         found = attempt(lambda: _checked_and_balanced(settings, task, others, say, profile=profile))
     return tuple(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
 
@@ -231,7 +231,7 @@ def _checked_and_balanced(
     settings: Settings, task: Task, others: Collectives, say: Say, *, profile: ProfileCache
 ) -> tuple[int, ...]:
     """The balanced cut; measuring may take minutes, so what is wrong whatever it finds is said before."""
-    world, elastic = others.world, others.outlives_this
+    world, elastic = others.world, others.is_elastic
     alike = [BlockCost(block.name, 1.0, 1.0, 0, 0) for block in task.model.blocks]
     counts = _cut(settings, task, world, alike)
     plan_run(settings, task, counts, pipelines=world.num_pipelines, say=lambda line: None, elastic=elastic)
@@ -257,7 +257,7 @@ def broadcast_resume_state(settings: Settings, others: Collectives, *, samples: 
         return None
     others.connect()
     found: Any = None
-    if others.decides and not others.late:
+    if others.is_leader and not others.late:
         found = attempt(lambda: find_resume_state(directory, settings, samples=samples).to_values())
     return ResumeState.from_values(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
 
@@ -365,7 +365,11 @@ def start_from(trainer: Trainer, path: str) -> str:
 def rescue(trainer: Trainer) -> None:
     """Puts weights that could not be written where they should be somewhere else, while all stages are there."""
     world = trainer.world
-    if trainer.archive.lacks_weights and not trainer.archive.rescued and world.pipeline == trainer.replicas.saver:
+    if (
+        trainer.archive.lacks_weights
+        and not trainer.archive.rescued
+        and world.pipeline == trainer.replicas.writer_pipeline
+    ):
         trainer.archive.rescued = rescue_weights(
             trainer.stage.model_state(),
             trainer.task.model.ties,

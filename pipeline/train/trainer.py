@@ -220,12 +220,12 @@ class Trainer:
 
     def _make_log(self) -> TrainingLog:
         others = self.collectives
-        at_once = 1 if others.outlives_this else self.world.num_pipelines  # batches that a ticket stands for
+        at_once = 1 if others.is_elastic else self.world.num_pipelines  # batches that a ticket stands for
         return TrainingLog(
             self.settings,
             self.calendar,
             self.task.criterion,
-            speaks=others.speaks,
+            is_logging_rank=others.is_logging_rank,
             listeners=others.listeners() if self.calendar.syncs_at_epoch_end else InStep(others.sum_over_pipelines),
             length=lambda batch_index: at_once * self.batch_indices.batch_length(batch_index),
             rate=self.rate,
@@ -297,7 +297,7 @@ class Trainer:
             self.hooks.inputs = InputSupply(iter(feed))
         if self.is_last:
             feed = self._feed(self.task.train.targets, work.samples, work.begin, work.end, 0)
-            may_differ = self.task.criterion.uneven or self.collectives.outlives_this
+            may_differ = self.task.criterion.uneven or self.collectives.is_elastic
             self.hooks.targets = TargetSupply(
                 iter(feed),
                 self.task.criterion,
@@ -394,7 +394,9 @@ class Trainer:
         journal = self.log.gather_state() if self.log is not None else None
         if self.settings.checkpoint is not None:
             self.run_on_writer(lambda: self._save(journal))
-            if self.replicas.saver != self.world.pipeline:  # now it is up to another whether the newest is missing
+            if (
+                self.replicas.writer_pipeline != self.world.pipeline
+            ):  # now it is up to another whether the newest is missing
                 self.archive.failure = ""
 
     def run_on_writer(self, write: Callable[[], None]) -> None:
@@ -455,14 +457,14 @@ class Trainer:
 
     def curve(self) -> list[tuple[float, float]]:
         """The loss after every batch, as (update, loss); of the last stage that speaks for all."""
-        return self.log.log.curve if self.log is not None and self.collectives.speaks() else []
+        return self.log.log.curve if self.log is not None and self.collectives.is_logging_rank() else []
 
     def _spent(self) -> tuple[float, float]:
         return self.executor.busy_s, self.replicas.mixing().get("replicas_s", 0.0)
 
     def seen(self) -> dict[str, Any]:
         """What this rank does now, for who looks at the job (`heturun top`, a deadline's table); for any thread."""
-        pace, company = self.pulse.pace(), self.replicas.company()
+        pace, participants = self.pulse.pace(), self.replicas.participants()
         return {
             "rank": self.world.rank,
             "standing": self.executor.flight_recorder.standing(perf_counter()),
@@ -472,8 +474,8 @@ class Trainer:
             "trains": self.pulse.trains,
             "updates": self.pulse.updates,
             "pace": None if pace is None else pace._asdict(),
-            "together": company.together,
-            "live": company.live,
+            "together": participants.together,
+            "live": participants.live,
             "lost": list(self.replicas.lost),
             "loss": None if self.log is None else self.log.own_loss,
             "memory_bytes": peak_memory_bytes(str(self.world.device)),

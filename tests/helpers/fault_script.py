@@ -59,7 +59,7 @@ class Doomed:
 
         def averaging(self_: Any, mine: Any) -> Any:
             if self.hits(self._trainer.world, "final"):
-                self_._assembly.client.final(self_.segment).result()
+                self_._elastic_group.client.final(self_.segment).result()
                 die()
             return average(self_, mine)
 
@@ -79,7 +79,7 @@ class Doomed:
                 die()
             if self.hits(trainer.world, "standing"):
                 self._fates.clear()
-                self_._assembly.diary.note("stands", pid=os.getpid())
+                self_._elastic_group.diary.note("stands", pid=os.getpid())
                 os.kill(os.getpid(), signal.SIGSTOP)
             may_write(self_)
 

@@ -20,7 +20,7 @@ from pipeline.models.mxnet.params import to_mxnet_names
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.reducer import GradientReducer
-from pipeline.replicas.sync_driver import converse
+from pipeline.replicas.sync_driver import drive_generator
 from pipeline.settings import Settings
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
@@ -95,23 +95,23 @@ class SyncStore:
     def __init__(self, shapes: Sequence[torch.Size], others: ElasticCollectives) -> None:
         self._processes = others.world.num_pipelines
         self._shapes, self._sizes = shapes, [shape.numel() for shape in shapes]
-        self._contacts, self._sync = others.assembly.contacts, make_synchroniser(others.settings)
+        self._comm_context, self._sync = others.elastic_group.comm_context, make_synchroniser(others.settings)
         self._weights = torch.zeros(sum(self._sizes))
         self._step = 0
         starts = accumulate(self._sizes, initial=0)
         parts = [
             Part(str(place), shape, start) for place, (shape, start) in enumerate(zip(shapes, starts, strict=False))
         ]
-        self._sync.begin(self._weights, parts, self._contacts.standing)
+        self._sync.begin(self._weights, parts, self._comm_context.standing)
         others.barrier()  # from here on everybody knows where all are
-        others.assembly.mesh.connect()
+        others.elastic_group.mesh.connect()
 
     def exchange(self, arrays: Arrays) -> Arrays:
         self._step += 1
         scope = None if self._sync.joins else self._sync.scope(self._step)
-        group = None if scope is None else self._contacts.met(self._contacts.groups.ready(self._step, scope))
+        group = None if scope is None else self._comm_context.met(self._comm_context.groups.ready(self._step, scope))
         flat = torch.cat([array.flatten() for array in arrays])
-        return self._parted(converse(self._sync.combine(flat, self._step, group), self._contacts))
+        return self._parted(drive_generator(self._sync.combine(flat, self._step, group), self._comm_context))
 
     def sums(self, pulled: Arrays) -> Arrays:
         return [mean * self._processes for mean in pulled]
@@ -135,7 +135,7 @@ class AsyncStore(SyncStore):
 
     def _mixed(self, gradient: Tensor) -> Arrays:
         both = torch.cat([self._weights, gradient])
-        mixed = converse(self._sync.mix(both, self._step, None, learning_rate=1.0), self._contacts)
+        mixed = drive_generator(self._sync.mix(both, self._step, None, learning_rate=1.0), self._comm_context)
         return self._parted(None if mixed is None else mixed[: len(gradient)])
 
 

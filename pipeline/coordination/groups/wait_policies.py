@@ -226,8 +226,8 @@ class AdaptiveWait:
         if not expected:
             return Deadline(now, "nobody else is expected soon")
         if self._worth_end is None:
-            company = 2.0 if self._waiting == 1 or missing == 1 else 0.25 if full else 1.0
-            self._worth_end = now + GAIN * company / (self._rate * self._delay.part)
+            participants = 2.0 if self._waiting == 1 or missing == 1 else 0.25 if full else 1.0
+            self._worth_end = now + GAIN * participants / (self._rate * self._delay.part)
         end = min(self._worth_end, self._patience_end)
         comes, late, pipeline, _ = expected[0]
         if comes > end:

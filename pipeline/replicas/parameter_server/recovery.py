@@ -26,27 +26,27 @@ class ServerRecovery:
         find: where the server of that number listens now.
     """
 
-    def __init__(self, assembly: ElasticGroup, find: Callable[[int], str]) -> None:
-        self._assembly, self._find = assembly, find
+    def __init__(self, elastic_group: ElasticGroup, find: Callable[[int], str]) -> None:
+        self._elastic_group, self._find = elastic_group, find
         self._there: set[int] = set()
 
     def counts(self, number: int) -> bool:
-        return number not in self._assembly.client.lost_servers
+        return number not in self._elastic_group.client.lost_servers
 
     def seeks(self, number: int) -> bool:
         """Only the first pipeline's replicas do, who fill it; they find out first where it is now."""
-        assembly = self._assembly
-        if min(assembly.client.live, default=-1) != assembly.pipeline:
+        elastic_group = self._elastic_group
+        if min(elastic_group.client.live, default=-1) != elastic_group.pipeline:
             return False
-        assembly.seek_server(number, self._find(number))
+        elastic_group.seek_server(number, self._find(number))
         return True
 
     def gone(self, number: int, why: str) -> None:
         self._there.discard(number)
         if self.counts(number):
-            self._assembly.client.suspect_server(number, why)
+            self._elastic_group.client.suspect_server(number, why)
         else:
-            self._assembly.seek_server(number, None)
+            self._elastic_group.seek_server(number, None)
 
     def there(self, number: int) -> None:
         if not self.counts(number):
@@ -55,27 +55,31 @@ class ServerRecovery:
     def fill(self, slices: Sequence[Slice]) -> None:
         """At a stop: those that are there get what others keep for them of this stage, and the coordinator is told."""
         for number in sorted(self._there):
-            address = self._assembly.sought.get(number)
-            if address is not None and not self.counts(number) and fill(number, slices, self._assembly.contacts):
-                self._assembly.client.server_filled(number, address)
+            address = self._elastic_group.sought.get(number)
+            if (
+                address is not None
+                and not self.counts(number)
+                and fill(number, slices, self._elastic_group.comm_context)
+            ):
+                self._elastic_group.client.server_filled(number, address)
 
 
-def fill(number: int, slices: Sequence[Slice], contacts: CommContext) -> bool:
+def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> bool:
     """Whether this server has now what it is to keep of the stage."""
-    own = [each for each in slices if number in contacts.ring.places(each.server)]
+    own = [each for each in slices if number in comm_context.ring.places(each.server)]
     try:
-        return bool(slices) and all(_copied(each, number, contacts) for each in own)
+        return bool(slices) and all(_copied(each, number, comm_context) for each in own)
     except (GroupBroken, PeerLost):
         return False
 
 
-def _copied(slice: Slice, number: int, contacts: CommContext) -> bool:
+def _copied(slice: Slice, number: int, comm_context: CommContext) -> bool:
     """False where servers have heard that this pipeline was lost."""
-    standing, keeper = contacts.standing, contacts.ring.keepers(slice.server)[0]
+    standing, keeper = comm_context.standing, comm_context.ring.keepers(slice.server)[0]
     life = standing.generations.get(standing.pipeline, 0)
     lives = torch.tensor([*standing.generations.items()], dtype=torch.int64)
     heading = torch.tensor(SliceHeading(standing.stage, slice.start, life, 0))
-    (kept,) = contacts.wires.ask([(server(keeper), (heading,))], "copy")
+    (kept,) = comm_context.wires.ask([(server(keeper), (heading,))], "copy")
     if kept is None:
         return False
-    return contacts.wires.ask([(returning(number), (heading, lives, *kept))], "fill") != [None]
+    return comm_context.wires.ask([(returning(number), (heading, lives, *kept))], "fill") != [None]

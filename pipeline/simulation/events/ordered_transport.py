@@ -103,9 +103,17 @@ class CheckedMixer(Mixer):
     """A mixer that tells `transport` where its rounds begin and end."""
 
     def __init__(
-        self, weights: FlatWeights, sync: Synchroniser, contacts: CommContext, *, transport: OrderedPipeEnd, **more: Any
+        self,
+        weights: FlatWeights,
+        sync: Synchroniser,
+        comm_context: CommContext,
+        *,
+        transport: OrderedPipeEnd,
+        **more: Any,
     ) -> None:
-        super().__init__(weights, sync, replace(contacts, groups=_ObservedGroups(contacts.groups, transport)), **more)
+        super().__init__(
+            weights, sync, replace(comm_context, groups=_ObservedGroups(comm_context.groups, transport)), **more
+        )
         self._transport = transport
 
     def mix(self) -> None:

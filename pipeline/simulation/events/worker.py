@@ -134,7 +134,7 @@ class VirtualWorker:
         """The ways to the coordinator and to other replicas."""
         run, job, place = self.run, self.job, self.place
         mesh = run.make_communicator(self.machine, place)
-        self.assembly = ElasticGroup(
+        self.elastic_group = ElasticGroup(
             mesh,  # type: ignore[arg-type]
             stage=place.stage,
             pipeline=place.pipeline,
@@ -146,13 +146,13 @@ class VirtualWorker:
             run.coordinator,
             self.machine,
             hello,
-            on_lost=self.assembly.on_lost,
-            on_joined=self.assembly.on_joined,
-            on_server=self.assembly.on_server,
+            on_lost=self.elastic_group.on_lost,
+            on_joined=self.elastic_group.on_joined,
+            on_server=self.elastic_group.on_server,
         )
-        self.assembly.client = self.client
-        self.assembly.servers, self.assembly.copies = dict(run.servers.addresses), job.server_replicas
-        self.assembly.shares = sharding.even(len(run.servers.stores) or 1)
+        self.elastic_group.client = self.client
+        self.elastic_group.servers, self.elastic_group.copies = dict(run.servers.addresses), job.server_replicas
+        self.elastic_group.shares = sharding.even(len(run.servers.stores) or 1)
         mesh.on_broken = self.client.suspect
 
     # --- its life
@@ -160,7 +160,7 @@ class VirtualWorker:
     def live(self) -> None:
         try:
             welcome = self.client.hello()
-            self.assembly.update_peers()
+            self.elastic_group.update_peers()
             if self.job.server_replicas > 1:
                 self._watch_servers()
             self._build(late=welcome.late)
@@ -176,21 +176,21 @@ class VirtualWorker:
 
     def _watch_servers(self) -> None:
         engine, limit_s = self.run.engine, self.run.rules.heartbeat_timeout_s
-        returns = ServerRecovery(self.assembly, lambda number: self.run.servers.addresses[server(number)])
-        self.assembly.restore_servers = returns.fill
+        returns = ServerRecovery(self.elastic_group, lambda number: self.run.servers.addresses[server(number)])
+        self.elastic_group.restore_servers = returns.fill
 
         def pause(seconds: float) -> bool:
             engine.sleep(seconds)
             return bool(self.ended)
 
         for number in range(len(self.run.servers.stores)):
-            watching = partial(watch, self.assembly.mesh, returns, number, limit_s=limit_s, pause=pause)
+            watching = partial(watch, self.elastic_group.mesh, returns, number, limit_s=limit_s, pause=pause)
             engine.spawn(self.machine, watching)
 
     def _build(self, *, late: bool) -> None:
         job, run, engine = self.job, self.run, self.run.engine
         self.sync = sync = self._make_sync()
-        contacts = self.assembly.contacts
+        comm_context = self.elastic_group.comm_context
         self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NullMixer()
         self.book = BatchDispatcher(
             self.client,
@@ -200,7 +200,7 @@ class VirtualWorker:
             accumulate=job.accumulate,
         )
         self.replicas = ElasticReplicas(
-            self.assembly,
+            self.elastic_group,
             late=late,
             segments=run.segments,
             plan=run.plan,
@@ -212,7 +212,7 @@ class VirtualWorker:
                 self.client.gather, self.numbers.read, every=0, stages=job.stages, tell=lambda *_: None
             ),
             begin=lambda: begin_anew(
-                sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, contacts.standing
+                sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, comm_context.standing
             ),
             returned=lambda: None,
             timeout_s=job.timeout_s,
@@ -238,7 +238,7 @@ class VirtualWorker:
         return Mixer(
             self.numbers,
             self.sync,
-            self.assembly.contacts,
+            self.elastic_group.comm_context,
             guard=nullcontext(),
             background=InlineRunner() if blocking else VirtualBackgroundRunner(engine, self.machine),
             early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
@@ -252,14 +252,14 @@ class VirtualWorker:
             raise RuntimeError(f"{self.machine.name} fell back to TCP: {reason}")
 
         make_pair = partial(VirtualPair, self.run.nccl, self.machine)
-        carrier = NcclCarrier(self.assembly.mesh, self.numbers.x.device, make_pair, report=report)
+        carrier = NcclCarrier(self.elastic_group.mesh, self.numbers.x.device, make_pair, report=report)
         make: Callable[..., Mixer] = Mixer
         if isinstance(self.transport, OrderedPipeEnd):
             make = partial(CheckedMixer, transport=self.transport)
         return make(
             self.numbers,
             self.sync,
-            replace(self.assembly.contacts, carrier=carrier),
+            replace(self.elastic_group.comm_context, carrier=carrier),
             guard=nullcontext(),
             background=InlineRunner(),
             now=self.run.engine.time,
@@ -277,7 +277,7 @@ class VirtualWorker:
             numbers.weights,
             numbers,
             self.sync,
-            self.assembly.contacts,
+            self.elastic_group.comm_context,
             self.mixer,
             self._make_early(),
             now=self.run.engine.time,
@@ -327,7 +327,7 @@ class VirtualWorker:
         self.run.stopped(self, segment)
         if self.place.stage == self.job.stages - 1:
             with suppress(Fenced, CoordinatorLost, TooFewReplicas):  # the next ticket ends the work of all stages alike
-                self.assembly.gather("sums", {"loss": 1.0}, scope="last", fold="sum")
+                self.elastic_group.gather("sums", {"loss": 1.0}, scope="last", fold="sum")
         self.replicas.shares()
 
     # --- what others may ask for

@@ -230,7 +230,7 @@ def _complaints(case: Case, run: JobRun) -> Iterator[str]:
         yield f"stuck: {'; '.join(run.unfinished())}"
         return
     workers = run.workers.values()
-    losses = any(worker.assembly.lost for worker in workers) or any(fate.kind != "cut" for fate in case.job.fates)
+    losses = any(worker.elastic_group.lost for worker in workers) or any(fate.kind != "cut" for fate in case.job.fates)
     if run.coordinator.director.stopped:
         return  # all were lost at the same time, and nobody can be copied
     for worker in workers:
@@ -275,10 +275,14 @@ def _unequal(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
 
 def _unlike_its_servers(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
     """Changes that this worker knows of and a server does not, or the other way round."""
-    changes, ring, whose = worker.sync.notes().get("changes"), worker.assembly.contacts.ring, worker.place.pipeline
+    changes, ring, whose = (
+        worker.sync.notes().get("changes"),
+        worker.elastic_group.comm_context.ring,
+        worker.place.pipeline,
+    )
     for each in worker.sync.slices:
         for number in ring.keepers(each.server):
-            store = run.servers.alive.get(worker.assembly.keepers[server(number)])
+            store = run.servers.alive.get(worker.elastic_group.keepers[server(number)])
             if store is not None:  # else it was killed when nobody asked any more
                 ledger, life = store.shards[worker.place.stage, each.start].made, worker.client.generation
                 made = {ledger.get((whose, life), LedgerEntry()).changes}

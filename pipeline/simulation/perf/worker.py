@@ -132,7 +132,7 @@ def _by_stage(handlers: Mapping[int | None, Act]) -> Act:
 class TimeOnlyStats(MixStats):
     """Counts seconds alone, for tasks, which need no lock."""
 
-    def met(self, size: int, company: Iterable[Peer] = ()) -> None:
+    def met(self, size: int, participants: Iterable[Peer] = ()) -> None:
         return None
 
     def spent(self, *, waiting_s: float = 0.0, mixing_s: float = 0.0) -> None:
@@ -181,7 +181,7 @@ class TimedWorker(VirtualWorker):
 
     def _find_others(self) -> None:
         super()._find_others()
-        self.assembly.stats = TimeOnlyStats()
+        self.elastic_group.stats = TimeOnlyStats()
 
     def _make_sync(self) -> Synchroniser:
         sync = super()._make_sync()
@@ -288,4 +288,4 @@ class TimedWorker(VirtualWorker):
     @property
     def waited_s(self) -> float:
         """For other replicas, the making of averages included."""
-        return self.waited_before_s + self.assembly.stats.now().blocked_s
+        return self.waited_before_s + self.elastic_group.stats.now().blocked_s

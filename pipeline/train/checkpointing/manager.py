@@ -57,16 +57,16 @@ class CheckpointManager:
         self._lock = DirectoryLock(
             self._directory,
             others.job,
-            shared=others.outlives_this,
+            shared=others.is_elastic,
             touches=others.may_write,
             clock=monotonic,
             sleep=sleep,
         )
         try:
-            self._share(attempt(self._claim) if others.leads() else None)
+            self._share(attempt(self._claim) if others.is_lead_pipeline() else None)
             yield
         except BaseException:
-            if others.outlives_this:
+            if others.is_elastic:
                 self._lock.stop()  # others of the job may go on
             else:
                 self._lock.release()
@@ -75,7 +75,7 @@ class CheckpointManager:
 
     def _share(self, wrong: UserError | None) -> None:
         """Raises what is wrong with the folder, on all ranks where they all must live: else they would wait."""
-        if not self._others.outlives_this:
+        if not self._others.is_elastic:
             self._others.broadcast_from_zero(wrong)
         elif wrong is not None:
             raise wrong

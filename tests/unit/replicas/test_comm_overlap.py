@@ -243,10 +243,10 @@ def sync_with(stage: Stage, kind: str) -> Synchroniser:
 def test_a_forward_begins_when_the_first_slices_of_the_mean_gradient_are_there() -> None:
     stage, plain = stage_of(), stage_of()
     store = Reluctant(stage, "mean")
-    with contacts_to(store) as (contacts, beside):
+    with contacts_to(store) as (comm_context, beside):
         sync = sync_with(stage, "dist_sync")
         mixer = NoMixer()
-        reducer = SynchroniserReducer(stage.weights, StageVector(stage), sync, contacts, mixer, beside=beside)
+        reducer = SynchroniserReducer(stage.weights, StageVector(stage), sync, comm_context, mixer, beside=beside)
         for number in range(3):
             step(stage, number)
             store.ask()
@@ -267,10 +267,10 @@ def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> N
     for kind in (ReceivingMixer, Mixer):
         stage = stage_of(GradientStash)
         store = Reluctant(stage, "step") if kind is ReceivingMixer else ShardStore()
-        with contacts_to(store) as (contacts, beside):
+        with contacts_to(store) as (comm_context, beside):
             vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
             background = beside if kind is ReceivingMixer else InlineRunner()
-            mixer = kind(vector, sync, contacts, guard=nullcontext(), background=background)
+            mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=background)
             for number in range(3):
                 mixer.request(0.1)
                 step(stage, number)
@@ -298,14 +298,14 @@ class Counting(ShardStore):
 def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[dict[str, Tensor], list[float]]:
     """Weights after three updates, and the part of each that was made before its U; `late` None: nothing is early."""
     stage, store, parts = stage_of(GradientStash), Counting(), []
-    with contacts_to(store) as (contacts, beside):
+    with contacts_to(store) as (comm_context, beside):
         vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
 
         def early(send: Any) -> EarlyGradients:
             return EarlyGradients(stage.weights, vector, late=late, send=send, background=beside)
 
         mixer = kind(
-            vector, sync, contacts, guard=nullcontext(), background=beside, early=None if late is None else early
+            vector, sync, comm_context, guard=nullcontext(), background=beside, early=None if late is None else early
         )
         for number in range(3):
             mixer.request(0.1 / (1 + number))

@@ -109,7 +109,7 @@ class Weights:
         self.x.add_(delta)
 
 
-def contacts(room: Room, pipeline: int, error: Exception | None = None) -> CommContext:
+def comm_context(room: Room, pipeline: int, error: Exception | None = None) -> CommContext:
     wires: Any = VirtualNetwork(room, pipeline, error)
     return CommContext(wires, wires, MixStats(), 0, pipeline)
 
@@ -148,7 +148,7 @@ def test_blocking_replicas_are_equal_after_a_group_of_all() -> None:
     room, models = Room(3), replicas(3)
     before = mean(models)
     mixers = [
-        mixer_of(weights, PartialReduce(timing="blocking"), contacts(room, n)) for n, weights in enumerate(models)
+        mixer_of(weights, PartialReduce(timing="blocking"), comm_context(room, n)) for n, weights in enumerate(models)
     ]
     together(*(lambda m=m, w=w: step(m, w, 1.0) for m, w in zip(mixers, models, strict=True)))  # type: ignore[misc]
     for weights in models:
@@ -159,7 +159,7 @@ def test_a_step_without_an_average_leaves_everything_alone() -> None:
     (weights,) = replicas(1)
     before = weights.read()
     sync = LocalSgd(LocalSteps(local_steps=2))
-    mixer = mixer_of(weights, sync, contacts(Room(1), 0))
+    mixer = mixer_of(weights, sync, comm_context(Room(1), 0))
     step(mixer, weights)
     assert torch.equal(weights.x, before)
 
@@ -167,7 +167,7 @@ def test_a_step_without_an_average_leaves_everything_alone() -> None:
 @pytest.mark.parametrize("error", [GroupBroken(1), Fenced("away")])
 def test_a_group_that_breaks_leaves_the_weights_as_they_are(error: Exception) -> None:
     (weights,) = replicas(1)
-    before, broken = weights.read(), contacts(Room(2), 0, error)
+    before, broken = weights.read(), comm_context(Room(2), 0, error)
     mixer = mixer_of(weights, PartialReduce(timing="blocking"), broken)
     step(mixer, weights)
     assert torch.equal(weights.x, before)
@@ -178,7 +178,7 @@ def test_overlapped_corrections_come_later_and_preserve_the_mean() -> None:
     room, models = Room(2), replicas(2)
     before = mean(models)
     mixers = [
-        mixer_of(weights, PartialReduce(timing="background"), contacts(room, n)) for n, weights in enumerate(models)
+        mixer_of(weights, PartialReduce(timing="background"), comm_context(room, n)) for n, weights in enumerate(models)
     ]
     step(mixers[0], models[0])
     only_own = models[0].read()
@@ -214,7 +214,7 @@ def test_momentum_hears_of_corrections_that_come_beside_the_next_update() -> Non
     apart, ways = models[1].read() - models[0].read(), [Way(weights) for weights in models]
     mixers = [
         Mixer(
-            *(weights, PartialReduce(timing="alongside"), contacts(room, n)),
+            *(weights, PartialReduce(timing="alongside"), comm_context(room, n)),
             guard=nullcontext(),
             background=ThreadRunner("mixing", longest_s=WAIT_S),
             momentum=ways[n],
@@ -233,7 +233,7 @@ def test_momentum_hears_of_corrections_that_come_beside_the_next_update() -> Non
 def test_asynchronous_swaps_preserve_the_mean_and_bring_replicas_together() -> None:
     room, models = Room(3), replicas(3)
     before, apart = mean(models), max(float((w.x - mean(models)).norm()) for w in models)
-    links = [contacts(room, n) for n in range(3)]
+    links = [comm_context(room, n) for n in range(3)]
     mixers = [mixer_of(weights, AdPsgd(seed=1), links[n]) for n, weights in enumerate(models)]
 
     def met() -> int:
@@ -316,7 +316,7 @@ def test_a_dialogue_hears_the_rate_of_the_update_it_mixes(timing: Timing) -> Non
     job = small_job()
     stage = plain_stage(job)
     sync = Listening(timing=timing)
-    train(job, stage, mixer_of(StageVector(stage), sync, contacts(Room(1), 0)), lambda m: m)
+    train(job, stage, mixer_of(StageVector(stage), sync, comm_context(Room(1), 0)), lambda m: m)
     assert heard and heard[0] == (1, RATE(0)), "the first update has a rate too"
     assert all(rate == RATE(step - 1) for step, rate in heard)
     assert timing == "background" or len(heard) == UPDATES
@@ -331,7 +331,7 @@ def test_slowmo_after_every_step_equals_its_recurrence() -> None:
         vector = StageVector(stage)
         sync = LocalSgd(LocalSteps(local_steps=1), OuterOptimiser(SlowMo(alpha=alpha, beta=beta)))
         sync.begin(vector.read())
-        mixers.append(mixer_of(vector, sync, contacts(room, number)))
+        mixers.append(mixer_of(vector, sync, comm_context(room, number)))
     together(*(lambda n=n: train(job, stages[n], mixers[n], lambda m: 2 * m + n) for n in range(2)))  # type: ignore[misc]
 
     unsplit = Unsplit(job)

@@ -69,8 +69,8 @@ def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
 
     kept.stores[number] = ShardStore()
     standing = ReplicaContext(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
-    contacts: Any = SimpleNamespace(wires=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
-    assert fill(number, slices, contacts)
+    comm_context: Any = SimpleNamespace(wires=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
+    assert fill(number, slices, comm_context)
     kept.ring = kept.ring.with_restored(number)
 
 

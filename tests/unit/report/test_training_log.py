@@ -36,7 +36,7 @@ class Desk:
         folder: Path,
         *,
         elastic: bool,
-        speaks: bool = True,
+        is_logging_rank: bool = True,
         add: Any = dict,
         own_writer: Any = None,
         **values: Any,
@@ -48,11 +48,11 @@ class Desk:
         settings = tiny_settings(folder, metrics=None, batch_size=BATCH, microbatches=None, pipeline="dp", **values)
         self.calendar = StepSchedule(batches_per_epoch=10, epochs=2, accumulate=settings.accumulate, validate_every=0)
         options: dict[str, Any] = {
-            "speaks": lambda: speaks, "rate": lambda update: 0.1,
+            "speaks": lambda: is_logging_rank, "rate": lambda update: 0.1,
             "progress": lambda *_: None, "busy_s": lambda: 0.0, "device": "cpu", "run_name": "run",
             "say": self.said.append, "clock": self.watch, "own_writer": own_writer,
         }  # fmt: skip
-        listeners = AtWill(self, lambda: speaks) if elastic else InStep(add)
+        listeners = AtWill(self, lambda: is_logging_rank) if elastic else InStep(add)
         length = BATCH if elastic else 2 * BATCH  # of a ticket: of one pipeline, or of both
         self.journal = TrainingLog(
             settings, self.calendar, Classification(), listeners=listeners, length=lambda batch_index: length, **options
@@ -174,7 +174,7 @@ def test_tickets_at_the_end_of_which_nothing_was_heard_get_no_line_of_their_own(
 
 
 def test_who_does_not_speak_tells_what_it_has_done(tmp_path: Path) -> None:
-    desk = Desk(tmp_path, elastic=True, speaks=False, disp_batches=2)
+    desk = Desk(tmp_path, elastic=True, is_logging_rank=False, disp_batches=2)
     desk.journal.begin(0, 0)
     for batch_index in range(3):
         desk.journal.updated(batch_index + 1, batch_index, sums(loss=float("inf") if batch_index else 2.0))
@@ -202,7 +202,7 @@ def test_a_script_hears_what_its_own_pipeline_has_trained_whoever_speaks(tmp_pat
     def add(mine: dict[str, float]) -> dict[str, float]:
         return {name: value * (1.5 if "correct" in name else 2.0) for name, value in mine.items()}
 
-    desk = Desk(tmp_path, elastic=False, speaks=False, add=add, disp_batches=10, own_writer=Script())
+    desk = Desk(tmp_path, elastic=False, is_logging_rank=False, add=add, disp_batches=10, own_writer=Script())
     desk.journal.begin(0, 0)
     for batch in range(10):
         desk.journal.updated(batch + 1, batch, sums())

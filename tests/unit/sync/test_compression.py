@@ -41,7 +41,7 @@ from tests.helpers.faulty_jobs import same_bits, tiny_job
 from tests.helpers.sync_harness import Replicas
 from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
-from tests.unit.replicas.test_mixer import Room, contacts
+from tests.unit.replicas.test_mixer import Room, comm_context
 from tests.unit.train.test_stateful import stage_of
 
 
@@ -282,7 +282,7 @@ def test_gradients_lie_as_the_weights_do(make: Callable[[], Stage]) -> None:
 
     own = {slot.name: vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)}
     stage.weights.gradients[:] = [None, *list(own.values())[1:]]
-    SynchroniserReducer(stage.weights, vector, Doubled(), contacts(Room(1), 0), NoMixer()).finish()
+    SynchroniserReducer(stage.weights, vector, Doubled(), comm_context(Room(1), 0), NoMixer()).finish()
     first, *others = stage.weights.gradients
     assert first is not None and not first.any()
     for (name, given_), came in zip(list(own.items())[1:], others, strict=True):
@@ -298,7 +298,7 @@ def test_who_loses_the_others_goes_on_with_normalisers_and_gradients_of_its_own(
     own = [vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)]
     stage.weights.gradients[:] = own
     reducer = SynchroniserReducer(
-        stage.weights, StageVector(stage), AllReduce(), contacts(Room(2), 0, error), NoMixer()
+        stage.weights, StageVector(stage), AllReduce(), comm_context(Room(2), 0, error), NoMixer()
     )
     assert reducer.share(counts) == counts
     reducer.finish()

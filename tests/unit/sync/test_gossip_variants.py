@@ -192,13 +192,13 @@ def test_what_replicas_know_of_each_other_is_kept(tmp_path: Path, name: str) -> 
         options["topology"] = str(tmp_path / "edges")
     whole, stopped = begun(**options).go_on(range(1, 21)), begun(**options).go_on(range(1, 11))
     resumed, forgetful, fresh = [begun(**options) for _ in range(3)]
-    for place, saver in enumerate(stopped.syncs):
-        assert {key.partition("-")[0] for key in saver.state()} == saver.remembers
+    for place, writer_pipeline in enumerate(stopped.syncs):
+        assert {key.partition("-")[0] for key in writer_pipeline.state()} == writer_pipeline.remembers
         for trained in (resumed, forgetful):
             sync = trained.syncs[place]
             sync.begin(stopped.replicas.models[place], (), ReplicaContext(0, place, tuple(range(REPLICAS))))
-            sync.load_state(saver.state())
-            sync.load_values(json.loads(json.dumps(saver.values())))
+            sync.load_state(writer_pipeline.state())
+            sync.load_values(json.loads(json.dumps(writer_pipeline.values())))
         forgetful.syncs[place].load_values({})
     for trained in (resumed, forgetful, fresh):
         trained.replicas.models = dict(stopped.replicas.models)

@@ -133,7 +133,7 @@ def test_a_team_is_lost_and_comes_back_as_one(name: str) -> None:
     )
     run = JobRun(replace(case.job, numbers=Remembering)).run()
     assert not run.unfinished() and {worker.ended for worker in run.workers.values()} == {"finished"}
-    assert run.workers[0, 0].assembly.lost == [2, 3] and run.workers[3, 0].incarnation == 1
+    assert run.workers[0, 0].elastic_group.lost == [2, 3] and run.workers[3, 0].incarnation == 1
     assert all(run.done[batch_index] for batch_index in range(run.segments.batch_indices(2)[1]))
     for first in (0, 2, 4):
         mates = [cast(Remembering, run.workers[pipeline, 0].numbers).before for pipeline in (first, first + 1)]

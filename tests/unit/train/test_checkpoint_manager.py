@@ -195,10 +195,10 @@ def test_whoever_failed_is_content_when_another_pipeline_has_saved_since() -> No
     archive = SimpleNamespace(failure="the disk is full")
     trainer: Any = SimpleNamespace(
         archive=archive, log=None, settings=SimpleNamespace(checkpoint="ck"), world=SimpleNamespace(pipeline=1),
-        run_on_writer=lambda write: None, replicas=SimpleNamespace(saver=1),
+        run_on_writer=lambda write: None, replicas=SimpleNamespace(writer_pipeline=1),
     )  # fmt: skip
     Trainer.save(trainer)
     assert archive.failure, "it is still the one that saves"
-    trainer.replicas.saver = 0
+    trainer.replicas.writer_pipeline = 0
     Trainer.save(trainer)
     assert not archive.failure
