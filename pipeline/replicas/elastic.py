@@ -91,7 +91,7 @@ class ElasticReplicas:
 
     # --- the beginning, and the way back
 
-    def meet(self, held: ReplicaState) -> None:
+    def initial_sync(self, held: ReplicaState) -> None:
         """Everybody takes the first pipeline's weights, or, when late, those of a live replica.
 
         When the first pipeline is lost meanwhile, everybody takes those of the next one.
@@ -236,7 +236,7 @@ class ElasticReplicas:
         if self._probe.looks:
             self._probe.updated(self._segments.update(batch_index) + 1)
 
-    def agree(self) -> None:
+    def final_sync(self) -> None:
         """The mean over all live replicas, statistics of BatchNorm included; tried again when one is lost meanwhile."""
         assert self._book.end is not None, "the work is done"
         self.k = self._book.end
@@ -298,7 +298,7 @@ class ElasticReplicas:
             self._elastic_group.restore_servers(self.sync.slices)
         self._elastic_group.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
 
-    def go_on(self) -> None:
+    def next_segment(self) -> None:
         own, self._own = self._own, None
         if self.segment + 1 < len(self._segments.sync_points):
             if own is not None:

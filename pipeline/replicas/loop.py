@@ -68,7 +68,7 @@ class Replicas(Protocol):
     @property
     def mixer(self) -> WeightMixer: ...
 
-    def meet(self, held: ReplicaState) -> None:
+    def initial_sync(self, held: ReplicaState) -> None:
         """All begin with the same weights; called by all."""
 
     def rejoin_if_fenced(self) -> AbstractContextManager[None]:
@@ -80,10 +80,10 @@ class Replicas(Protocol):
     def updated(self, work: BatchAssignment, microbatch: int) -> None:
         """An update was made, which ends with this micro-batch."""
 
-    def agree(self) -> None:
+    def final_sync(self) -> None:
         """At the end of the segment all have the same weights, or know their mean."""
 
-    def go_on(self) -> None:
+    def next_segment(self) -> None:
         """The next segment begins."""
 
     def end(self) -> None:
@@ -132,10 +132,10 @@ class Trainee(Protocol):
 def go_through(replicas: Replicas, trainee: Trainee, held: ReplicaState, *, segments: int) -> None:
     """From the start, or wherever the replicas stand, to the end of the last segment."""
     with replicas.rejoin_if_fenced():
-        replicas.meet(held)
+        replicas.initial_sync(held)
     while replicas.segment < segments:
         with replicas.rejoin_if_fenced():
             trainee.execute(replicas.work())
-            replicas.agree()
+            replicas.final_sync()
             trainee.stop(replicas.segment)
-            replicas.go_on()
+            replicas.next_segment()

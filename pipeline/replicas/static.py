@@ -69,7 +69,7 @@ class StaticReplicas:
             description=f"stage {world.stage} of the other pipelines",
         )
 
-    def meet(self, held: ReplicaState) -> None:
+    def initial_sync(self, held: ReplicaState) -> None:
         """The same seed has given all the same weights."""
 
     def rejoin_if_fenced(self) -> AbstractContextManager[None]:
@@ -83,7 +83,7 @@ class StaticReplicas:
         return None
 
     @torch.no_grad()
-    def agree(self) -> None:
+    def final_sync(self) -> None:
         if self._pipelines == 1:
             return
         buffers = self._stage.floating_buffers()
@@ -95,7 +95,7 @@ class StaticReplicas:
         for buffer, mean in zip(buffers, means, strict=True):
             buffer.copy_(mean.view_as(buffer))
 
-    def go_on(self) -> None:
+    def next_segment(self) -> None:
         self.segment += 1
 
     def end(self) -> None:

@@ -106,7 +106,7 @@ class AllReduceReplicas(StaticReplicas):
     def _make_reducer(self, late: frozenset[str]) -> Reducer:
         return self._given
 
-    def agree(self) -> None:
+    def final_sync(self) -> None:
         return None
 
 
