@@ -115,7 +115,7 @@ class IncomingVector:
         self._changed = Condition()
         self._work: Future[None]
 
-    def bring(self, work: Callable[[], object], background: BackgroundRunner) -> None:
+    def fill_with(self, work: Callable[[], object], background: BackgroundRunner) -> None:
         """Has it filled by `work`, whose waits have deadlines, before anybody waits for it."""
 
         def carry_out() -> None:

@@ -231,7 +231,7 @@ class Mixer:
             with self._guard:
                 self._weights.add(correction)
             self._sync.adopted()
-            self._comm_context.stats.corrected(self.step - self._since)
+            self._comm_context.stats.record_staleness(self.step - self._since)
             self._momentum.mixed(self._rate)
 
     def _raise_error(self) -> None:
@@ -285,7 +285,9 @@ class ReceivingMixer(Mixer):
         started, step, rate = self._now(), self.step, self._rate
         x = self._begin_with()  # which waits for all that was still to come
         arriving, talk = IncomingVector(x[: self._weights.weights]), self._sync.mix(x, step, None, learning_rate=rate)
-        arriving.bring(lambda: arriving.complete(drive_generator(talk, self._comm_context, arriving)), self._background)
+        arriving.fill_with(
+            lambda: arriving.complete(drive_generator(talk, self._comm_context, arriving)), self._background
+        )
         arriving.wait(1)
         with self._guard:
             self._weights.receive(arriving.x, self._comm_context.stats.counted(arriving.wait, self._now))

@@ -353,7 +353,7 @@ class SynchroniserReducer:
     def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, beside: BackgroundRunner) -> Tensor:
         """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""
         arriving = IncomingVector(flat)
-        arriving.bring(lambda: drive_generator(talk, self._comm_context, arriving), beside)
+        arriving.fill_with(lambda: drive_generator(talk, self._comm_context, arriving), beside)
         arriving.wait(1)
         self._weights.coming = self._comm_context.stats.counted(arriving.wait, self._now)
         return flat

@@ -94,7 +94,7 @@ class MixStats:
             self.participants = tuple(sorted(participants))
             self._sizes[size] += 1
 
-    def corrected(self, updates: int) -> None:
+    def record_staleness(self, updates: int) -> None:
         """A correction came so many updates after its copy."""
         with self._lock:
             self._staleness[updates] += 1

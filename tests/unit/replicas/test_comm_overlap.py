@@ -338,11 +338,11 @@ def test_servers_update_the_last_layers_while_the_backward_runs(
 def test_what_never_comes_stays_as_it_was_and_errors_are_raised() -> None:
     beside = ThreadRunner("bringing", longest_s=PATIENCE_S)
     some = IncomingVector(torch.zeros(4))
-    some.bring(lambda: some.put(torch.ones(2)), beside)
+    some.fill_with(lambda: some.put(torch.ones(2)), beside)
     some.wait(4)
     assert some.x.tolist() == [1, 1, 0, 0]
 
-    def bring() -> None:
+    def fill_with() -> None:
         for _ in range(2):  # the second time as after a connection that broke
             other.begin()
             other.put(torch.full((2,), 5.0))
@@ -350,7 +350,7 @@ def test_what_never_comes_stays_as_it_was_and_errors_are_raised() -> None:
         raise PeerLost("gone")
 
     other = IncomingVector(torch.zeros(4))
-    other.bring(bring, beside)
+    other.fill_with(fill_with, beside)
     other.wait(3)
     assert other.x.tolist() == [5, 5, 6, 0]
     with pytest.raises(PeerLost, match="gone"):

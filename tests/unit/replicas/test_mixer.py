@@ -260,7 +260,7 @@ def test_whoever_reads_the_statistics_is_not_disturbed_by_those_who_count() -> N
     known = stats.now()
     for size in known.sizes:  # a journal adds up while a partner's swap is answered on another thread
         stats.met(size + 1)
-        stats.corrected(size)
+        stats.record_staleness(size)
     assert known.sizes == {2: 1} and not known.staleness
     stats.spent(waiting_s=0.5, mixing_s=0.25)
     stats.broke()
