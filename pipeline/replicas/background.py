@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Protocol
 
-from pipeline.coordination.rpc.future import Answer
+from pipeline.coordination.rpc.future import DeadlineFuture
 
 
 class BackgroundRunner(Protocol):
@@ -74,7 +74,7 @@ class ThreadRunner:
         threading.Thread(target=self._run, daemon=True, name=what).start()
 
     def start(self, work: Callable[[], None]) -> Future[None]:
-        done: Future[None] = Answer(self._longest_s, f"{self._what} to end")
+        done: Future[None] = DeadlineFuture(self._longest_s, f"{self._what} to end")
         self._given.put((work, done))
         return done
 

@@ -29,7 +29,7 @@ from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.connection import Line
 from pipeline.coordination.rpc.curve_keys import curve_keys
 from pipeline.coordination.rpc.errors import Welcome
-from pipeline.coordination.rpc.future import Answer
+from pipeline.coordination.rpc.future import DeadlineFuture
 from pipeline.coordination.rpc.messages import (
     Bye,
     Hello,
@@ -146,7 +146,7 @@ class Client(ClientApi):
             self._thread.join(GRACE_S)
 
     def ask(self, question: Message) -> Future[Any]:
-        future: Future[Any] = Answer(self._longest_s, f"the coordinator's answer ({name_of(type(question))})")
+        future: Future[Any] = DeadlineFuture(self._longest_s, f"the coordinator's answer ({name_of(type(question))})")
         with self._lock:
             self._futures[self._session.ask(question)] = future
             events = self._session.events()

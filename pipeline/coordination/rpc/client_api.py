@@ -81,7 +81,7 @@ class ClientApi(ABC):
 
     @abstractmethod
     def ask(self, question: Message) -> Future[Any]:
-        """What becomes of a question, any of `pipeline.coordination.rpc.messages.QUESTIONS`.
+        """What becomes of a question, any of `pipeline.coordination.rpc.messages.REQUESTS`.
 
         Raises:
             ValueError: it is too long.

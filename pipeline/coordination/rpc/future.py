@@ -16,7 +16,7 @@ SLICE_S = 1.0  # of a wait; time that this whole process stood still counts as o
 T = TypeVar("T")
 
 
-class Answer(Future[T]):
+class DeadlineFuture(Future[T]):
     """Waits for at most `longest_s`.
 
     Args:

@@ -280,7 +280,7 @@ class RequestKind(NamedTuple):
     stages: Literal["any", "first", "last"] = "any"
 
 
-QUESTIONS: dict[str, RequestKind] = {
+REQUESTS: dict[str, RequestKind] = {
     "hello": RequestKind(Hello, WelcomeReply, survives_fence=True),
     "begin": RequestKind(BeginSegment, Ack, waited_for=False),
     "ticket": RequestKind(
@@ -308,7 +308,7 @@ _NAMES: dict[type[Message], str] = {}
 def name_of(question: type[Message]) -> str:
     """The name of these questions on the wire."""
     if question not in _NAMES:
-        _NAMES.update({kind.asks: name for name, kind in QUESTIONS.items()})
+        _NAMES.update({kind.asks: name for name, kind in REQUESTS.items()})
     return _NAMES[question]
 
 

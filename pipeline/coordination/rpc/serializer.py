@@ -14,7 +14,7 @@ from pipeline.coordination.rpc.codec import Malformed, Message, encode, fields_o
 from pipeline.coordination.rpc.messages import (
     FRAME_BYTES,
     NOTIFICATIONS,
-    QUESTIONS,
+    REQUESTS,
     Ping,
     Refusal,
     RequestHeader,
@@ -106,9 +106,9 @@ class JsonSerializer:
         name = raw.get("type")
         if name == "ping":
             return read(Ping, raw, "ping")
-        if not isinstance(name, str) or name not in QUESTIONS:
+        if not isinstance(name, str) or name not in REQUESTS:
             raise Malformed(f"unknown type {shortened(name)}")
-        return read(RequestHeader, raw, name), read(QUESTIONS[name].asks, raw, name)
+        return read(RequestHeader, raw, name), read(REQUESTS[name].asks, raw, name)
 
     def answers(self, answer: Message, *numbers: int) -> list[bytes]:
         text = write(answer)

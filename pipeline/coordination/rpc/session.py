@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.errors import Replaced, Welcome, error_of
 from pipeline.coordination.rpc.messages import (
-    QUESTIONS,
+    REQUESTS,
     UNDER_WAY,
     Ack,
     Agreed,
@@ -203,7 +203,7 @@ class Session:
         Raises:
             ValueError: it is too long for the coordinator.
         """
-        kind, number = QUESTIONS[name_of(type(question))], self._asked + 1
+        kind, number = REQUESTS[name_of(type(question))], self._asked + 1
         if self.failure is not None and (self.ended or not kind.survives_stop):
             self._events.append(Resolved(number, error=self.failure()))
         elif isinstance(question, NextBatch) and question in self._granted:

@@ -13,7 +13,7 @@ from pipeline.coordination.groups.events import Entered, Event, Final, Form, Lef
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.messages import (
-    QUESTIONS,
+    REQUESTS,
     AwaitClock,
     BeginSegment,
     ClockTime,
@@ -91,7 +91,7 @@ class JobState:
         if heading.waits is not None:
             self.replies.acknowledged(member, heading.number, waits=heading.waits)
         asker, pipeline = Asker(member, heading.number), self.membership.pipelines[member.pipeline]
-        if self._repeated(asker, QUESTIONS[heading.name]):
+        if self._repeated(asker, REQUESTS[heading.name]):
             return None
         refusal = self._objection(asker, heading, pipeline)
         if refusal is not None:
@@ -110,7 +110,7 @@ class JobState:
 
     def _objection(self, asker: Asker, heading: RequestHeader, pipeline: FailureDomain) -> Refusal | None:
         """Why this member may not ask this now."""
-        kind, stage = QUESTIONS[heading.name], asker.member.stage
+        kind, stage = REQUESTS[heading.name], asker.member.stage
         if heading.generation < pipeline.generation and not kind.survives_fence:
             return Refusal("fenced", pipeline.why)
         if self.stopped is not None and not kind.survives_stop:
@@ -189,7 +189,7 @@ class JobState:
         if hello.timeout_s <= 0:
             raise Malformed(f"hello with timeout_s = {hello.timeout_s}")
         known = self.membership.members.get(member_id)
-        if known is not None and self._repeated(Asker(known, number), QUESTIONS["hello"]):
+        if known is not None and self._repeated(Asker(known, number), REQUESTS["hello"]):
             return
         refusal = self.membership.objection(hello, known=known is not None)
         if refusal is not None:
@@ -314,7 +314,7 @@ class JobState:
             member.refreshed = member.behind = False
             self._rounds.pop((member.stage, member.pipeline), None)
             for number, ask in list(member.asks.items()):
-                if not QUESTIONS[name_of(ask.question)].survives_fence:
+                if not REQUESTS[name_of(ask.question)].survives_fence:
                     self.answer(Asker(member, number), Refusal("fenced", pipeline.why))
 
     def _bury(self, lost: Sequence[FailureDomain], now: float) -> None:

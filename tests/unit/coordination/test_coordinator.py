@@ -22,10 +22,10 @@ from pipeline.cluster.exit_handler import is_secondary
 from pipeline.coordination.rpc.client import Client
 from pipeline.coordination.rpc.curve_keys import curve_keys
 from pipeline.coordination.rpc.errors import JobOver, Replaced, Welcome
-from pipeline.coordination.rpc.future import Answer
+from pipeline.coordination.rpc.future import DeadlineFuture
 from pipeline.coordination.rpc.messages import (
     FRAME_BYTES,
-    QUESTIONS,
+    REQUESTS,
     Hello,
     JobRules,
     NextBatch,
@@ -225,7 +225,7 @@ def sing(job: JobState, asker: Asker, question: Sing, now: float) -> Sung | Refu
 
 
 def test_a_new_question_is_a_class_a_line_in_the_table_and_a_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(QUESTIONS, "sing", RequestKind(Sing, Sung, stages="first"))
+    monkeypatch.setitem(REQUESTS, "sing", RequestKind(Sing, Sung, stages="first"))
     monkeypatch.setitem(HANDLERS, Sing, sing)
     with coordinator() as server, job(server.address, stages=2) as work:
         first, last, *_ = work.start()
@@ -371,7 +371,7 @@ def test_without_file_descriptors_hello_ends_and_says_so() -> None:
 
 
 def test_a_wait_ends_even_if_the_thread_never_answers() -> None:
-    stuck: Answer[int] = Answer(0.05, "the coordinator's answer (ready)")
+    stuck: DeadlineFuture[int] = DeadlineFuture(0.05, "the coordinator's answer (ready)")
     for wait in (stuck.result, stuck.exception):
         with pytest.raises(PeerLost, match=r"waited 0.05 s for the coordinator's answer \(ready\)"):
             wait()

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pipeline.coordination.rpc.codec import Malformed, Message, parse, read, write
 from pipeline.coordination.rpc.messages import (
     NOTIFICATIONS,
-    QUESTIONS,
+    REQUESTS,
     Ack,
     Gathered,
     Hello,
@@ -50,7 +50,7 @@ def of_type(hint: Any) -> st.SearchStrategy[Any]:
     return st.one_of(*map(of_type, inner)) if inner else st.from_type(hint)
 
 
-CLASSES = {*(kind.asks for kind in QUESTIONS.values()), *(kind.answer for kind in QUESTIONS.values()), Refusal}
+CLASSES = {*(kind.asks for kind in REQUESTS.values()), *(kind.answer for kind in REQUESTS.values()), Refusal}
 MESSAGES = sorted({*CLASSES, *NOTIFICATIONS.values()}, key=lambda cls: cls.__name__)
 
 
@@ -64,7 +64,7 @@ def test_every_message_that_is_written_is_read_back(cls: type[Message], data: st
 
 
 def test_every_question_has_a_handler() -> None:
-    assert {kind.asks for kind in QUESTIONS.values()} == {*HANDLERS, Hello}  # the first one makes the job
+    assert {kind.asks for kind in REQUESTS.values()} == {*HANDLERS, Hello}  # the first one makes the job
 
 
 @pytest.mark.parametrize(
