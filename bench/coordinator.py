@@ -115,11 +115,11 @@ class Swarm:
             self._epoll.register(fd, select.EPOLLIN)
             self._send(number, 0, Hello(stage, pipeline, 0, "here:1", 300.0, rules))
 
-    def _send(self, number: int, count: int, question: Message) -> None:
-        heading = RequestHeader(name_of(type(question)), count, generation=0)
-        self._say(number, JSON_SERIALIZER.asked(heading, JSON_SERIALIZER.question(question)))
+    def _send(self, number: int, count: int, request: Message) -> None:
+        header = RequestHeader(name_of(type(request)), count, generation=0)
+        self._report_events(number, JSON_SERIALIZER.asked(header, JSON_SERIALIZER.request(request)))
 
-    def _say(self, number: int, text: bytes) -> None:
+    def _report_events(self, number: int, text: bytes) -> None:
         sock = self._sockets[number]
         sock.send(text, zmq.NOBLOCK)
         if int(sock.get(zmq.EVENTS)) & zmq.POLLIN:  # its descriptor will not tell any more
@@ -182,7 +182,7 @@ class Swarm:
         self._steps[number] += 1
         self._asked += 1
         text = b'{"type":"ready","n":%d,"a":%d,"g":0,"step":%d,"scope":""}'
-        self._say(number, text % (self._asked, self._asked, self._steps[number]))
+        self._report_events(number, text % (self._asked, self._asked, self._steps[number]))
 
     def close(self) -> None:
         for number in range(len(self._sockets)):

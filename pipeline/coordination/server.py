@@ -46,7 +46,7 @@ BATCH = 256  # messages between two looks at the clock
 QUEUED = 1000  # messages to one worker that wait for it to read; more are dropped
 SLEEP_S = 1.0  # at most, without looking around
 PAUSE_S = 0.5  # oversleeping by more than that means that this process was frozen, not its workers
-FAREWELL_MS = 500  # for the last answers to leave
+LINGER_MS = 500  # for the last answers to leave
 _KINDS = 64  # different complaints that are printed
 
 _TURNED_AWAY = zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
@@ -76,7 +76,7 @@ class Coordinator:
         self._monitor = self._router.get_monitor_socket(_TURNED_AWAY)
         self.address = self._bind(key, address)
         self._notices: deque[tuple[int, str, int | None]] = deque()
-        self._complaints: set[str] = set()
+        self._warnings: set[str] = set()
         self._wake_end, self._wake = os.pipe()
         self._stdin: int | None = None
         self._parentless = False  # whoever started this is gone
@@ -127,7 +127,7 @@ class Coordinator:
         """Serves until all workers have said bye, or are lost and silent; `for_ever`: until this process is ended."""
         director, expected = self._director, time.monotonic()
         self._admit()  # a socket signals at its descriptor only after having been found empty
-        self._notice_strangers()
+        self._report_rejected_clients()
         while not (self._ended or (director.over and not for_ever)):
             now = time.monotonic()
             if now > expected + PAUSE_S:
@@ -137,7 +137,7 @@ class Coordinator:
                 pipeline, reason, incarnation = self._notices.popleft()
                 self._send(director.lost(pipeline, reason, time.monotonic(), incarnation=incarnation))
             self._send(director.tick(time.monotonic()))
-            self._say()
+            self._report_events()
             expected = time.monotonic()
             if drained and (for_ever or not director.over):
                 expected += self._sleep()
@@ -148,7 +148,7 @@ class Coordinator:
         self._router.disable_monitor()
         for sock in (self._monitor, self._zap):
             sock.close(linger=0)
-        self._router.close(linger=FAREWELL_MS)
+        self._router.close(linger=LINGER_MS)
         self._context.term()
         os.close(self._wake)
         os.close(self._wake_end)
@@ -164,7 +164,7 @@ class Coordinator:
             try:
                 self._send(handle(frames[0], _text_of(frames), clock()))
             except Malformed as error:
-                self._complain(f"dropped a message: {error}")
+                self._warn_once(f"dropped a message: {error}")
         return False
 
     def _send(self, outgoing: Outgoing) -> None:
@@ -189,7 +189,7 @@ class Coordinator:
         if self._fds[1] in ready:
             self._admit()
         if self._fds[2] in ready:
-            self._notice_strangers()
+            self._report_rejected_clients()
         if self._wake_end in ready:
             os.read(self._wake_end, 4096)
         if self._stdin in ready and not os.read(self._stdin or 0, 4096):
@@ -208,22 +208,22 @@ class Coordinator:
             status, text = (b"200", b"OK") if ours else (b"400", b"not a client of this job")
             self._zap.send_multipart((version, request, status, text, b"", b""))
 
-    def _notice_strangers(self) -> None:
+    def _report_rejected_clients(self) -> None:
         while True:
             try:
                 event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
             except zmq.Again:
                 return
             if event["event"] & _TURNED_AWAY:
-                self._complain("turned somebody away who does not hold this job's key")
+                self._warn_once("turned somebody away who does not hold this job's key")
 
-    def _complain(self, text: str) -> None:
+    def _warn_once(self, text: str) -> None:
         """Prints each kind of complaint once."""
-        if text not in self._complaints and len(self._complaints) < _KINDS:
-            self._complaints.add(text)
+        if text not in self._warnings and len(self._warnings) < _KINDS:
+            self._warnings.add(text)
             print(f"coordinator: {text}", file=sys.stderr, flush=True)
 
-    def _say(self) -> None:
+    def _report_events(self) -> None:
         if self._director.stopped is not None and self.on_stopped is not None:
             self.on_stopped(self._director.stopped)
             self.on_stopped = None

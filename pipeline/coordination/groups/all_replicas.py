@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready
-from pipeline.coordination.groups.policy import Shared, StageMembers
+from pipeline.coordination.groups.policy import SharedState, StageMembers
 from pipeline.core.peers import COUNTS
 
 
@@ -18,7 +18,7 @@ class AllReplicasPolicy:
 
     deadline: float | None = None
 
-    def __init__(self, stage: StageMembers, job: Shared) -> None:
+    def __init__(self, stage: StageMembers, job: SharedState) -> None:
         self.waiting: dict[int, str] = {}  # pipeline -> scope
         self._stage, self._job = stage, job
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pipeline.coordination.groups.events import Form, Ready
-from pipeline.coordination.groups.policy import Shared, StageMembers
+from pipeline.coordination.groups.policy import SharedState, StageMembers
 from pipeline.core.topologies.matchings import matching
 
 
-class Matching:
+class MatchingPolicy:
     """One stage where every step has its pairs."""
 
     deadline: float | None = None
-    REMEMBERED = 64  # matchings
+    HISTORY_SIZE = 64  # matchings
 
-    def __init__(self, stage: StageMembers, job: Shared) -> None:
+    def __init__(self, stage: StageMembers, job: SharedState) -> None:
         self.waiting: dict[int, int] = {}  # pipeline -> step
         self._stage, self._job = stage, job
         self._steps = dict.fromkeys(stage.working, -1)  # the last step of everybody who may be matched
@@ -55,7 +55,7 @@ class Matching:
 
     def _partner(self, pipeline: int, step: int) -> int | None:
         if step not in self._matchings:
-            if len(self._matchings) >= self.REMEMBERED:
+            if len(self._matchings) >= self.HISTORY_SIZE:
                 del self._matchings[min(self._matchings)]
             self._matchings[step] = matching(self._steps, self._job.rules.seed, step)
         return self._matchings[step][pipeline]

@@ -18,15 +18,15 @@ from __future__ import annotations
 from array import array
 
 from pipeline.coordination.groups.events import Form, Ready
-from pipeline.coordination.groups.policy import ROUNDS_PER_REPLICA, Shared, StageMembers
+from pipeline.coordination.groups.policy import ROUNDS_PER_REPLICA, SharedState, StageMembers
 from pipeline.coordination.groups.wait_policies import WAITS
 from pipeline.core.topologies.matchings import Components
 
 
-class Partial:
+class PartialReducePolicy:
     """One stage under partial reduce."""
 
-    def __init__(self, stage: StageMembers, job: Shared) -> None:
+    def __init__(self, stage: StageMembers, job: SharedState) -> None:
         rules, pipelines = job.rules, job.pipelines
         self.deadline: float | None = None
         self.waiting: dict[int, None] = {}  # in the order of their arrival

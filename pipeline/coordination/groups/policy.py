@@ -45,7 +45,7 @@ class Rules:
 
 
 @dataclass
-class Shared:
+class SharedState:
     """What the stages share."""
 
     rules: Rules

@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterable, Sequence
 
 from pipeline.coordination.groups.all_replicas import AllReplicasPolicy
 from pipeline.coordination.groups.events import Command, Event, Final, Form, Left, Ready, Tick, WakeAt
-from pipeline.coordination.groups.matching import Matching
-from pipeline.coordination.groups.partial_reduce import Partial
-from pipeline.coordination.groups.policy import SCOPES, MeetingNumber, Policy, Rules, Shared, StageMembers
+from pipeline.coordination.groups.matching import MatchingPolicy
+from pipeline.coordination.groups.partial_reduce import PartialReducePolicy
+from pipeline.coordination.groups.policy import SCOPES, MeetingNumber, Policy, Rules, SharedState, StageMembers
 
-_StageScheduler = Partial | AllReplicasPolicy | Matching
-POLICIES: dict[Policy, Callable[[StageMembers, Shared], _StageScheduler]] = {
-    "partial": Partial,
+_StageScheduler = PartialReducePolicy | AllReplicasPolicy | MatchingPolicy
+POLICIES: dict[Policy, Callable[[StageMembers, SharedState], _StageScheduler]] = {
+    "partial": PartialReducePolicy,
     "all": AllReplicasPolicy,
-    "matching": Matching,
+    "matching": MatchingPolicy,
 }
 
 
@@ -45,7 +45,7 @@ class GroupScheduler:
     ) -> None:
         self._live = set(range(pipelines) if live is None else live)
         hosts = hosts or [[""] * pipelines] * stages
-        self._job = Shared(rules, pipelines, stages)
+        self._job = SharedState(rules, pipelines, stages)
         self._stages = [StageMembers(number, hosts[number], set(self._live)) for number in range(stages)]
         self._lanes = [POLICIES[rules.policy](stage, self._job) for stage in self._stages]
         self._deadlines: dict[int, float] = {}  # stage -> when its round closes at the latest

@@ -22,7 +22,7 @@ from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple, Protocol
 
-REMEMBERED = 8  # own times per worker
+HISTORY_SIZE = 8  # own times per worker
 GAIN = 0.3  # batches: what the company of one more is worth to a group
 BUDGET = 0.1  # of its own time, on average, a worker waits at most
 OUTLIER = 1.5  # times the typical time: a pause, not work
@@ -64,7 +64,7 @@ class _Delay:
         self._variance = self._covariance = self.PRIOR
         self.part = 1.0
 
-    def learn(self, wait: float, period: float, worker: _Past) -> None:
+    def learn(self, wait: float, period: float, worker: _History) -> None:
         """A worker's wait and the time from that request to its next, both in units of its own time."""
         if wait > 1 or period > 2.5:
             return
@@ -83,11 +83,11 @@ class _NoDelay(_Delay):
     def __init__(self) -> None:
         self.part = self.LEAST
 
-    def learn(self, wait: float, period: float, worker: _Past) -> None:
+    def learn(self, wait: float, period: float, worker: _History) -> None:
         """There is nothing to learn."""
 
 
-class _Past:
+class _History:
     """One worker's past. `typical_s` is 0 while unknown."""
 
     __slots__ = (
@@ -106,7 +106,7 @@ class _Past:
     )
 
     def __init__(self) -> None:
-        self.recent: deque[float] = deque(maxlen=REMEMBERED)
+        self.recent: deque[float] = deque(maxlen=HISTORY_SIZE)
         self.typical_s = 0.0
         self.late_s = 0.0  # own time after which it is not expected any more
         self.credit_s = 0.0  # how long it may wait
@@ -123,7 +123,7 @@ class _Past:
         ordered = sorted(self.recent)
         self.typical_s = ordered[(len(ordered) - 1) // 2]
         slowest_s = ordered[bisect_right(ordered, OUTLIER * self.typical_s) - 1]
-        self.late_s = 1.1 * slowest_s if len(ordered) > REMEMBERED // 2 else OUTLIER * self.typical_s
+        self.late_s = 1.1 * slowest_s if len(ordered) > HISTORY_SIZE // 2 else OUTLIER * self.typical_s
         cap = BURST * self.typical_s
         self.credit_s = cap if first else min(cap, self.credit_s + BUDGET * own_s)
 
@@ -137,16 +137,16 @@ class AdaptiveWait:
     """
 
     def __init__(self, pipelines: int) -> None:
-        self._workers = [_Past() for _ in range(pipelines)]
+        self._workers = [_History() for _ in range(pipelines)]
         self._expected: list[tuple[float, float, int, int]] = []  # heap of (expected, late, pipeline, turn)
         self._delay = _Delay()
         self._waiting = 0
         self._rate = 0.0  # batches per second that those who wait would do
         self._opened = 0.0
-        self._patience_end = inf
+        self._budget_end = inf
         self._worth_end: float | None = None  # up to when waiting pays; judged anew when somebody comes or goes
         self._must_guess = True
-        self._latest: _Past | None = None  # one whose own time is known
+        self._latest: _History | None = None  # one whose own time is known
 
     def arrived(self, pipeline: int, now: float) -> None:
         worker = self._workers[pipeline]
@@ -156,7 +156,7 @@ class AdaptiveWait:
                 self._delay.learn(worker.wait_s * unit, (now - worker.asked_at) * unit, worker)
             worker.learn(now - worker.began)
         if not self._waiting:
-            self._opened, self._patience_end, self._rate = now, inf, 0.0
+            self._opened, self._budget_end, self._rate = now, inf, 0.0
         worker.since = worker.asked_at = now
         worker.there = True
         worker.turn += 1
@@ -165,14 +165,14 @@ class AdaptiveWait:
         if worker.typical_s:
             self._latest = worker
             self._rate += 1 / worker.typical_s
-            patience_s = min(worker.credit_s / self._delay.part, BURST * worker.typical_s)
-            self._patience_end = min(self._patience_end, now + patience_s)
+            max_silence_s = min(worker.credit_s / self._delay.part, BURST * worker.typical_s)
+            self._budget_end = min(self._budget_end, now + max_silence_s)
             if self._must_guess:
                 self._guess(now, worker)
         else:
-            self._patience_end = min(self._patience_end, now + FIRST_WAIT_S)
+            self._budget_end = min(self._budget_end, now + FIRST_WAIT_S)
 
-    def _guess(self, now: float, known: _Past) -> None:
+    def _guess(self, now: float, known: _History) -> None:
         """After a (re)start: the others began when this one began, and are as fast as it if nothing else is known."""
         self._must_guess = False
         for pipeline, worker in enumerate(self._workers):
@@ -180,7 +180,7 @@ class AdaptiveWait:
                 began = now - known.typical_s if worker.began is None else worker.began
                 self._expect(pipeline, began, worker if worker.typical_s else known)
 
-    def _expect(self, pipeline: int, began: float, like: _Past) -> None:
+    def _expect(self, pipeline: int, began: float, like: _History) -> None:
         turn = self._workers[pipeline].turn = self._workers[pipeline].turn + 1
         heappush(self._expected, (began + like.typical_s, began + like.late_s, pipeline, turn))
 
@@ -195,7 +195,7 @@ class AdaptiveWait:
         if like is not None:
             self._expect(pipeline, worker.began, like)
 
-    def _stop_waiting(self, worker: _Past) -> None:
+    def _stop_waiting(self, worker: _History) -> None:
         if worker.since is not None:
             worker.since = None
             self._waiting -= 1
@@ -228,7 +228,7 @@ class AdaptiveWait:
         if self._worth_end is None:
             participants = 2.0 if self._waiting == 1 or missing == 1 else 0.25 if full else 1.0
             self._worth_end = now + GAIN * participants / (self._rate * self._delay.part)
-        end = min(self._worth_end, self._patience_end)
+        end = min(self._worth_end, self._budget_end)
         comes, late, pipeline, _ = expected[0]
         if comes > end:
             return Deadline(min(end, now), f"pipeline {pipeline} is expected in {1e3 * (comes - now):.1f} ms only")

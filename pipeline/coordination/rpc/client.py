@@ -26,7 +26,7 @@ import zmq
 
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.codec import Message
-from pipeline.coordination.rpc.connection import Line
+from pipeline.coordination.rpc.connection import Connection
 from pipeline.coordination.rpc.curve_keys import curve_keys
 from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.future import DeadlineFuture
@@ -43,7 +43,7 @@ from pipeline.coordination.rpc.session import Failure, MalformedMessage, Resolve
 from pipeline.errors import CoordinatorLost
 
 PAUSE_S = 0.5  # oversleeping by more than that means that this process was frozen, not the coordinator
-FAREWELL_S = 2.0
+BYE_TIMEOUT_S = 2.0
 GRACE_S = 30.0  # beyond every other limit, for a thread that would say why
 
 
@@ -54,7 +54,7 @@ def _ignore(pipeline: int, generation: int) -> None:
 class Client(ClientApi):
     """One worker's connection; its methods may be called by any thread. A process may have many.
 
-    Futures fail with `Fenced` (this pipeline was declared lost: copy from `giver()`, then call `refreshed()`),
+    Futures fail with `Fenced` (this pipeline was declared lost: copy from `state_source()`, then call `refreshed()`),
     `CoordinatorLost`, `TooFewReplicas`, `PeerTimeout` (which names who is missing), `JobOver`, `Replaced` or, for a
     call that makes no sense, `ValueError`. No wait for them is without end, whatever becomes of the thread.
 
@@ -67,7 +67,7 @@ class Client(ClientApi):
         on_lost, on_joined: called with (pipeline, its new generation), on the client's thread, before any answer that
             takes it into account; `on_lost` also with the own pipeline. They must not wait.
         on_server: the same when one is lost or counts again, with its number.
-        patience_s: silence of the coordinator after which it is lost; default 5 heartbeat timeouts, at least 10 s.
+        max_silence_s: silence of the coordinator after which it is lost; default 5 heartbeat timeouts, at least 10 s.
     """
 
     def __init__(
@@ -84,15 +84,15 @@ class Client(ClientApi):
         on_lost: Callable[[int, int], None] = _ignore,
         on_joined: Callable[[int, int], None] = _ignore,
         on_server: Callable[[int], None] = lambda number: None,
-        patience_s: float | None = None,
+        max_silence_s: float | None = None,
     ) -> None:
         self.stage, self.pipeline, self.incarnation = stage, pipeline, incarnation
         hello = Hello(stage, pipeline, incarnation, mesh_address, timeout_s, rules)
         self._address, self._name = address, f"the coordinator at {address}"
-        self._session = Session(hello, self._name, patience_s=patience_s)
+        self._session = Session(hello, self._name, max_silence_s=max_silence_s)
         self._on_lost, self._on_joined, self._on_server = on_lost, on_joined, on_server
         # the coordinator answers within `timeout_s`, once this thread has found it or given it up
-        self._longest_s = timeout_s + self._session.patience_s + GRACE_S
+        self._longest_s = timeout_s + self._session.max_silence_s + GRACE_S
         self._server_key, self._keys = curve_keys(key, "server").public, curve_keys(key, "client")
         self._lock = threading.Lock()  # of the session, and of what follows
         self._futures: dict[int, Future[Any]] = {}  # of questions that are not settled
@@ -128,7 +128,7 @@ class Client(ClientApi):
     def bye(self) -> None:
         """Takes no part any more; returns when the coordinator knows, or is gone."""
         with suppress(Exception):  # the job is over either way
-            self.ask(Bye()).result(FAREWELL_S)
+            self.ask(Bye()).result(BYE_TIMEOUT_S)
 
     def close(self) -> None:
         """Ends the connection; questions that still wait fail."""
@@ -139,21 +139,21 @@ class Client(ClientApi):
             self._session.end(_closed)
             events = self._session.events()
             self._ring()
-        self._carry_out(events)
+        self._dispatch(events)
         if self._thread.ident is None:  # never started
             self._dispose()
         else:
             self._thread.join(GRACE_S)
 
-    def ask(self, question: Message) -> Future[Any]:
-        future: Future[Any] = DeadlineFuture(self._longest_s, f"the coordinator's answer ({name_of(type(question))})")
+    def ask(self, request: Message) -> Future[Any]:
+        future: Future[Any] = DeadlineFuture(self._longest_s, f"the coordinator's answer ({name_of(type(request))})")
         with self._lock:
-            self._futures[self._session.ask(question)] = future
+            self._futures[self._session.ask(request)] = future
             events = self._session.events()
             if self._session.has_unsent_requests and not self._rung:
                 self._rung = True
                 self._ring()
-        self._carry_out(events)
+        self._dispatch(events)
         return future
 
     def _ring(self) -> None:
@@ -162,7 +162,7 @@ class Client(ClientApi):
             if self._wake >= 0:
                 os.write(self._wake, b"!")
 
-    def _carry_out(self, events: Iterable[SessionEvent]) -> None:
+    def _dispatch(self, events: Iterable[SessionEvent]) -> None:
         for event in events:
             if isinstance(event, Resolved):
                 _settle(self._futures.pop(event.number, None), event)
@@ -196,7 +196,7 @@ class Client(ClientApi):
     def _hold_line(self) -> None:
         """Makes the connection and serves it to its end."""
         try:
-            line = Line(self._context, self._address, self._session.identity, self._server_key, self._keys)
+            line = Connection(self._context, self._address, self._session.identity, self._server_key, self._keys)
         except (zmq.ZMQError, OSError, ValueError) as error:  # no such address, or no file descriptors are left
             raise CoordinatorLost(f"no connection to {self._name} can be made: {error}") from error
         try:
@@ -211,7 +211,7 @@ class Client(ClientApi):
         os.close(wake)
         os.close(self._wake_end)
 
-    def _serve(self, line: Line) -> None:
+    def _serve(self, line: Connection) -> None:
         expected = time.monotonic()
         self._connected()
         while True:
@@ -231,17 +231,17 @@ class Client(ClientApi):
                 with self._lock:
                     self._session.take(payload, time.monotonic())
                     events = self._session.events()
-                self._carry_out(events)
+                self._dispatch(events)
 
     def _connected(self) -> None:
         with self._lock:
             self._session.connected(time.monotonic())
 
-    def _is_silent(self, line: Line, *, late_s: float) -> bool:
+    def _is_silent(self, line: Connection, *, late_s: float) -> bool:
         """Looks whether the coordinator is still there, and does what is due; whether to make a new connection."""
         if line.broke() and line.refused():
             raise CoordinatorLost(f"{self._name} has ended")
-        if line.strange:
+        if line.key_rejected:
             raise CoordinatorLost(f"{self._name} does not know this job's key")
         now = time.monotonic()
         with self._lock:
@@ -249,7 +249,7 @@ class Client(ClientApi):
                 self._session.paused(late_s, now)
             return self._session.tick(now)
 
-    def _flush(self, line: Line) -> None:
+    def _flush(self, line: Connection) -> None:
         with self._lock:
             if self._rung:
                 os.read(self._wake_end, 4096)

@@ -80,7 +80,7 @@ class ClientApi(ABC):
         return None if failure is None else failure()
 
     @abstractmethod
-    def ask(self, question: Message) -> Future[Any]:
+    def ask(self, request: Message) -> Future[Any]:
         """What becomes of a question, any of `pipeline.coordination.rpc.messages.REQUESTS`.
 
         Raises:
@@ -140,9 +140,9 @@ class ClientApi(ABC):
         """Sends a JSON-able value to whoever speaks: the last stage of the first live pipeline. Nobody waits for it."""
         self.ask(SendToLogger(value))
 
-    def giver(self) -> Future[tuple[int, str]]:
+    def state_source(self) -> Future[tuple[int, str]]:
         """A live replica of this stage to copy from, and its mesh address; called again, another one if there is."""
-        return self.ask(FindStateSource(not_from=self._session.giver))
+        return self.ask(FindStateSource(not_from=self._session.state_source))
 
     def refreshed(self) -> Future[Welcome]:
         """This worker has copied; answered when its whole pipeline has and is live again."""

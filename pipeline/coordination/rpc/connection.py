@@ -1,7 +1,7 @@
 """The line to the coordinator: a socket, its monitor, and how to make them anew.
 
 connect ──► handshake ──► messages ──cut──► handshake: `reconnected`, what was asked is asked again
-   │            └─ never: `strange`, the other end has another key
+   │            └─ never: `key_rejected`, the other end has another key
    └─ nobody listens: `broke` and `refused`
 """
 
@@ -16,13 +16,13 @@ from zmq.utils.monitor import parse_monitor_message
 from pipeline.cluster.channel import split_address
 
 PROBE_S = 0.5
-STRANGERS_TRIES = 20  # connections that are cut before their handshake: about 2 s
+MAX_FAILED_HANDSHAKES = 20  # connections that are cut before their handshake: about 2 s
 
 _EVENTS = zmq.Event.DISCONNECTED | zmq.Event.CONNECT_RETRIED | zmq.Event.HANDSHAKE_SUCCEEDED
 _EVENTS |= zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
 
 
-class Line:
+class Connection:
     """The socket, its monitor, and how to make them anew; used by one thread."""
 
     def __init__(
@@ -30,7 +30,7 @@ class Line:
     ) -> None:
         self._context, self._address, self._identity = context, address, identity
         self._server_key, self._keys = server_key, keys
-        self.strange = False  # the other end does not share our key
+        self.key_rejected = False  # the other end does not share our key
         self._events = 0
         self._known = False  # there was a handshake once
         self._cut = 0  # connections that were cut before that
@@ -115,6 +115,6 @@ class Line:
             elif event in (zmq.Event.DISCONNECTED, zmq.Event.CONNECT_RETRIED):
                 self._broke = True
                 self._cut += event == zmq.Event.DISCONNECTED
-                self.strange = self.strange or (not self._known and self._cut > STRANGERS_TRIES)
+                self.key_rejected = self.key_rejected or (not self._known and self._cut > MAX_FAILED_HANDSHAKES)
             elif not self._known:
-                self.strange = True
+                self.key_rejected = True

@@ -44,8 +44,8 @@ _ERRORS: Mapping[str, Callable[[str], Exception]] = {
 }
 
 
-def error_of(question: Message, refusal: Refusal) -> Exception:
+def error_of(request: Message, refusal: Refusal) -> Exception:
     """What a refusal is for who asked: a worker that may not take part at all was started wrongly."""
-    if refusal.error == "refused" and isinstance(question, Hello):
+    if refusal.error == "refused" and isinstance(request, Hello):
         return UserError(refusal.text)
     return _ERRORS[refusal.error](refusal.text)

@@ -16,9 +16,11 @@ from typing import Any, Literal, NamedTuple
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.rpc.codec import Message
 
-MOST_WORKERS = 1 << 20  # of a job
+MAX_WORKERS = 1 << 20  # of a job
 FRAME_BYTES = 1 << 20  # the coordinator takes no longer message
-UNDER_WAY = 128  # questions that a worker sends before it has their answers; fewer than that have to wait for others
+MAX_IN_FLIGHT = (
+    128  # questions that a worker sends before it has their answers; fewer than that have to wait for others
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,15 +50,15 @@ class JobRules:
 
     def __post_init__(self) -> None:
         stages, pipelines, hosts = self.stages, self.pipelines, self.hosts
-        if not (stages >= 1 and pipelines >= 1 and stages * pipelines <= MOST_WORKERS):
-            raise ValueError(f"{stages} stages of {pipelines} pipelines; expected 1 to {MOST_WORKERS} workers")
+        if not (stages >= 1 and pipelines >= 1 and stages * pipelines <= MAX_WORKERS):
+            raise ValueError(f"{stages} stages of {pipelines} pipelines; expected 1 to {MAX_WORKERS} workers")
         if self.team < 1 or pipelines % self.team:
             raise ValueError(f"{pipelines} pipelines in teams of {self.team}")
         if not 0 < self.heartbeat_timeout_s < inf:
             raise ValueError(f"heartbeat_timeout_s = {self.heartbeat_timeout_s}; expected some seconds")
         if hosts is not None and (len(hosts) != stages or any(len(row) != pipelines for row in hosts)):
             raise ValueError(f"hosts of another shape than {stages} stages of {pipelines} pipelines")
-        if not 1 <= self.server_replicas <= max(1, self.servers) <= MOST_WORKERS:
+        if not 1 <= self.server_replicas <= max(1, self.servers) <= MAX_WORKERS:
             raise ValueError(f"server_replicas = {self.server_replicas} with {self.servers} servers")
         self.groups  # noqa: B018  # which has rules of its own
 
@@ -131,7 +133,7 @@ class NextBatch(NamedTuple):
 class BatchGranted(NamedTuple):
     """The ticket, or None at the end of the pipeline's share; `more`: those of k + 1, k + 2, ... ahead of time."""
 
-    ticket: int | None
+    batch_index: int | None
     more: tuple[int, ...]
 
 
@@ -273,7 +275,7 @@ class RequestKind(NamedTuple):
     """
 
     asks: type[Message]
-    answer: type[Message]
+    reply: type[Message]
     survives_fence: bool = False
     survives_stop: bool = False
     waited_for: bool = True
@@ -305,11 +307,11 @@ REQUESTS: dict[str, RequestKind] = {
 _NAMES: dict[type[Message], str] = {}
 
 
-def name_of(question: type[Message]) -> str:
+def name_of(request: type[Message]) -> str:
     """The name of these questions on the wire."""
-    if question not in _NAMES:
+    if request not in _NAMES:
         _NAMES.update({kind.asks: name for name, kind in REQUESTS.items()})
-    return _NAMES[question]
+    return _NAMES[request]
 
 
 class RequestHeader(NamedTuple):
@@ -383,7 +385,7 @@ class DeclaredLost(NamedTuple):
     text: str
 
 
-class Present(NamedTuple):
+class MembershipSnapshot(NamedTuple):
     """Who takes part now, for somebody who may have missed who was lost and who joined; fields as in `WelcomeReply`."""
 
     live: tuple[int, ...]
@@ -418,7 +420,7 @@ NOTIFICATIONS: dict[str, type[Message]] = {
     "server lost": ServerLost,
     "server returned": ServerReturned,
     "fenced": DeclaredLost,
-    "present": Present,
+    "present": MembershipSnapshot,
     "told": ForwardedValue,
     "stop": JobStopped,
     "replaced": Superseded,

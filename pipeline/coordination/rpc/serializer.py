@@ -22,16 +22,16 @@ from pipeline.coordination.rpc.messages import (
     name_of,
 )
 
-HEADING_BYTES = 4096  # of a question, at most
+HEADER_BYTES = 4096  # of a question, at most
 
 Payload: TypeAlias = Any  # what travels: bytes, but within one process
 
 
-class Answered(NamedTuple):
+class Reply(NamedTuple):
     """The answer to the question of this number."""
 
     number: int
-    answer: Message
+    reply: Message
 
 
 class MalformedReply(NamedTuple):
@@ -43,47 +43,47 @@ class MalformedReply(NamedTuple):
 class Serializer(Protocol):
     """Both ends of the way."""
 
-    def question(self, question: Message) -> Payload:
+    def request(self, request: Message) -> Payload:
         """A question without its heading, worded once however often it is asked; raises `ValueError`: too long."""
 
-    def asked(self, heading: RequestHeader, question: Payload) -> Payload:
+    def asked(self, header: RequestHeader, request: Payload) -> Payload:
         """The whole of it."""
 
     def ping(self, ping: Ping) -> Payload: ...
 
     def decode_from_coordinator(
-        self, payload: Payload, open_question: Callable[[int], RequestKind | None]
+        self, payload: Payload, pending_kind: Callable[[int], RequestKind | None]
     ) -> Message | None:
-        """An `Answered`, or a piece of news; None for an answer that nobody waits for; raises `Malformed`."""
+        """An `Reply`, or a piece of news; None for an answer that nobody waits for; raises `Malformed`."""
 
     def decode_from_worker(self, payload: Payload) -> Ping | tuple[RequestHeader, Message]:
         """What a worker sent: a question, or that it is there; raises `Malformed`."""
 
-    def answers(self, answer: Message, *numbers: int) -> list[Payload]:
+    def answers(self, reply: Message, *numbers: int) -> list[Payload]:
         """The same answer to the questions of these numbers."""
 
-    def news(self, news: Message) -> Payload: ...
+    def notification(self, notification: Message) -> Payload: ...
 
 
 class JsonSerializer:
     """Compact JSON, whose every field is looked at by whoever reads it."""
 
-    def question(self, question: Message) -> bytes:
-        text = write(question)
-        if len(text) > FRAME_BYTES - HEADING_BYTES:
-            name, most = name_of(type(question)), FRAME_BYTES - HEADING_BYTES
+    def request(self, request: Message) -> bytes:
+        text = write(request)
+        if len(text) > FRAME_BYTES - HEADER_BYTES:
+            name, most = name_of(type(request)), FRAME_BYTES - HEADER_BYTES
             raise ValueError(f"{name} of {len(text)} bytes; the coordinator takes {most}")
         return text
 
-    def asked(self, heading: RequestHeader, question: bytes) -> bytes:
-        said = {name: value for name, value in fields_of(heading).items() if value is not None}
-        return joined(encode(said), question)
+    def asked(self, header: RequestHeader, request: bytes) -> bytes:
+        said = {name: value for name, value in fields_of(header).items() if value is not None}
+        return joined(encode(said), request)
 
     def ping(self, ping: Ping) -> bytes:
         return write(ping, type="ping")
 
     def decode_from_coordinator(
-        self, payload: bytes, open_question: Callable[[int], RequestKind | None]
+        self, payload: bytes, pending_kind: Callable[[int], RequestKind | None]
     ) -> Message | None:
         raw = parse(payload)
         if "n" not in raw:
@@ -92,14 +92,14 @@ class JsonSerializer:
                 raise Malformed(f"unknown type {shortened(name)}")
             return read(NOTIFICATIONS[name], raw, name)
         number = raw["n"]
-        kind = open_question(number) if isinstance(number, int) else None
+        kind = pending_kind(number) if isinstance(number, int) else None
         if kind is None:
             return None
         name = name_of(kind.asks)
         try:
-            return Answered(number, read(Refusal if "error" in raw else kind.answer, raw, name))
+            return Reply(number, read(Refusal if "error" in raw else kind.reply, raw, name))
         except Malformed:
-            return Answered(number, MalformedReply(shortened(raw)))
+            return Reply(number, MalformedReply(shortened(raw)))
 
     def decode_from_worker(self, payload: bytes) -> Ping | tuple[RequestHeader, Message]:
         raw = parse(payload)
@@ -110,12 +110,12 @@ class JsonSerializer:
             raise Malformed(f"unknown type {shortened(name)}")
         return read(RequestHeader, raw, name), read(REQUESTS[name].asks, raw, name)
 
-    def answers(self, answer: Message, *numbers: int) -> list[bytes]:
-        text = write(answer)
+    def answers(self, reply: Message, *numbers: int) -> list[bytes]:
+        text = write(reply)
         return [joined(b'{"n":%d}' % number, text) for number in numbers]
 
-    def news(self, news: Message) -> bytes:
-        return write(news, type=next(name for name, cls in NOTIFICATIONS.items() if cls is type(news)))
+    def notification(self, notification: Message) -> bytes:
+        return write(notification, type=next(name for name, cls in NOTIFICATIONS.items() if cls is type(notification)))
 
 
 JSON_SERIALIZER = JsonSerializer()

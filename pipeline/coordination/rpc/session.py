@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.errors import Replaced, Welcome, error_of
 from pipeline.coordination.rpc.messages import (
+    MAX_IN_FLIGHT,
     REQUESTS,
-    UNDER_WAY,
     Ack,
     Agreed,
     BatchGranted,
@@ -33,11 +33,11 @@ from pipeline.coordination.rpc.messages import (
     GroupFormed,
     Hello,
     JobStopped,
+    MembershipSnapshot,
     NextBatch,
     Ping,
     PipelineJoined,
     PipelineLost,
-    Present,
     Refusal,
     RequestHeader,
     RequestKind,
@@ -48,11 +48,11 @@ from pipeline.coordination.rpc.messages import (
     WelcomeReply,
     name_of,
 )
-from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Answered, MalformedReply, Payload, Serializer
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, MalformedReply, Payload, Reply, Serializer
 from pipeline.core.peers import Group
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 
-PATIENCE_S = 10.0  # the least silence of the coordinator that is taken for its end
+MIN_SILENCE_S = 10.0  # the least silence of the coordinator that is taken for its end
 
 Failure = Callable[[], Exception]  # makes a new one for everybody whom it concerns
 
@@ -77,11 +77,11 @@ SessionEvent = Resolved | PipelineLost | PipelineJoined | ServerLost | ServerRet
 class PendingRequest(NamedTuple):
     """A question that has no answer yet."""
 
-    question: Message
+    request: Message
     kind: RequestKind
     generation: int  # with which it was asked
     done: int | None  # what is said with it
-    worded: Payload
+    encoded: Payload
 
 
 @lru_cache(maxsize=16)
@@ -107,7 +107,7 @@ class Session:
     Args:
         hello: what this worker is; ask it first.
         coordinator: its name, in words.
-        patience_s: its silence after which it is lost; default 5 heartbeat timeouts, at least 10 s.
+        max_silence_s: its silence after which it is lost; default 5 heartbeat timeouts, at least 10 s.
         speech: how messages travel.
 
     Attributes:
@@ -122,7 +122,7 @@ class Session:
         hello: Hello,
         coordinator: str = "the coordinator",
         *,
-        patience_s: float | None = None,
+        max_silence_s: float | None = None,
         speech: Serializer = JSON_SERIALIZER,
     ) -> None:
         self.hello, self._speech = hello, speech
@@ -134,8 +134,8 @@ class Session:
         self.returned_servers: Mapping[int, str] = {}
         self.failure: Failure | None = None
         self.ended = False
-        self.giver = -1  # the last that was named to copy from
-        self.patience_s = patience_s or max(PATIENCE_S, 5 * hello.rules.heartbeat_timeout_s)
+        self.state_source = -1  # the last that was named to copy from
+        self.max_silence_s = max_silence_s or max(MIN_SILENCE_S, 5 * hello.rules.heartbeat_timeout_s)
         self._coordinator = coordinator
         self._ping_s = hello.rules.heartbeat_timeout_s / 4
         self._asked = self._sent = 0  # numbers of the last question, and of the last that went over this connection
@@ -145,7 +145,7 @@ class Session:
         self._told: list[Any] = []
         self._pings: list[Payload] = []
         self._events: list[SessionEvent] = []
-        self._complained = False
+        self._warned = False
         self._stale = False  # membership changes may have been lost with a connection
         self._heard: float | None = None  # since the first connection
         self._renewed, self.next_wake = 0.0, inf
@@ -170,7 +170,7 @@ class Session:
         sent: list[int] = []
         for number, waiting in self._waiting.items():  # in the order of their numbers
             if number > self._sent:
-                if len(sent) >= UNDER_WAY:
+                if len(sent) >= MAX_IN_FLIGHT:
                     break
                 out.append(self._payload(number, waiting, sent))
                 self._sent = number
@@ -180,10 +180,10 @@ class Session:
     def _payload(self, number: int, waiting: PendingRequest, sent: list[int]) -> Payload:
         """A question, with news of which answers have come; `sent`: those before it that have none."""
         acked = sent[0] if sent else number
-        waits = tuple(sent) if number - acked > UNDER_WAY // 2 else None
-        name = name_of(type(waiting.question))
-        heading = RequestHeader(name, number, waiting.generation, acked, waits, waiting.done)
-        return self._speech.asked(heading, waiting.worded)
+        waits = tuple(sent) if number - acked > MAX_IN_FLIGHT // 2 else None
+        name = name_of(type(waiting.request))
+        header = RequestHeader(name, number, waiting.generation, acked, waits, waiting.done)
+        return self._speech.asked(header, waiting.encoded)
 
     def events(self) -> list[SessionEvent]:
         """What has happened since the last call, in this order."""
@@ -197,20 +197,20 @@ class Session:
 
     # --- in: what this worker wants
 
-    def ask(self, question: Message) -> int:
+    def ask(self, request: Message) -> int:
         """The number under which the question will be settled: now, if the answer is known, or later.
 
         Raises:
             ValueError: it is too long for the coordinator.
         """
-        kind, number = REQUESTS[name_of(type(question))], self._asked + 1
+        kind, number = REQUESTS[name_of(type(request))], self._asked + 1
         if self.failure is not None and (self.ended or not kind.survives_stop):
             self._events.append(Resolved(number, error=self.failure()))
-        elif isinstance(question, NextBatch) and question in self._granted:
-            self._events.append(Resolved(number, self._granted.pop(question)))
+        elif isinstance(request, NextBatch) and request in self._granted:
+            self._events.append(Resolved(number, self._granted.pop(request)))
         else:
-            worded = self._speech.question(question)
-            self._waiting[number] = PendingRequest(question, kind, self.generation, self._done, worded)
+            encoded = self._speech.request(request)
+            self._waiting[number] = PendingRequest(request, kind, self.generation, self._done, encoded)
             self._done = None
         self._asked = number
         return number
@@ -258,7 +258,7 @@ class Session:
         if self._heard is None or self.ended:
             return False
         silence_s = now - self._heard
-        if silence_s >= self.patience_s:
+        if silence_s >= self.max_silence_s:
             text = f"{self._coordinator} has been silent for {silence_s:.3g} s"
             self.end(lambda: CoordinatorLost(text))
             return False
@@ -279,58 +279,58 @@ class Session:
         """An answer, or news."""
         self._heard = now
         try:
-            told = self._speech.decode_from_coordinator(payload, self._open_question)
+            told = self._speech.decode_from_coordinator(payload, self._pending_kind)
         except Malformed as error:
-            if not self._complained:
+            if not self._warned:
                 self._events.append(MalformedMessage(str(error)))
-            self._complained = True
+            self._warned = True
             return
-        if isinstance(told, Answered):
+        if isinstance(told, Reply):
             self._answered(*told)
         elif told is not None:
             self._hear(told)
 
-    def _open_question(self, number: int) -> RequestKind | None:
+    def _pending_kind(self, number: int) -> RequestKind | None:
         waiting = self._waiting.get(number)
         return None if waiting is None else waiting.kind
 
-    def _answered(self, number: int, answer: Message) -> None:
+    def _answered(self, number: int, reply: Message) -> None:
         waiting = self._waiting.get(number)
         if waiting is None:
             return  # it came twice, or has failed already
-        if self._stale and isinstance(answer, GroupFormed | ClockTime | Gathered):
+        if self._stale and isinstance(reply, GroupFormed | ClockTime | Gathered):
             # Acting on these needs the current membership. The coordinator sends that in reply to the first ping of a
             # connection, and then repeats this answer, because every open question is sent again after that ping.
             return
-        if isinstance(answer, Refusal):
-            self._refused(number, waiting, answer)
-        elif isinstance(answer, MalformedReply):
-            text = f"{self._coordinator} answered {name_of(type(waiting.question))} with {answer.text}"
+        if isinstance(reply, Refusal):
+            self._refused(number, waiting, reply)
+        elif isinstance(reply, MalformedReply):
+            text = f"{self._coordinator} answered {name_of(type(waiting.request))} with {reply.text}"
             self._settle(number, error=CoordinatorLost(text))
         else:
-            self._settle(number, self._meaning(waiting, answer))
+            self._settle(number, self._meaning(waiting, reply))
 
     def _refused(self, number: int, waiting: PendingRequest, refusal: Refusal) -> None:
         if refusal.error == "fenced":
             self._fence(refusal.generation, refusal.text)
-        self._settle(number, error=error_of(waiting.question, refusal))
+        self._settle(number, error=error_of(waiting.request, refusal))
         if refusal.error == "refused" and not waiting.kind.waited_for:  # a mistake that nobody would notice
-            self.fail(lambda: error_of(waiting.question, refusal))
+            self.fail(lambda: error_of(waiting.request, refusal))
 
     def _settle(self, number: int, value: Any = None, error: Exception | None = None) -> None:
         if self._waiting.pop(number, None) is not None:
             self._events.append(Resolved(number, value, error))
 
-    def _meaning(self, waiting: PendingRequest, answer: Message) -> Any:
+    def _meaning(self, waiting: PendingRequest, reply: Message) -> Any:
         """What an answer is for who asked."""
-        match answer:
+        match reply:
             case GroupFormed():
-                return self.group_of(answer)
+                return self.group_of(reply)
             case WelcomeReply():
-                return self._welcomed(answer)
-            case BatchGranted(ticket, more):
+                return self._welcomed(reply)
+            case BatchGranted(batch_index, more):
                 self._keep(waiting, more)
-                return ticket
+                return batch_index
             case Gathered(value, rows):
                 return value if rows is None else dict(rows)
             case Agreed(value):
@@ -338,10 +338,10 @@ class Session:
             case ClockTime(waves):
                 return waves
             case StateSource(pipeline):
-                self.giver = pipeline
+                self.state_source = pipeline
             case Ack():
                 return None
-        return answer
+        return reply
 
     def group_of(self, formed: GroupFormed) -> Group:
         """The group, with the generation that each member had when the coordinator formed it."""
@@ -350,55 +350,55 @@ class Session:
             return Group(number, members, reason, _all_zero(len(members)))
         return Group(number, members, reason, dict.fromkeys(members, 0) | dict(generations))
 
-    def _welcomed(self, answer: WelcomeReply) -> Welcome:
-        self.generation, self.fenced, self._stale = answer.generation, answer.late, False
-        self.live, self.peers = answer.live, _by_pipeline(answer.peers)
-        self.generations = _numbered(answer.generations)
-        self._catch_up_with_servers(answer)
+    def _welcomed(self, reply: WelcomeReply) -> Welcome:
+        self.generation, self.fenced, self._stale = reply.generation, reply.late, False
+        self.live, self.peers = reply.live, _by_pipeline(reply.peers)
+        self.generations = _numbered(reply.generations)
+        self._catch_up_with_servers(reply)
         self._forget()
-        return Welcome(answer.generation, answer.late, answer.segment, answer.k, answer.step)
+        return Welcome(reply.generation, reply.late, reply.segment, reply.k, reply.step)
 
     def _keep(self, waiting: PendingRequest, more: tuple[int, ...]) -> None:
         """Tickets ahead of time, unless they were for an earlier life."""
-        asked = waiting.question
+        asked = waiting.request
         if isinstance(asked, NextBatch) and waiting.generation == self.generation:
             self._granted.update({NextBatch(asked.segment, asked.k + 1 + i): one for i, one in enumerate(more)})
 
     def _forget(self) -> None:
         """What was for an earlier life."""
-        self.giver = -1
+        self.state_source = -1
         self._granted.clear()
 
-    def _hear(self, news: Message) -> None:
-        match news:
+    def _hear(self, notification: Message) -> None:
+        match notification:
             case PipelineLost() | PipelineJoined():
-                self._change(news)
+                self._change(notification)
             case ServerLost() | ServerReturned():
-                self._change_servers(news)
-            case Present():
-                self._catch_up(news)
+                self._change_servers(notification)
+            case MembershipSnapshot():
+                self._catch_up(notification)
             case DeclaredLost(generation, text):
                 self._fence(generation, text)
             case ForwardedValue(value):
                 self._told.append(value)
             case JobStopped(text):
                 self.fail(lambda: TooFewReplicas(text))
-            case Superseded(text) if not any(isinstance(one.question, Hello) for one in self._waiting.values()):
+            case Superseded(text) if not any(isinstance(one.request, Hello) for one in self._waiting.values()):
                 self.fail(lambda: Replaced(text))
 
     # --- who takes part
 
-    def _change(self, news: PipelineLost | PipelineJoined) -> None:
-        pipeline, live = news.pipeline, {*self.live} - {news.pipeline}
+    def _change(self, notification: PipelineLost | PipelineJoined) -> None:
+        pipeline, live = notification.pipeline, {*self.live} - {notification.pipeline}
         peers = {index: address for index, address in self.peers.items() if index != pipeline}
-        if isinstance(news, PipelineJoined):
+        if isinstance(notification, PipelineJoined):
             live.add(pipeline)
-            peers[pipeline] = news.mesh
-        self.generations = {**self.generations, pipeline: news.generation}
+            peers[pipeline] = notification.mesh
+        self.generations = {**self.generations, pipeline: notification.generation}
         self.live, self.peers = tuple(sorted(live)), dict(sorted(peers.items()))
-        self._events.append(news)
+        self._events.append(notification)
 
-    def _catch_up(self, present: Present) -> None:
+    def _catch_up(self, present: MembershipSnapshot) -> None:
         """News that were lost with a connection; those of the own pipeline come with answers."""
         peers, self._stale = dict(present.peers), False
         for pipeline, generation in enumerate(present.generations):
@@ -411,7 +411,7 @@ class Session:
                 self._change(PipelineJoined(pipeline, generation, peers[pipeline]))
         self._catch_up_with_servers(present)
 
-    def _catch_up_with_servers(self, told: Present | WelcomeReply) -> None:
+    def _catch_up_with_servers(self, told: MembershipSnapshot | WelcomeReply) -> None:
         for number, address in told.returned_servers:
             known = number not in self.lost_servers and self.returned_servers.get(number) == address
             if number not in told.lost_servers and not known:
@@ -419,13 +419,13 @@ class Session:
         for number in {*told.lost_servers} - self.lost_servers:
             self._change_servers(ServerLost(number))
 
-    def _change_servers(self, news: ServerLost | ServerReturned) -> None:
-        if isinstance(news, ServerLost):
-            self.lost_servers |= {news.server}
+    def _change_servers(self, notification: ServerLost | ServerReturned) -> None:
+        if isinstance(notification, ServerLost):
+            self.lost_servers |= {notification.server}
         else:
-            self.lost_servers -= {news.server}
-            self.returned_servers = {**self.returned_servers, news.server: news.address}
-        self._events.append(news)
+            self.lost_servers -= {notification.server}
+            self.returned_servers = {**self.returned_servers, notification.server: notification.address}
+        self._events.append(notification)
 
     def _fence(self, generation: int, text: str) -> None:
         """This pipeline was declared lost. Each open question is answered by the coordinator: for all stages alike."""

@@ -16,16 +16,16 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from pipeline.coordination.state.membership import Asker
+from pipeline.coordination.state.membership import Requester
 
-REMEMBERED = 256  # finished gathers; the oldest are forgotten
+HISTORY_SIZE = 256  # finished gathers; the oldest are forgotten
 WAITING = 64  # gathers that one worker may wait for at a time
 MOST = 1 << 1000  # a whole number far beyond that is no float
 
 Values = Mapping[int, Any]  # worker rank -> what it gave
 
 
-class Name(NamedTuple):
+class GatherKey(NamedTuple):
     """What tells gathers apart: `place` is the stage or the pipeline (and its generation) that the scope speaks of."""
 
     scope: str
@@ -34,14 +34,14 @@ class Name(NamedTuple):
     fold: str
 
 
-class Complete(NamedTuple):
+class GatherResult(NamedTuple):
     """The answer to all who asked, and the values for the one who receives them: None where the fold has none."""
 
-    name: Name
+    name: GatherKey
     value: Any
     receiver: int | None
     rows: Values
-    askers: tuple[tuple[Asker, int], ...]  # with their ranks
+    requesters: tuple[tuple[Requester, int], ...]  # with their ranks
 
 
 def add_up(values: Iterable[Mapping[str, float]]) -> dict[str, float]:
@@ -53,7 +53,7 @@ def add_up(values: Iterable[Mapping[str, float]]) -> dict[str, float]:
     return sums
 
 
-def speaker(ranks: Iterable[int], stages: int) -> int:
+def logging_rank(ranks: Iterable[int], stages: int) -> int:
     """The last stage of the first pipeline that is there; without any last stage the first rank."""
     ranks = sorted(ranks)
     return next((rank for rank in ranks if rank % stages == stages - 1), ranks[0])
@@ -74,11 +74,11 @@ FOLDS: Mapping[str, Fold] = {
     "sum": Fold(add_up),
     "given": Fold(lambda values: next((value for value in values if value is not None), None)),  # the lowest rank's
     "rows to first": Fold(receiver=lambda ranks, stages: min(ranks)),
-    "rows to speaker": Fold(receiver=speaker),
+    "rows to speaker": Fold(receiver=logging_rank),
 }
 
 
-def objection(fold: str, value: Any) -> str | None:
+def rejection(fold: str, value: Any) -> str | None:
     """Why a value cannot be folded so, if it cannot."""
     if fold not in FOLDS:
         return f"a gather needs a fold of {', '.join(FOLDS)}"
@@ -96,7 +96,7 @@ class _Open:
     members: set[int]
     missing: set[int]
     values: dict[int, Any] = field(default_factory=dict)
-    askers: dict[Asker, int] = field(default_factory=dict)
+    requesters: dict[Requester, int] = field(default_factory=dict)
 
 
 class Gathers:
@@ -104,42 +104,44 @@ class Gathers:
 
     def __init__(self, stages: int) -> None:
         self._stages = stages
-        self._open: dict[Name, _Open] = {}
-        self._names: dict[Asker, Name] = {}  # of those who wait
-        self._finished: dict[Name, Any] = {}
+        self._open: dict[GatherKey, _Open] = {}
+        self._names: dict[Requester, GatherKey] = {}  # of those who wait
+        self._finished: dict[GatherKey, Any] = {}
 
     def __len__(self) -> int:
         """How many are remembered, in any way."""
         return len(self._open) + len(self._finished) + len(self._names)
 
-    def ask(self, name: Name, asker: Asker, rank: int, value: Any, members: Iterable[int]) -> Complete | None:
+    def ask(
+        self, name: GatherKey, requester: Requester, rank: int, value: Any, members: Iterable[int]
+    ) -> GatherResult | None:
         """Notes what `rank` gives (who need not be a member: then it only listens); the answers, if there are any.
 
         Args:
             members: the live ranks of the scope; read when this gather is new.
         """
         if name in self._finished:
-            return Complete(name, self._finished[name], None, {}, ((asker, rank),))
+            return GatherResult(name, self._finished[name], None, {}, ((requester, rank),))
         if name not in self._open:
             everybody = set(members)
             self._open[name] = _Open(everybody, set(everybody))
         gather = self._open[name]
         gather.values[rank] = None if name.fold == "nothing" else value
-        gather.askers[asker] = rank
-        self._names[asker] = name
+        gather.requesters[requester] = rank
+        self._names[requester] = name
         gather.missing.discard(rank)
         return None if gather.missing else self._finish(name)
 
-    def withdraw(self, asker: Asker) -> None:
+    def withdraw(self, requester: Requester) -> None:
         """A question has been answered otherwise: what nobody waits for any more is forgotten."""
-        name = self._names.pop(asker, None)
+        name = self._names.pop(requester, None)
         if name is not None:
-            askers = self._open[name].askers
-            del askers[asker]
-            if not askers:
+            requesters = self._open[name].requesters
+            del requesters[requester]
+            if not requesters:
                 del self._open[name]
 
-    def left(self, ranks: Iterable[int]) -> list[Complete]:
+    def left(self, ranks: Iterable[int]) -> list[GatherResult]:
         """Strikes out members who are gone; the gathers that are complete without them."""
         gone = set(ranks)
         for gather in self._open.values():
@@ -147,23 +149,23 @@ class Gathers:
             gather.missing -= gone
         return [self._finish(name) for name in [name for name, gather in self._open.items() if not gather.missing]]
 
-    def missing(self, name: Name) -> list[int]:
+    def missing(self, name: GatherKey) -> list[int]:
         """Who has not given a value to an open gather."""
         return sorted(self._open[name].missing) if name in self._open else []
 
-    def _finish(self, name: Name) -> Complete:
+    def _finish(self, name: GatherKey) -> GatherResult:
         gather = self._open.pop(name)
-        for asker in gather.askers:
-            del self._names[asker]
+        for requester in gather.requesters:
+            del self._names[requester]
         rows = {rank: gather.values[rank] for rank in sorted(gather.members)}
         fold = FOLDS[name.fold]
         value = self._finished[name] = fold.value(list(rows.values()))
-        if len(self._finished) > REMEMBERED:
+        if len(self._finished) > HISTORY_SIZE:
             del self._finished[next(iter(self._finished))]
-        askers = tuple(gather.askers.items())
+        requesters = tuple(gather.requesters.items())
         if fold.receiver is None or not rows:
-            return Complete(name, value, None, {}, askers)
-        return Complete(name, value, fold.receiver(rows, self._stages), rows, askers)
+            return GatherResult(name, value, None, {}, requesters)
+        return GatherResult(name, value, fold.receiver(rows, self._stages), rows, requesters)
 
 
 class FirstValues:

@@ -24,10 +24,10 @@ from pipeline.coordination.rpc.messages import (
     JobStopped,
     JoinFinal,
     JoinGroup,
+    MembershipSnapshot,
     Ping,
     PipelineJoined,
     PipelineLost,
-    Present,
     Refusal,
     RequestHeader,
     RequestKind,
@@ -39,16 +39,16 @@ from pipeline.coordination.rpc.messages import (
     name_of,
 )
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
-from pipeline.coordination.state.gather import Complete, FirstValues, Gathers
-from pipeline.coordination.state.membership import Asker, FailureDomain, Member, Membership, listed
+from pipeline.coordination.state.gather import FirstValues, GatherResult, Gathers
+from pipeline.coordination.state.membership import FailureDomain, Member, Membership, Requester, listed
 from pipeline.coordination.state.reply_cache import NEVER, ReplyCache
 from pipeline.coordination.state.wave_clock import WaveClock
 from pipeline.coordination.state.work_queue import WorkQueue
 
 OVER = "the job is over: the other pipelines finished it while this one was away"
-STRANGER = "another incarnation of this process has taken its place, or it never said hello"
+REPLACED = "another incarnation of this process has taken its place, or it never said hello"
 LEFT_OUT = "; its share of the data is left out until it returns"
-PATIENCE = 10  # heartbeat timeouts that the last pipelines may be silent
+LAST_REPLICA_TIMEOUTS = 10  # heartbeat timeouts that the last pipelines may be silent
 
 
 class JobState:
@@ -65,7 +65,7 @@ class JobState:
         self.replies = ReplyCache(speech)
         self.shares = WorkQueue(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
         self.clock = WaveClock(rules.stages)
-        self._timers: dict[Asker, int] = {}  # who waits for the clock, and what it is to say
+        self._timers: dict[Requester, int] = {}  # who waits for the clock, and what it is to say
         self.gathers = Gathers(rules.stages)
         self.first_values = FirstValues()
         self.notes: list[str] = []
@@ -73,50 +73,50 @@ class JobState:
         self.segment = BeginSegment(segment=-1, first=0, stop=0)  # the newest that anybody has begun
         self._closing = -1  # the segment whose final averages have begun
         self._scheduler: GroupScheduler | None = None  # since the start
-        self._rounds: dict[tuple[int, int], Asker] = {}  # (stage, pipeline) -> who waits for a group
+        self._rounds: dict[tuple[int, int], Requester] = {}  # (stage, pipeline) -> who waits for a group
         self._steps: dict[tuple[int, int], int] = {}  # after which each of them wants to meet all others
         self._met = 0  # the last such step of this segment at which a group was formed, at any stage
         self._wake_at = NEVER  # the scheduler has nothing to do before that
-        self._look_at = NEVER  # nobody is silent for too long before that
+        self._check_heartbeats_at = NEVER  # nobody is silent for too long before that
 
     # --- in
 
-    def hear(self, member_id: bytes, heading: RequestHeader, now: float) -> Asker | None:
+    def hear(self, member_id: bytes, header: RequestHeader, now: float) -> Requester | None:
         """Takes in what comes with a question; who asks, if it is to be answered now."""
         member = self._seen(member_id, now)
         if member is None:
-            self.replies.send(member_id, reject_unknown_worker(heading, self._speech))
+            self.replies.send(member_id, reject_unknown_worker(header, self._speech))
             return None
-        self.replies.acknowledged(member, heading.acked)
-        if heading.waits is not None:
-            self.replies.acknowledged(member, heading.number, waits=heading.waits)
-        asker, pipeline = Asker(member, heading.number), self.membership.pipelines[member.pipeline]
-        if self._repeated(asker, REQUESTS[heading.name]):
+        self.replies.acknowledged(member, header.acked)
+        if header.waits is not None:
+            self.replies.acknowledged(member, header.number, waits=header.waits)
+        requester, pipeline = Requester(member, header.number), self.membership.pipelines[member.pipeline]
+        if self._repeated(requester, REQUESTS[header.name]):
             return None
-        refusal = self._objection(asker, heading, pipeline)
+        refusal = self._rejection(requester, header, pipeline)
         if refusal is not None:
-            self.answer(asker, refusal)
+            self.reply(requester, refusal)
             return None
-        if heading.done is not None and pipeline.phase == "live":
-            self.shares.done(pipeline.index, heading.done, now)
-        return asker
+        if header.done is not None and pipeline.phase == "live":
+            self.shares.done(pipeline.index, header.done, now)
+        return requester
 
-    def _repeated(self, asker: Asker, kind: RequestKind) -> bool:
+    def _repeated(self, requester: Requester, kind: RequestKind) -> bool:
         """Whether this question has come before; an answer that says who is live is followed by who is now."""
-        repeated = self.replies.repeated(asker)
-        if repeated and kind.answer is WelcomeReply and self._scheduler is not None:
-            self.replies.push(self.membership.present(asker.member.stage), [asker.member])
+        repeated = self.replies.repeated(requester)
+        if repeated and kind.reply is WelcomeReply and self._scheduler is not None:
+            self.replies.push(self.membership.present(requester.member.stage), [requester.member])
         return repeated
 
-    def _objection(self, asker: Asker, heading: RequestHeader, pipeline: FailureDomain) -> Refusal | None:
+    def _rejection(self, requester: Requester, header: RequestHeader, pipeline: FailureDomain) -> Refusal | None:
         """Why this member may not ask this now."""
-        kind, stage = REQUESTS[heading.name], asker.member.stage
-        if heading.generation < pipeline.generation and not kind.survives_fence:
+        kind, stage = REQUESTS[header.name], requester.member.stage
+        if header.generation < pipeline.generation and not kind.survives_fence:
             return Refusal("fenced", pipeline.why)
         if self.stopped is not None and not kind.survives_stop:
             return Refusal("too few", self.stopped)
         if kind.stages != "any" and stage != {"first": 0, "last": self.rules.stages - 1}[kind.stages]:
-            return Refusal("refused", f"stage {stage} asks ({heading.name}); only the {kind.stages} stage may")
+            return Refusal("refused", f"stage {stage} asks ({header.name}); only the {kind.stages} stage may")
         return None
 
     def ping(self, member_id: bytes, ping: Ping, now: float) -> None:
@@ -138,19 +138,19 @@ class JobState:
         if member is not None:
             member.heard = now
             if member.silent:
-                self._speaks_again(member, now)
+                self._on_heard_again(member, now)
         return member
 
     def tick(self, now: float) -> None:
         if now >= self._wake_at:
             self._wake_at = NEVER
             self.schedule(Tick(), now)
-        if now >= self._look_at:
+        if now >= self._check_heartbeats_at:
             self._look(now)
         if now >= self.replies.expire_at:
-            for asker, ask in self.replies.expired(self.membership.asking(), now):
-                text = f"waited {asker.member.timeout_s:g} s ({name_of(ask.question)}) for {ask.missing()}"
-                self.answer(asker, Refusal("timeout", text))
+            for requester, ask in self.replies.expired(self.membership.asking(), now):
+                text = f"waited {requester.member.timeout_s:g} s ({name_of(ask.request)}) for {ask.missing()}"
+                self.reply(requester, Refusal("timeout", text))
 
     def lost(self, index: int, reason: str, now: float, incarnation: int | None) -> None:
         """The launcher's notice."""
@@ -163,23 +163,27 @@ class JobState:
 
     @property
     def next_wake(self) -> float:
-        return min(self._wake_at, self._look_at, self.replies.expire_at)
+        return min(self._wake_at, self._check_heartbeats_at, self.replies.expire_at)
 
     # --- out
 
-    def answer(self, asker: Asker, answer: Message) -> None:
-        if isinstance(answer, Refusal):
-            self.gathers.withdraw(asker)
-            answer = answer._replace(generation=self.membership.pipelines[asker.member.pipeline].generation)
-        self.replies.answer([asker], answer)
+    def reply(self, requester: Requester, reply: Message) -> None:
+        if isinstance(reply, Refusal):
+            self.gathers.withdraw(requester)
+            reply = reply._replace(generation=self.membership.pipelines[requester.member.pipeline].generation)
+        self.replies.reply([requester], reply)
 
-    def complete(self, gathers: Iterable[Complete]) -> None:
+    def complete(self, gathers: Iterable[GatherResult]) -> None:
         """Answers all who wait for these gathers."""
-        for _, value, receiver, rows, askers in gathers:
-            waiting = [(asker, rank == receiver) for asker, rank in askers if asker.number in asker.member.asks]
-            self.replies.answer([asker for asker, receives in waiting if not receives], Gathered(value))
-            self.replies.answer(
-                [asker for asker, receives in waiting if receives], Gathered(value, tuple(rows.items()))
+        for _, value, receiver, rows, requesters in gathers:
+            waiting = [
+                (requester, rank == receiver)
+                for requester, rank in requesters
+                if requester.number in requester.member.asks
+            ]
+            self.replies.reply([requester for requester, receives in waiting if not receives], Gathered(value))
+            self.replies.reply(
+                [requester for requester, receives in waiting if receives], Gathered(value, tuple(rows.items()))
             )
 
     # --- the start
@@ -189,22 +193,22 @@ class JobState:
         if hello.timeout_s <= 0:
             raise Malformed(f"hello with timeout_s = {hello.timeout_s}")
         known = self.membership.members.get(member_id)
-        if known is not None and self._repeated(Asker(known, number), REQUESTS["hello"]):
+        if known is not None and self._repeated(Requester(known, number), REQUESTS["hello"]):
             return
-        refusal = self.membership.objection(hello, known=known is not None)
+        refusal = self.membership.rejection(hello, known=known is not None)
         if refusal is not None:
             self.replies.refuse(member_id, number, refusal)
             return
         pipeline = self.membership.pipelines[hello.pipeline]
         if hello.incarnation > pipeline.incarnation:
             self._renew(pipeline, hello.incarnation, now)
-        asker = Asker(self.membership.enter(member_id, hello, now), number)
-        self._look_at = min(self._look_at, now + self.rules.heartbeat_timeout_s)
-        self.replies.wait(asker, Hello, now, self.membership.missing_at_start)
+        requester = Requester(self.membership.enter(member_id, hello, now), number)
+        self._check_heartbeats_at = min(self._check_heartbeats_at, now + self.rules.heartbeat_timeout_s)
+        self.replies.wait(requester, Hello, now, self.membership.missing_at_start)
         if self.stopped is not None:
-            self.answer(asker, Refusal("too few", self.stopped))
+            self.reply(requester, Refusal("too few", self.stopped))
         elif self._scheduler is not None:
-            self.answer(asker, self.welcome(asker.member))
+            self.reply(requester, self.welcome(requester.member))
             self.admit(now)
         elif self.membership.complete(pipeline):
             self._start()
@@ -217,7 +221,7 @@ class JobState:
             pipeline.generation += 1
         for member in pipeline.members.values():
             for asked in list(member.asks):
-                self.answer(Asker(member, asked), Refusal("replaced", STRANGER))
+                self.reply(Requester(member, asked), Refusal("replaced", REPLACED))
         self.membership.renew(pipeline, incarnation)
         mates = [each for each in self.membership.team_of(pipeline) if each is not pipeline and each.phase == "away"]
         for mate in mates:  # they copy when it does, and not what was there long before
@@ -240,10 +244,10 @@ class JobState:
             rules.stages, rules.pipelines, rules.groups, hosts=rules.hosts, live=self.membership.live
         )
         present = [self.membership.present(stage) for stage in range(rules.stages)]
-        for asker, _ in self.membership.asking(Hello):
-            self.answer(asker, self.welcome(asker.member, present[asker.member.stage]))
+        for requester, _ in self.membership.asking(Hello):
+            self.reply(requester, self.welcome(requester.member, present[requester.member.stage]))
 
-    def welcome(self, member: Member, present: Present | None = None) -> WelcomeReply:
+    def welcome(self, member: Member, present: MembershipSnapshot | None = None) -> WelcomeReply:
         present = present or self.membership.present(member.stage)
         next_k = self.shares.next_k(member.pipeline)
         return self.membership.welcome(member, present, segment=self.segment.segment, next_k=next_k, step=self._met)
@@ -260,16 +264,16 @@ class JobState:
             pipeline = self.membership.pipelines[member.pipeline]
             if pipeline.phase not in ("live", "coming"):
                 continue
-            if self.membership.indispensable(pipeline) and now < member.heard + PATIENCE * timeout_s:
+            if self.membership.indispensable(pipeline) and now < member.heard + LAST_REPLICA_TIMEOUTS * timeout_s:
                 member.silent, spared = False, True
             else:
                 self.lose(pipeline, f"stage {member.stage} was silent for {now - member.heard:.3g} s", now)
-        look_at = self.membership.look_at
-        self._look_at = max(look_at, now + timeout_s / 4) if spared else look_at
+        next_heartbeat_check = self.membership.next_heartbeat_check
+        self._check_heartbeats_at = max(next_heartbeat_check, now + timeout_s / 4) if spared else next_heartbeat_check
 
-    def _speaks_again(self, member: Member, now: float) -> None:
+    def _on_heard_again(self, member: Member, now: float) -> None:
         member.silent = False
-        self._look_at = min(self._look_at, now + self.rules.heartbeat_timeout_s)
+        self._check_heartbeats_at = min(self._check_heartbeats_at, now + self.rules.heartbeat_timeout_s)
         self.admit(now)
 
     def lose(self, pipeline: FailureDomain, why: str, now: float) -> None:
@@ -286,7 +290,7 @@ class JobState:
         if not self._enough():
             return
         if before == "live":
-            self._bury(lost, now)
+            self._remove_lost(lost, now)
         else:
             self._start()
         self.admit(now)
@@ -314,14 +318,14 @@ class JobState:
             member.refreshed = member.behind = False
             self._rounds.pop((member.stage, member.pipeline), None)
             for number, ask in list(member.asks.items()):
-                if not REQUESTS[name_of(ask.question)].survives_fence:
-                    self.answer(Asker(member, number), Refusal("fenced", pipeline.why))
+                if not REQUESTS[name_of(ask.request)].survives_fence:
+                    self.reply(Requester(member, number), Refusal("fenced", pipeline.why))
 
-    def _bury(self, lost: Sequence[FailureDomain], now: float) -> None:
+    def _remove_lost(self, lost: Sequence[FailureDomain], now: float) -> None:
         """Tells the others, and lets them go on."""
         for pipeline in lost:
-            news = PipelineLost(pipeline.index, pipeline.generation, pipeline.why)
-            self.replies.push(news, self.membership.others(pipeline))
+            notification = PipelineLost(pipeline.index, pipeline.generation, pipeline.why)
+            self.replies.push(notification, self.membership.others(pipeline))
         self._without(lost, now)
         self.complete(self.gathers.left(member.rank for each in lost for member in each.members.values()))
 
@@ -344,8 +348,8 @@ class JobState:
             self.stopped = too_few
             self.notes.append(self.stopped)
             self.replies.push(JobStopped(self.stopped), self.membership.members.values())
-            for asker, _ in self.membership.asking():
-                self.answer(asker, Refusal("too few", self.stopped))
+            for requester, _ in self.membership.asking():
+                self.reply(requester, Refusal("too few", self.stopped))
         return self.stopped is None
 
     def begin(self, segment: BeginSegment) -> None:
@@ -377,8 +381,8 @@ class JobState:
         part in all that is still to come of it, and in nothing that others have had without it.
         """
         if self.over:
-            for asker, _ in self.membership.asking(StateCopied, Hello):
-                self.answer(asker, Refusal("over", OVER))
+            for requester, _ in self.membership.asking(StateCopied, Hello):
+                self.reply(requester, Refusal("over", OVER))
             return
         segment = self.segment.segment
         if self.stopped is not None or segment < 0 or segment == self._closing:
@@ -400,9 +404,9 @@ class JobState:
             for member in pipeline.members.values():
                 member.segment, member.refreshed, member.behind = self.segment.segment, False, True
         indices = [pipeline.index for pipeline in returning]
-        for asker, _ in self.membership.asking(StateCopied):
-            if asker.member.pipeline in indices:
-                self.answer(asker, self.welcome(asker.member))
+        for requester, _ in self.membership.asking(StateCopied):
+            if requester.member.pipeline in indices:
+                self.reply(requester, self.welcome(requester.member))
         for index in indices:
             self.schedule(Entered(index), now)
 
@@ -415,11 +419,11 @@ class JobState:
 
     # --- who may be how far ahead
 
-    def await_clock(self, asker: Asker, at_least: int, now: float) -> None:
+    def await_clock(self, requester: Requester, at_least: int, now: float) -> None:
         """Lets a question wait until the clock of waves says so much."""
-        self._timers[asker] = at_least
+        self._timers[requester] = at_least
         self.replies.wait(
-            asker, AwaitClock, now, lambda: f"{listed(self.clock.behind(at_least))} to push wave {at_least}"
+            requester, AwaitClock, now, lambda: f"{listed(self.clock.behind(at_least))} to push wave {at_least}"
         )
 
     def drained(self, member: Member) -> None:
@@ -430,22 +434,24 @@ class JobState:
     def notify_clock_waiters(self) -> None:
         """Answers those for whom the clock says enough."""
         time = self.clock.time
-        due = [asker for asker, at_least in self._timers.items() if at_least <= time]
-        for asker in due:
-            del self._timers[asker]
-        self.replies.answer([asker for asker in due if asker.number in asker.member.asks], ClockTime(time))
+        due = [requester for requester, at_least in self._timers.items() if at_least <= time]
+        for requester in due:
+            del self._timers[requester]
+        self.replies.reply(
+            [requester for requester in due if requester.number in requester.member.asks], ClockTime(time)
+        )
 
     # --- who averages with whom
 
-    def join_round(self, asker: Asker, event: Ready | Final, now: float) -> Refusal | None:
+    def join_round(self, requester: Requester, event: Ready | Final, now: float) -> Refusal | None:
         """Lets a live pipeline's question for a group wait; why not, if that makes no sense."""
         place = (event.stage, event.pipeline)
         if place in self._rounds:
             return Refusal("refused", f"{listed([place])} already waits for a group")
-        self._rounds[place] = asker
+        self._rounds[place] = requester
         self._steps[place] = event.step if isinstance(event, Ready) and not event.scope else 0
-        question = JoinGroup if isinstance(event, Ready) else JoinFinal
-        self.replies.wait(asker, question, now, lambda: self._missing_in_round(event.stage))
+        request = JoinGroup if isinstance(event, Ready) else JoinFinal
+        self.replies.wait(requester, request, now, lambda: self._missing_in_round(event.stage))
         try:
             self.schedule(event, now)
         except ValueError as error:  # an unknown scope
@@ -473,16 +479,16 @@ class JobState:
             place = form.stage, pipeline
             if self._steps[place] > self._met:
                 self._met = self._steps[place]
-            asker = self._rounds.pop(place)
-            if asker.number in asker.member.asks:  # no time limit has passed
-                waiting.append(asker)
+            requester = self._rounds.pop(place)
+            if requester.number in requester.member.asks:  # no time limit has passed
+                waiting.append(requester)
         generations = self.membership.generations_of(form.members)
-        self.replies.answer(waiting, GroupFormed(form.round, form.members, form.reason, generations))
+        self.replies.reply(waiting, GroupFormed(form.round, form.members, form.reason, generations))
 
 
 def reject_unknown_worker(said: Ping | RequestHeader, speech: Serializer) -> Payload:
     """What a process of an older incarnation is told."""
     if isinstance(said, Ping):
-        return speech.news(Superseded(STRANGER))
-    (payload,) = speech.answers(Refusal("replaced", STRANGER), said.number)
+        return speech.notification(Superseded(REPLACED))
+    (payload,) = speech.answers(Refusal("replaced", REPLACED), said.number)
     return payload

@@ -55,16 +55,16 @@ class CoordinatorStateMachine:
                 return [(worker_id, reject_unknown_worker(asked, self._speech))]
             job.ping(worker_id, asked, now)
             return job.replies.taken()
-        heading, question = asked
-        if isinstance(question, Hello):
-            return self._hello(worker_id, heading.number, question, now)
+        header, request = asked
+        if isinstance(request, Hello):
+            return self._hello(worker_id, header.number, request, now)
         if job is None:
-            return [(worker_id, reject_unknown_worker(heading, self._speech))]
-        asker = job.hear(worker_id, heading, now)
-        if asker is not None:
-            answer = HANDLERS[type(question)](job, asker, question, now)
-            if answer is not None:
-                job.answer(asker, answer)
+            return [(worker_id, reject_unknown_worker(header, self._speech))]
+        requester = job.hear(worker_id, header, now)
+        if requester is not None:
+            reply = HANDLERS[type(request)](job, requester, request, now)
+            if reply is not None:
+                job.reply(requester, reply)
         return job.replies.taken()
 
     def _hello(self, worker_id: bytes, number: int, hello: Hello, now: float) -> Outgoing:

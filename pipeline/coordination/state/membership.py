@@ -19,17 +19,17 @@ from dataclasses import dataclass, field, fields
 from typing import Literal, NamedTuple
 
 from pipeline.coordination.rpc.codec import Message
-from pipeline.coordination.rpc.messages import DeclaredLost, Hello, JobRules, Present, Refusal, WelcomeReply
+from pipeline.coordination.rpc.messages import DeclaredLost, Hello, JobRules, MembershipSnapshot, Refusal, WelcomeReply
 from pipeline.coordination.rpc.serializer import Payload
 from pipeline.coordination.state.server_membership import ServerMembership
 
 Phase = Literal["coming", "live", "away", "finished"]
-Turn = Literal["start", "lose", "return", "finish", "enrol", "restart"]
+Transition = Literal["start", "lose", "return", "finish", "enrol", "restart"]
 
 LISTED = 8  # names in a sentence
 
 # What each turn makes of a pipeline, by the phase that it is in; what is not listed cannot happen.
-TURNS: Mapping[Turn, Mapping[Phase, Phase]] = {
+TRANSITIONS: Mapping[Transition, Mapping[Phase, Phase]] = {
     # The job begins, with all who have come; who was lost before that has to come back.
     "start": {"coming": "live"},
     # It was silent, suspected, reported dead or started again. If it was on its way back, it begins that way anew. One
@@ -46,7 +46,7 @@ TURNS: Mapping[Turn, Mapping[Phase, Phase]] = {
 }
 
 
-def after(phase: Phase, turn: Turn) -> Phase:
+def after(phase: Phase, turn: Transition) -> Phase:
     """The phase that follows.
 
     >>> after("away", "return")
@@ -55,15 +55,15 @@ def after(phase: Phase, turn: Turn) -> Phase:
     Traceback (most recent call last):
     ValueError: a pipeline that is finished cannot return
     """
-    if phase not in TURNS[turn]:
+    if phase not in TRANSITIONS[turn]:
         raise ValueError(f"a pipeline that is {phase} cannot {turn}")
-    return TURNS[turn][phase]
+    return TRANSITIONS[turn][phase]
 
 
-class Ask(NamedTuple):
+class WaitingRequest(NamedTuple):
     """A question that waits for its answer."""
 
-    question: type[Message]
+    request: type[Message]
     deadline: float
     missing: Callable[[], str]  # who is waited for, in words
 
@@ -85,11 +85,11 @@ class Member:
     refreshed: bool = False
     behind: bool = False  # taken in again, it has begun nothing since: it may still copy what the others have
     acked: int = 0  # it has the answers to all questions with smaller numbers
-    asks: dict[int, Ask] = field(default_factory=dict)
+    asks: dict[int, WaitingRequest] = field(default_factory=dict)
     answers: dict[int, Payload] = field(default_factory=dict)  # the last ones, by number
 
 
-class Asker(NamedTuple):
+class Requester(NamedTuple):
     """A question: whose, and its number."""
 
     member: Member
@@ -106,11 +106,11 @@ class FailureDomain:
     incarnation: int = 0
     why: str = ""  # it is away
     members: dict[int, Member] = field(default_factory=dict)  # by stage
-    tickets: dict[int, int] = field(default_factory=dict)  # k -> ticket, in the segment that it is or was in
+    batch_indices: dict[int, int] = field(default_factory=dict)  # k -> ticket, in the segment that it is or was in
     segment: int = -1  # of these tickets
-    giver: int | None = None  # whom its stages copy from
+    state_source: int | None = None  # whom its stages copy from
 
-    def take(self, turn: Turn) -> None:
+    def take(self, turn: Transition) -> None:
         """Goes on to the phase that follows."""
         self.phase = after(self.phase, turn)
 
@@ -118,20 +118,20 @@ class FailureDomain:
         """What it said until now no longer counts."""
         self.take("lose")
         self.generation += 1
-        self.giver, self.why = None, f"pipeline {self.index} was declared lost: {why}"
+        self.state_source, self.why = None, f"pipeline {self.index} was declared lost: {why}"
 
     def come_back(self) -> None:
         """It is whole, and takes part again."""
         self.take("return")
-        self.why, self.giver = "", None
-        self.segment, self.tickets = -1, {}
+        self.why, self.state_source = "", None
+        self.segment, self.batch_indices = -1, {}
 
-    def keep(self, segment: int, k: int, ticket: int | None) -> None:
+    def keep(self, segment: int, k: int, batch_index: int | None) -> None:
         """Remembers what one of its stages was told, for the others."""
         if self.segment != segment:
-            self.segment, self.tickets = segment, {}
-        if ticket is not None:
-            self.tickets[k] = ticket
+            self.segment, self.batch_indices = segment, {}
+        if batch_index is not None:
+            self.batch_indices[k] = batch_index
 
     def fence(self) -> DeclaredLost:
         """The news that it was lost, for its own members."""
@@ -175,7 +175,7 @@ class Membership:
         self.members[member_id] = self.pipelines[pipeline].members[stage] = member
         return member
 
-    def objection(self, hello: Hello, *, known: bool) -> Refusal | None:
+    def rejection(self, hello: Hello, *, known: bool) -> Refusal | None:
         """Why somebody cannot take part."""
         stage, index, incarnation = hello.stage, hello.pipeline, hello.incarnation
         if hello.rules != self.rules:
@@ -198,10 +198,10 @@ class Membership:
             return Refusal("refused", f"stage {stage} of pipeline {index} has already said hello")
         return None
 
-    def present(self, stage: int) -> Present:
+    def present(self, stage: int) -> MembershipSnapshot:
         """Who takes part, as the members of a stage need to know it."""
         live = self.of("live")
-        return Present(
+        return MembershipSnapshot(
             live=tuple(other.index for other in live),
             generations=tuple(other.generation for other in self.pipelines),
             peers=tuple((other.index, other.members[stage].mesh) for other in live),
@@ -209,14 +209,16 @@ class Membership:
             returned_servers=tuple(sorted(self.keepers.returned.items())),
         )
 
-    def welcome(self, member: Member, present: Present, *, segment: int, next_k: int, step: int) -> WelcomeReply:
+    def welcome(
+        self, member: Member, present: MembershipSnapshot, *, segment: int, next_k: int, step: int
+    ) -> WelcomeReply:
         """Where a member begins, or goes on, and with whom."""
         pipeline = self.pipeline_of(member)
         return WelcomeReply(pipeline.generation, pipeline.phase != "live", segment, next_k, *present, step)
 
     def renew(self, pipeline: FailureDomain, incarnation: int) -> None:
         """A pipeline's processes were started again: the old ones are nobody."""
-        pipeline.incarnation, pipeline.giver = incarnation, None
+        pipeline.incarnation, pipeline.state_source = incarnation, None
         for member in pipeline.members.values():
             del self.members[member.id]
         pipeline.members = {}
@@ -253,13 +255,13 @@ class Membership:
         """The members of all other pipelines."""
         return (member for member in self.members.values() if member.pipeline != pipeline.index)
 
-    def asking(self, *questions: type[Message]) -> list[tuple[Asker, Ask]]:
+    def asking(self, *questions: type[Message]) -> list[tuple[Requester, WaitingRequest]]:
         """Every question that waits for its answer; of these classes or of all."""
         return [
-            (Asker(member, number), ask)
+            (Requester(member, number), ask)
             for member in self.members.values()
             for number, ask in member.asks.items()
-            if not questions or ask.question in questions
+            if not questions or ask.request in questions
         ]
 
     @property
@@ -287,15 +289,15 @@ class Membership:
 
     def choose_state_source(self, joiner: FailureDomain, candidates: list[int], refused: int) -> int:
         """Whom a lost pipeline copies from: as before if that is possible and not refused."""
-        giver = joiner.giver
-        if giver not in candidates or giver == refused:
-            giver = min(candidates, key=lambda index: self._burden(index, joiner, refused))
-            joiner.giver = giver
-        return giver
+        state_source = joiner.state_source
+        if state_source not in candidates or state_source == refused:
+            state_source = min(candidates, key=lambda index: self._burden(index, joiner, refused))
+            joiner.state_source = state_source
+        return state_source
 
     def _burden(self, index: int, joiner: FailureDomain, refused: int) -> tuple[bool, int, int]:
         """Whoever gives to fewest others is asked; among equals the next one."""
-        taken = sum(other.giver == index for other in self.of("away"))
+        taken = sum(other.state_source == index for other in self.of("away"))
         return index == refused, taken, (index - joiner.index) % self.rules.pipelines
 
     def too_few(self) -> str | None:
@@ -322,7 +324,7 @@ class Membership:
         return found
 
     @property
-    def look_at(self) -> float:
+    def next_heartbeat_check(self) -> float:
         """Until then nobody can have been silent for too long."""
         return min((member.heard for member in self._watched()), default=float("inf")) + self.rules.heartbeat_timeout_s
 

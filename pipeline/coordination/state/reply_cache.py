@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 
 from pipeline.coordination.rpc.codec import Message
-from pipeline.coordination.rpc.messages import UNDER_WAY, Pong, Refusal
+from pipeline.coordination.rpc.messages import MAX_IN_FLIGHT, Pong, Refusal
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
-from pipeline.coordination.state.membership import Ask, Asker, Member
+from pipeline.coordination.state.membership import Member, Requester, WaitingRequest
 
 Outgoing = list[tuple[bytes, Payload]]  # the name of a connection, and a message for it
 
-REMEMBERED = 2 * UNDER_WAY  # answers per worker
+HISTORY_SIZE = 2 * MAX_IN_FLIGHT  # answers per worker
 NEVER = float("inf")
 
 
@@ -26,7 +26,7 @@ class ReplyCache:
     def __init__(self, speech: Serializer = JSON_SERIALIZER) -> None:
         self.expire_at = NEVER  # no question is too old before that
         self._speech, self._out = speech, Outgoing()
-        self._pong = speech.news(Pong())
+        self._pong = speech.notification(Pong())
 
     def taken(self) -> Outgoing:
         """All that is to be sent since the last call."""
@@ -43,17 +43,17 @@ class ReplyCache:
         """An answer to somebody who is no member."""
         self.send(member_id, *self._speech.answers(refusal, number))
 
-    def push(self, news: Message, members: Iterable[Member]) -> None:
+    def push(self, notification: Message, members: Iterable[Member]) -> None:
         """News, to all of these who are still there."""
         try:
-            payload = self._speech.news(news)
+            payload = self._speech.notification(notification)
         except RecursionError:  # somebody's value could just be read
             return
         self._out.extend((member.id, payload) for member in members if not member.gone)
 
-    def repeated(self, asker: Asker) -> bool:
+    def repeated(self, requester: Requester) -> bool:
         """Whether this question has come before; if it has been answered, it is answered again."""
-        member, number = asker
+        member, number = requester
         if number < member.acked:
             return True
         if number in member.answers:
@@ -61,25 +61,25 @@ class ReplyCache:
             return True
         return number in member.asks
 
-    def wait(self, asker: Asker, question: type[Message], now: float, missing: Callable[[], str]) -> None:
+    def wait(self, requester: Requester, request: type[Message], now: float, missing: Callable[[], str]) -> None:
         """A question has to wait, but no longer than its worker is willing to."""
-        deadline = now + asker.member.timeout_s
-        asker.member.asks[asker.number] = Ask(question, deadline, missing)
+        deadline = now + requester.member.timeout_s
+        requester.member.asks[requester.number] = WaitingRequest(request, deadline, missing)
         if deadline < self.expire_at:
             self.expire_at = deadline
 
-    def answer(self, askers: Iterable[Asker], answer: Message) -> None:
+    def reply(self, requesters: Iterable[Requester], reply: Message) -> None:
         """The same answer to all of them."""
-        askers = list(askers)
-        numbers = [asker.number for asker in askers]
+        requesters = list(requesters)
+        numbers = [requester.number for requester in requesters]
         try:
-            payloads = self._speech.answers(answer, *numbers)
+            payloads = self._speech.answers(reply, *numbers)
         except RecursionError:
             payloads = self._speech.answers(Refusal("refused", "nested too deeply to be passed on"), *numbers)
-        for (member, number), payload in zip(askers, payloads, strict=True):
+        for (member, number), payload in zip(requesters, payloads, strict=True):
             member.asks.pop(number, None)
             member.answers[number] = payload
-            if len(member.answers) > REMEMBERED:  # nobody of ours has so many under way
+            if len(member.answers) > HISTORY_SIZE:  # nobody of ours has so many under way
                 del member.answers[next(iter(member.answers))]
             self._out.append((member.id, payload))
 
@@ -93,8 +93,10 @@ class ReplyCache:
         if not waits:
             member.acked = before
 
-    def expired(self, asking: Iterable[tuple[Asker, Ask]], now: float) -> list[tuple[Asker, Ask]]:
+    def expired(
+        self, asking: Iterable[tuple[Requester, WaitingRequest]], now: float
+    ) -> list[tuple[Requester, WaitingRequest]]:
         """Those, of all questions that wait, that have waited for too long."""
         waiting = list(asking)
         self.expire_at = min((ask.deadline for _, ask in waiting if now < ask.deadline), default=NEVER)
-        return [(asker, ask) for asker, ask in waiting if now >= ask.deadline]
+        return [(requester, ask) for requester, ask in waiting if now >= ask.deadline]

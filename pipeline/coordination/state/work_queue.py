@@ -15,7 +15,7 @@ from heapq import heappop, heappush
 from math import ceil, inf
 from statistics import median_high
 
-REMEMBERED = 8  # times per batch, of each pipeline
+HISTORY_SIZE = 8  # times per batch, of each pipeline
 ENOUGH = 4  # of them show that it is fast: two batches whose news came together seem to have taken no time
 AT_ONCE = 4  # tickets that a pipeline gets for one question, while there are
 SPARE = 8  # for each pipeline and ticket ahead
@@ -30,10 +30,10 @@ class _Share:
     next_k: int = 0
     first_k: int = 0  # of this segment
     end: int | None = None  # the k from which on it gets nothing more
-    tickets: dict[int, int] = field(default_factory=dict)  # k -> ticket, of this segment
-    under_way: dict[int, int] = field(default_factory=dict)  # those of them that are not done
+    batch_indices: dict[int, int] = field(default_factory=dict)  # k -> ticket, of this segment
+    in_flight: dict[int, int] = field(default_factory=dict)  # those of them that are not done
     own: deque[int] = field(default_factory=deque)  # reserved for it (even shares)
-    recent_s: deque[float] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
+    recent_s: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_SIZE))
     last_done: float | None = None
     batch_s: float | None = None  # typical time from one batch to the next
 
@@ -71,7 +71,7 @@ class WorkQueue:
     @property
     def undone(self) -> tuple[int, ...]:
         """Tickets of the segment that are not through: at its end, those that were lost with the last to hold them."""
-        held = [ticket for share in self._shares for ticket in (*share.under_way.values(), *share.own)]
+        held = [batch_index for share in self._shares for batch_index in (*share.in_flight.values(), *share.own)]
         return tuple(sorted((*held, *self._returned, *range(self._next, self._stop))))
 
     def next_k(self, pipeline: int) -> int:
@@ -90,7 +90,7 @@ class WorkQueue:
         for share in self._shares:
             share.first_k, share.last_done = share.next_k, None
             share.end = None if share.live else share.next_k
-            share.tickets, share.under_way, share.own = {}, {}, deque()
+            share.batch_indices, share.in_flight, share.own = {}, {}, deque()
         self._open = {share for share in self._shares if share.live}
         takers = [share for share in self._shares if share.live or self._fixed]
         if self._even and takers:
@@ -112,12 +112,12 @@ class WorkQueue:
             raise ValueError(
                 f"pipeline {pipeline} asks for batch {k} of segment {self.segment}; expected one {expected}"
             )
-        if k in share.tickets:
-            return share.tickets[k]
+        if k in share.batch_indices:
+            return share.batch_indices[k]
         if share.end is None:
-            ticket = self._grant(share)
-            if ticket is not None:
-                return ticket
+            batch_index = self._grant(share)
+            if batch_index is not None:
+                return batch_index
             share.end = k
             self._open.discard(share)
         return None
@@ -128,21 +128,21 @@ class WorkQueue:
         if k + 1 != share.next_k or share.end is not None or share.batch_s is None:
             return []
         left, takers = (len(share.own), 1) if self._even else (self._left(), len(self._open))
-        most, tickets = left // (SPARE * takers), list[int]()
-        while len(tickets) < min(AT_ONCE - 1, most):
-            ticket = self._grant(share)
-            if ticket is None:
+        most, batch_indices = left // (SPARE * takers), list[int]()
+        while len(batch_indices) < min(AT_ONCE - 1, most):
+            batch_index = self._grant(share)
+            if batch_index is None:
                 break
-            tickets.append(ticket)
-        return tickets
+            batch_indices.append(batch_index)
+        return batch_indices
 
     def _grant(self, share: _Share) -> int | None:
         """A ticket for its next batch."""
-        ticket = self._give(share)
-        if ticket is not None:
-            share.tickets[share.next_k] = share.under_way[share.next_k] = ticket
+        batch_index = self._give(share)
+        if batch_index is not None:
+            share.batch_indices[share.next_k] = share.in_flight[share.next_k] = batch_index
             share.next_k += 1
-        return ticket
+        return batch_index
 
     def _give(self, share: _Share) -> int | None:
         if share.own:
@@ -161,14 +161,14 @@ class WorkQueue:
         """Whether the others would have done all that is left clearly before this one had done one more."""
         if share.batch_s is None:
             return False
-        time_s = CLEARLY * (len(share.under_way) + 1) * share.batch_s
+        time_s = CLEARLY * (len(share.in_flight) + 1) * share.batch_s
         left = self._left()
         if left > len(self._shares) * ceil(time_s / self._least_s):
             return False  # however many there are, and as fast as anybody ever was
         for other in self._open:
             batch_s = other.batch_s
-            if batch_s and time_s / batch_s > len(other.under_way) + 1 and len(other.recent_s) >= ENOUGH:
-                left -= ceil(time_s / batch_s) - 1 - len(other.under_way)  # strictly before, so never this one
+            if batch_s and time_s / batch_s > len(other.in_flight) + 1 and len(other.recent_s) >= ENOUGH:
+                left -= ceil(time_s / batch_s) - 1 - len(other.in_flight)  # strictly before, so never this one
                 if left <= 0:
                     return True
         return False
@@ -176,9 +176,9 @@ class WorkQueue:
     def done(self, pipeline: int, k: int, now: float) -> None:
         """A pipeline's batches up to `k` are through. Nothing happens if it does not have them any more."""
         share = self._of(pipeline)
-        through = [held for held in share.under_way if held <= k]
+        through = [held for held in share.in_flight if held <= k]
         for held in through:
-            del share.under_way[held]
+            del share.in_flight[held]
         if through:
             share.learn(len(through), now)
             self._least_s = min(self._least_s, share.batch_s or inf)
@@ -187,17 +187,17 @@ class WorkQueue:
         """What this pipeline has not done is handed out again; it gets nothing more of this segment unless it joins."""
         share = self._of(pipeline)
         if self._fixed:
-            share.own.extendleft(sorted(share.under_way.values(), reverse=True))
+            share.own.extendleft(sorted(share.in_flight.values(), reverse=True))
         else:
-            self._return(share.under_way.values())
+            self._return(share.in_flight.values())
             self._return(share.own)
             share.own = deque()
-        share.live, share.end, share.last_done, share.under_way = False, share.next_k, None, {}
+        share.live, share.end, share.last_done, share.in_flight = False, share.next_k, None, {}
         self._open.discard(share)
 
-    def _return(self, tickets: Iterable[int]) -> None:
-        for ticket in tickets:
-            heappush(self._returned, ticket)
+    def _return(self, batch_indices: Iterable[int]) -> None:
+        for batch_index in batch_indices:
+            heappush(self._returned, batch_index)
 
     def joined(self, pipeline: int, k: int) -> None:
         """This pipeline takes part from its batch `k` on."""
@@ -205,7 +205,7 @@ class WorkQueue:
         share.live, share.end, share.last_done = True, None, None
         self._open.add(share)
         share.next_k = share.first_k = k
-        share.tickets, share.under_way = {}, {}
+        share.batch_indices, share.in_flight = {}, {}
         share.recent_s.clear()
         share.batch_s = None
         if self._fixed:
@@ -222,7 +222,7 @@ class WorkQueue:
     def _deal_anew(self) -> None:
         """All that nobody has begun, in turns."""
         shares = [share for share in self._shares if share in self._open]
-        rest = sorted((*self._returned, *(ticket for share in shares for ticket in share.own)))
+        rest = sorted((*self._returned, *(batch_index for share in shares for batch_index in share.own)))
         self._returned = []
         for turn, share in enumerate(shares):
             share.own = deque(rest[turn :: len(shares)])

@@ -27,7 +27,7 @@ from pipeline.coordination.rpc.messages import (
     ServerLost,
     ServerReturned,
 )
-from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Answered, Payload, Serializer
+from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Reply, Serializer
 from pipeline.coordination.rpc.session import MalformedMessage, Resolved, Session
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
@@ -37,26 +37,26 @@ from pipeline.simulation.events.engine import Engine, Machine
 class PassThroughSerializer:
     """A `Serializer` that costs nothing: what is said is heard."""
 
-    def question(self, question: Message) -> Message:
-        return question
+    def request(self, request: Message) -> Message:
+        return request
 
-    def asked(self, heading: RequestHeader, question: Message) -> tuple[RequestHeader, Message]:
-        return heading, question
+    def asked(self, header: RequestHeader, request: Message) -> tuple[RequestHeader, Message]:
+        return header, request
 
     def ping(self, ping: Ping) -> Ping:
         return ping
 
-    def decode_from_coordinator(self, payload: Message, open_question: Callable[[int], RequestKind | None]) -> Message:
+    def decode_from_coordinator(self, payload: Message, pending_kind: Callable[[int], RequestKind | None]) -> Message:
         return payload
 
     def decode_from_worker(self, payload: Any) -> Ping | tuple[RequestHeader, Message]:
         return payload  # type: ignore[no-any-return]
 
-    def answers(self, answer: Message, *numbers: int) -> list[Answered]:
-        return [Answered(number, answer) for number in numbers]
+    def answers(self, reply: Message, *numbers: int) -> list[Reply]:
+        return [Reply(number, reply) for number in numbers]
 
-    def news(self, news: Message) -> Message:
-        return news
+    def notification(self, notification: Message) -> Message:
+        return notification
 
 
 class VirtualCoordinator:
@@ -193,10 +193,10 @@ class VirtualClient(ClientApi):
         welcome: Welcome = future.result()
         return welcome
 
-    def ask(self, question: Message) -> Future[Any]:
+    def ask(self, request: Message) -> Future[Any]:
         future = self._engine.future()
-        self._futures[self._session.ask(question)] = (future, type(question), self._engine.now)
-        self._go_on()
+        self._futures[self._session.ask(request)] = (future, type(request), self._engine.now)
+        self._pump()
         return future
 
     def awaits(self, kind: type[Message]) -> bool:
@@ -218,31 +218,31 @@ class VirtualClient(ClientApi):
 
     def connected(self) -> None:
         self._session.connected(self._engine.now)
-        self._go_on()
+        self._pump()
 
     def take(self, payload: Payload) -> None:
         """Something came."""
         self._session.take(payload, self._engine.now)
-        self._go_on()
+        self._pump()
 
     def _tick(self, due: float) -> None:
         if self._wake_at == due and not self._session.ended:
             if self._session.tick(self._engine.now) and self.line.up:
                 self.line.cut(0.0)
-            self._go_on()
+            self._pump()
 
-    def _go_on(self) -> None:
+    def _pump(self) -> None:
         """Sends what is to be sent, tells what has happened, and comes back when something is due."""
         for payload in self._session.payloads():
             self.line.send(payload)
         for event in self._session.events():
-            self._carry_out(event)
+            self._dispatch(event)
         wake = self._session.next_wake
         if wake < inf and wake != self._wake_at:
             self._wake_at = wake
             self._engine.at(max(wake, self._engine.now), partial(self._tick, wake), self.machine)
 
-    def _carry_out(self, event: Any) -> None:
+    def _dispatch(self, event: Any) -> None:
         if isinstance(event, Resolved):
             future, kind, asked = self._futures.pop(event.number)
             self.waited[kind] = max(self.waited[kind], self._engine.now - asked)

@@ -11,7 +11,7 @@ from typing import Any
 
 from pipeline.coordination.rpc.errors import error_of
 from pipeline.coordination.rpc.messages import GroupFormed, JoinGroup, name_of
-from pipeline.coordination.rpc.serializer import Answered, Payload
+from pipeline.coordination.rpc.serializer import Payload, Reply
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.core.peers import Group
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualConnection, VirtualCoordinator
@@ -36,19 +36,19 @@ class TimedClient(VirtualClient):
         self._groups: dict[int, Future[Group]] = {}
 
     def ready(self, step: int, scope: str = "") -> Future[Group]:
-        heading = self._session.once(READY)
-        future = self._groups[heading.number] = self._engine.future()
-        self.line.send((heading, JoinGroup(step, scope)))
+        header = self._session.once(READY)
+        future = self._groups[header.number] = self._engine.future()
+        self.line.send((header, JoinGroup(step, scope)))
         return future
 
     def take(self, payload: Payload) -> None:
-        future = self._groups.pop(payload.number, None) if isinstance(payload, Answered) else None
+        future = self._groups.pop(payload.number, None) if isinstance(payload, Reply) else None
         if future is None:
             super().take(payload)
-        elif isinstance(payload.answer, GroupFormed):
-            future.set_result(self._session.group_of(payload.answer))
+        elif isinstance(payload.reply, GroupFormed):
+            future.set_result(self._session.group_of(payload.reply))
         else:
-            future.set_exception(error_of(JoinGroup(0, ""), payload.answer))
+            future.set_exception(error_of(JoinGroup(0, ""), payload.reply))
 
 
 class TimedCoordinator(VirtualCoordinator):

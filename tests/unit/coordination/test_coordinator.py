@@ -36,7 +36,7 @@ from pipeline.coordination.rpc.session import Resolved, Session
 from pipeline.coordination.server import Coordinator, spawn_coordinator
 from pipeline.coordination.state.handlers import HANDLERS
 from pipeline.coordination.state.job import JobState
-from pipeline.coordination.state.membership import Asker
+from pipeline.coordination.state.membership import Requester
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, PeerTimeout, TooFewReplicas, UserError
 
 KEY = bytes(range(32))
@@ -87,8 +87,8 @@ class Job:
             stage=stage,
             pipeline=pipeline,
             mesh_address=f"host{pipeline}:{stage}",
-            on_lost=lambda *news: lost.put(news),
-            on_joined=lambda *news: joined.put(news),
+            on_lost=lambda *notification: lost.put(notification),
+            on_joined=lambda *notification: joined.put(notification),
             **options,
         )
         self.clients.append(client)
@@ -218,10 +218,10 @@ class Sung(NamedTuple):
     listeners: tuple[int, ...]
 
 
-def sing(job: JobState, asker: Asker, question: Sing, now: float) -> Sung | Refusal:
-    if question.times > 9:
+def sing(job: JobState, requester: Requester, request: Sing, now: float) -> Sung | Refusal:
+    if request.times > 9:
         return Refusal("refused", "nobody listens that long")
-    return Sung(question.word * question.times, job.membership.live)
+    return Sung(request.word * request.times, job.membership.live)
 
 
 def test_a_new_question_is_a_class_a_line_in_the_table_and_a_handler(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -434,7 +434,7 @@ def test_the_frozen_are_fenced_and_come_back() -> None:
         with pytest.raises(Fenced):
             late.result(SOON_S)
         assert results([client.batch_index(0, 0) for client in clients[2:]]) == [1, 1]
-        assert results([client.giver() for client in clients[2:]]) == [(0, "host0:0"), (0, "host0:1")]
+        assert results([client.state_source() for client in clients[2:]]) == [(0, "host0:0"), (0, "host0:1")]
         welcomes = results([client.refreshed() for client in clients[2:]])
         assert welcomes == [Welcome(1, False, 0, 1, step=1)] * 2 and not clients[2].fenced
         assert work.joined[0].get(timeout=SOON_S) == (1, 1) and clients[0].peers[1] == "host1:0"
@@ -450,7 +450,7 @@ def test_processes_that_are_started_again_take_their_place() -> None:
             client.first("begun", True).result(SOON_S)
         new = work.client(1, incarnation=1)
         assert new.hello() == Welcome(1, True, 0, 0)
-        assert new.giver().result(SOON_S) == (0, "host0:0")
+        assert new.state_source().result(SOON_S) == (0, "host0:0")
         assert new.refreshed().result(SOON_S) == Welcome(1, False, 0, 0)
         assert [group.members for group in results([first.ready(1), new.ready(1)])] == [(0, 1), (0, 1)]
         with pytest.raises(Replaced):
@@ -464,7 +464,7 @@ def test_who_comes_back_after_the_end_is_told_so() -> None:
         assert work.lost[1].get(timeout=SOON_S) == (1, 1)
         first.bye()
         with pytest.raises(JobOver):
-            second.giver().result(SOON_S)
+            second.state_source().result(SOON_S)
 
 
 def test_too_few_replicas_end_the_job() -> None:
@@ -501,7 +501,7 @@ def test_a_frozen_coordinator_is_borne_for_a_while() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     try:
         with job(address, heartbeat_timeout_s=0.4) as work:
-            clients = [work.client(pipeline, patience_s=NEVER_S) for pipeline in (0, 1)]
+            clients = [work.client(pipeline, max_silence_s=NEVER_S) for pipeline in (0, 1)]
             hello(clients)
             waiting = clients[0].ready(1)
             os.kill(process.pid, signal.SIGSTOP)
@@ -520,7 +520,7 @@ def test_a_silent_coordinator_is_lost() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     try:
         with job(address, heartbeat_timeout_s=0.4) as work:
-            clients = [work.client(pipeline, patience_s=1.0) for pipeline in (0, 1)]
+            clients = [work.client(pipeline, max_silence_s=1.0) for pipeline in (0, 1)]
             hello(clients)
             waiting = clients[0].ready(1)
             os.kill(process.pid, signal.SIGSTOP)

@@ -23,7 +23,7 @@ from pipeline.coordination.rpc.messages import (
 )
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER
 from pipeline.coordination.state.handlers import HANDLERS
-from pipeline.coordination.state.membership import TURNS, Phase, after
+from pipeline.coordination.state.membership import TRANSITIONS, Phase, after
 
 RULES = JobRules(stages=2, pipelines=3, hosts=(("a",) * 3, ("b",) * 3))
 values = st.recursive(
@@ -50,7 +50,7 @@ def of_type(hint: Any) -> st.SearchStrategy[Any]:
     return st.one_of(*map(of_type, inner)) if inner else st.from_type(hint)
 
 
-CLASSES = {*(kind.asks for kind in REQUESTS.values()), *(kind.answer for kind in REQUESTS.values()), Refusal}
+CLASSES = {*(kind.asks for kind in REQUESTS.values()), *(kind.reply for kind in REQUESTS.values()), Refusal}
 MESSAGES = sorted({*CLASSES, *NOTIFICATIONS.values()}, key=lambda cls: cls.__name__)
 
 
@@ -111,12 +111,12 @@ def test_the_same_answer_goes_to_many_questions() -> None:
 def test_a_turn_that_a_phase_does_not_know_names_both() -> None:
     with pytest.raises(ValueError, match="a pipeline that is finished cannot lose"):
         after("finished", "lose")
-    for turn, known in TURNS.items():
+    for turn, known in TRANSITIONS.items():
         for phase in set(get_args(Phase)) - known.keys():
             with pytest.raises(ValueError, match=f"{phase} cannot {turn}"):
                 after(phase, turn)
 
 
 def test_every_phase_can_be_reached_and_left() -> None:
-    steps = {(phase, then) for known in TURNS.values() for phase, then in known.items() if phase != then}
+    steps = {(phase, then) for known in TRANSITIONS.values() for phase, then in known.items() if phase != then}
     assert {phase for phase, _ in steps} == {then for _, then in steps} | {"coming"} == set(get_args(Phase))

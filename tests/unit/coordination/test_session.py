@@ -36,8 +36,8 @@ class Network:
         for pipeline in range(pipelines):
             self.ask(pipeline, BeginSegment(0, 0, 100))
 
-    def ask(self, pipeline: int, question: Message) -> tuple[int, int]:
-        number = self.sessions[pipeline].ask(question)
+    def ask(self, pipeline: int, request: Message) -> tuple[int, int]:
+        number = self.sessions[pipeline].ask(request)
         self.send(pipeline, self.sessions[pipeline].payloads())
         return pipeline, number
 
@@ -87,14 +87,14 @@ def test_a_late_group_has_the_generations_that_it_was_formed_with(rejoins: bool)
 
 
 @pytest.mark.parametrize("question", [JoinGroup(1, ""), AwaitClock(0), GatherValue("key", True, "all", "all")])
-def test_answers_on_a_new_connection_wait_for_the_membership_changes_that_were_missed(question: Message) -> None:
+def test_answers_on_a_new_connection_wait_for_the_membership_changes_that_were_missed(request: Message) -> None:
     network = Network(3)
     network.lose(1)
     network.cut.add(0)
     network.rejoin(1)
     network.lose(2)
-    network.ask(1, question)
-    number = network.sessions[0].ask(question)
+    network.ask(1, request)
+    number = network.sessions[0].ask(request)
     network.reconnect(0)
     _, live = network.answers[0, number]
     assert live == (0, 1)

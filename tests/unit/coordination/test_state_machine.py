@@ -12,7 +12,7 @@ import pytest
 from pipeline.coordination.rpc.codec import Malformed
 from pipeline.coordination.rpc.messages import JobRules
 from pipeline.coordination.state import reply_cache
-from pipeline.coordination.state.gather import REMEMBERED, WAITING
+from pipeline.coordination.state.gather import HISTORY_SIZE, WAITING
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 
@@ -71,7 +71,7 @@ class Job:
                     self.say("begin", pipeline, stage, segment=segment, first=first, stop=stop)
         return self
 
-    def answer(self, number: int) -> Message | None:
+    def reply(self, number: int) -> Message | None:
         found = [message for told in self.told.values() for message in told if message.get("n") == number]
         assert all(message == found[0] for message in found)
         return found[0] if found else None
@@ -93,18 +93,18 @@ class Job:
         return self.say("final", pipeline, stage, segment=segment, attempt=attempt)
 
     def batch_index(self, pipeline: int, k: int, stage: int = 0, segment: int = 0) -> Any:
-        return self.answer(self.say("ticket", pipeline, stage, segment=segment, k=k))
+        return self.reply(self.say("ticket", pipeline, stage, segment=segment, k=k))
 
     def gather(self, pipeline: int, stage: int = 0, /, **fields: Any) -> int:
         return self.say("gather", pipeline, stage, **{"key": "x", "scope": "all", "fold": "all", **fields})
 
     def members(self, number: int) -> list[int] | None:
-        answer = self.answer(number)
-        return None if answer is None else answer["members"]
+        reply = self.reply(number)
+        return None if reply is None else reply["members"]
 
     def error(self, number: int) -> str | None:
-        answer = self.answer(number)
-        return None if answer is None else answer.get("error")
+        reply = self.reply(number)
+        return None if reply is None else reply.get("error")
 
 
 # --- the start
@@ -113,10 +113,10 @@ class Job:
 def test_the_job_starts_when_all_workers_have_said_hello() -> None:
     job = Job(stages=2)
     numbers = [job.hello(0, 0), job.hello(0, 1), job.hello(1, 0)]
-    assert not any(map(job.answer, numbers))
+    assert not any(map(job.reply, numbers))
     numbers.append(job.hello(1, 1))
     for number in numbers:
-        welcome = job.answer(number)
+        welcome = job.reply(number)
         assert welcome is not None and not welcome["late"] and welcome["live"] == [0, 1]
     assert welcome["peers"] == [[0, "host0:1.0"], [1, "host1:1.0"]]  # replicas of its own stage
 
@@ -126,7 +126,7 @@ def test_nobody_waits_at_the_start_for_a_pipeline_that_was_lost() -> None:
     job.lose(2)
     first = job.hello(0)
     second = job.hello(1)
-    assert job.answer(first)["live"] == job.answer(second)["live"] == [0, 1]  # type: ignore[index]
+    assert job.reply(first)["live"] == job.reply(second)["live"] == [0, 1]  # type: ignore[index]
 
 
 def test_who_is_silent_before_the_start_is_lost_and_comes_late() -> None:
@@ -135,17 +135,17 @@ def test_who_is_silent_before_the_start_is_lost_and_comes_late() -> None:
     job.now = 2.0
     job.hello(1)
     job.tick(3.0)
-    assert job.answer(job.hello(2))["live"] == [1, 2]  # type: ignore[index]
-    assert job.answer(lost)["late"]  # type: ignore[index]
+    assert job.reply(job.hello(2))["live"] == [1, 2]  # type: ignore[index]
+    assert job.reply(lost)["late"]  # type: ignore[index]
 
 
 def test_a_worker_with_other_rules_is_refused_in_one_line() -> None:
     job = Job()
     job.hello(0)
     other = replace(job.rules, max_group=3)
-    answer = job.answer(job.hello(1, rules=other))
-    assert answer is not None and answer["error"] == "refused"
-    assert "max_group 3 (the first: 8)" in answer["text"] and "\n" not in answer["text"]
+    reply = job.reply(job.hello(1, rules=other))
+    assert reply is not None and reply["error"] == "refused"
+    assert "max_group 3 (the first: 8)" in reply["text"] and "\n" not in reply["text"]
 
 
 def test_the_time_limit_of_the_start_names_who_is_missing() -> None:
@@ -154,9 +154,9 @@ def test_the_time_limit_of_the_start_names_who_is_missing() -> None:
     job.hello(1, 1)
     assert job.director.next_wake == 100.0
     job.tick(100.0)
-    answer = job.answer(waiting)
-    assert answer is not None and answer["error"] == "timeout"
-    assert answer["text"] == "waited 100 s (hello) for stage 1 of pipeline 0, stage 0 of pipeline 1"
+    reply = job.reply(waiting)
+    assert reply is not None and reply["error"] == "timeout"
+    assert reply["text"] == "waited 100 s (hello) for stage 1 of pipeline 0, stage 0 of pipeline 1"
 
 
 # --- messages
@@ -164,7 +164,7 @@ def test_the_time_limit_of_the_start_names_who_is_missing() -> None:
 
 def test_what_is_told_comes_to_the_last_stage_of_the_first_live_pipeline_only() -> None:
     job = Job(stages=2, pipelines=3).start()
-    assert job.answer(job.say("tell", 1, 1, value=[1, 2])) is not None
+    assert job.reply(job.say("tell", 1, 1, value=[1, 2])) is not None
     job.lose(0)
     job.say("tell", 2, 1, value="later")
     told = {name: [m["value"] for m in messages if m.get("type") == "told"] for name, messages in job.told.items()}
@@ -202,8 +202,8 @@ def test_a_message_that_comes_twice_has_one_answer() -> None:
     assert job.director.handle(job.name(0), wire(message), 0.0) == []  # it waits already
     job.ready(1)
     (again,) = job.director.handle(job.name(0), wire(message), 0.0)  # its answer was lost on the way
-    answer = json.loads(again[1])
-    assert answer["members"] == [0, 1] and answer["n"] == 77
+    reply = json.loads(again[1])
+    assert reply["members"] == [0, 1] and reply["n"] == 77
 
 
 # --- groups
@@ -218,7 +218,7 @@ def test_a_second_ready_of_a_waiting_worker_is_refused() -> None:
 def test_groups_are_mapped_to_the_requests_of_their_own_stage() -> None:
     job = Job(stages=2).start()
     a, b, c = job.ready(0, 0), job.ready(0, 1), job.ready(1, 1)
-    assert job.answer(a) is None and job.members(b) == job.members(c) == [0, 1]
+    assert job.reply(a) is None and job.members(b) == job.members(c) == [0, 1]
     assert job.members(job.ready(1, 0)) == [0, 1] == job.members(a)
 
 
@@ -235,9 +235,9 @@ def test_the_time_limit_of_a_group_names_who_is_missing() -> None:
     job = Job(pipelines=3, heartbeat_timeout_s=1e6).start()
     waiting = job.ready(0)
     job.tick(100.0)
-    answer = job.answer(waiting)
-    assert answer is not None and answer["error"] == "timeout"
-    assert "stage 0 of pipeline 1, stage 0 of pipeline 2" in answer["text"]
+    reply = job.reply(waiting)
+    assert reply is not None and reply["error"] == "timeout"
+    assert "stage 0 of pipeline 1, stage 0 of pipeline 2" in reply["text"]
 
 
 # --- losses
@@ -293,7 +293,7 @@ def test_a_loss_is_told_to_all_and_lets_them_go_on() -> None:
     other = job.gather(2, value={"n": 6}, scope="stage", fold="sum")
     job.lose(1, "killed")
     assert [job.members(number) for number in waiting] == [[0, 2], [0, 2]]
-    assert job.answer(value)["value"] == job.answer(other)["value"] == {"n": 11}  # type: ignore[index]
+    assert job.reply(value)["value"] == job.reply(other)["value"] == {"n": 11}  # type: ignore[index]
     assert [len(job.pushes("lost", pipeline, stage)) for pipeline in (0, 2) for stage in (0, 1)] == [1, 1, 1, 1]
     assert len(job.pushes("fenced", 1, 0)) == len(job.pushes("fenced", 1, 1)) == 1
 
@@ -327,7 +327,7 @@ def test_a_server_is_lost_on_a_workers_word_unless_it_has_the_last_copy_of_anyth
     assert "server 1 was declared lost: it was silent (stage 0)" in job.director.take_notes()
     job.deliver(job.director.handle(job.name(0), wire({"type": "ping", "g": 0, "anew": True}), 0.0))
     assert job.pushes("present", 0)[-1]["lost_servers"] == [1]
-    assert job.answer(job.hello(2, incarnation=1))["lost_servers"] == [1]  # type: ignore[index]
+    assert job.reply(job.hello(2, incarnation=1))["lost_servers"] == [1]  # type: ignore[index]
 
 
 def test_a_lost_server_counts_again_when_every_stage_has_filled_it_at_one_stop() -> None:
@@ -342,7 +342,7 @@ def test_a_lost_server_counts_again_when_every_stage_has_filled_it_at_one_stop()
     assert job.pushes("server returned", 1) == [{"type": "server returned", "server": 1, "address": "there:2"}]
     assert not job.director.lost_servers
     job.say("suspect server", 0, server=2, why="it was silent")
-    welcome = job.answer(job.hello(1, incarnation=1))
+    welcome = job.reply(job.hello(1, incarnation=1))
     assert (welcome["lost_servers"], welcome["returned_servers"]) == ([2], [[1, "there:2"]])  # type: ignore[index]
 
 
@@ -379,16 +379,16 @@ def test_a_ping_of_an_old_generation_is_told_that_it_is_old() -> None:
 def test_a_pipeline_that_is_not_whole_is_alone_at_once() -> None:
     job = Job(stages=2, pipelines=2).start().begin(0)
     job.lose(1)
-    answer = job.answer(job.ready(1, 0))
-    assert answer is not None and answer["members"] == [1] and answer["round"] == -1
-    assert answer["reason"] == "pipeline 1 is not whole"
+    reply = job.reply(job.ready(1, 0))
+    assert reply is not None and reply["members"] == [1] and reply["round"] == -1
+    assert reply["reason"] == "pipeline 1 is not whole"
 
 
 def test_too_few_pipelines_stop_the_job_with_a_sentence() -> None:
     job = Job(pipelines=3, min_replicas=2).start()
     waiting = job.ready(0)
     job.lose(1, "host w1 was cut off")
-    assert job.answer(waiting) is None
+    assert job.reply(waiting) is None
     job.lose(2, "killed by signal 9")
     (stop,) = job.pushes("stop", 0)
     assert stop["text"] == (
@@ -448,8 +448,8 @@ def back(job: Job, pipeline: int, incarnation: int = 0) -> list[int]:
     """All stages ask whom to copy from, and have copied; the numbers of their `refreshed`."""
     numbers = []
     for stage in range(job.rules.stages):
-        giver = job.answer(job.say("giver", pipeline, stage, incarnation, not_from=-1))
-        assert giver is not None and giver["pipeline"] in job.director.live, giver
+        state_source = job.reply(job.say("giver", pipeline, stage, incarnation, not_from=-1))
+        assert state_source is not None and state_source["pipeline"] in job.director.live, state_source
         numbers.append(job.say("refreshed", pipeline, stage, incarnation))
     return numbers
 
@@ -458,12 +458,12 @@ def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
     job = Job(stages=2, pipelines=3).start().begin(0)
     assert [job.batch_index(1, k)["ticket"] for k in range(3)] == [0, 1, 2]
     job.lose(1)
-    giver = job.answer(job.say("giver", 1, 0, not_from=-1))
-    assert giver is not None and giver["mesh"] == f"host{giver['pipeline']}:0.0"
+    state_source = job.reply(job.say("giver", 1, 0, not_from=-1))
+    assert state_source is not None and state_source["mesh"] == f"host{state_source['pipeline']}:0.0"
     first = job.say("refreshed", 1, 0)
-    assert job.answer(first) is None and job.director.live == (0, 2)
+    assert job.reply(first) is None and job.director.live == (0, 2)
     second = job.say("refreshed", 1, 1)
-    for welcome in (job.answer(first), job.answer(second)):
+    for welcome in (job.reply(first), job.reply(second)):
         assert welcome is not None and (welcome["g"], welcome["segment"], welcome["k"]) == (1, 0, 3)
     assert job.director.live == (0, 1, 2)
     (joined,) = job.pushes("joined", 2, 1)
@@ -477,38 +477,38 @@ def test_all_stages_copy_from_one_pipeline_and_change_it_together() -> None:
     job = Job(stages=2, pipelines=4).start().begin(0)
     job.lose(3)
 
-    def giver(stage: int, not_from: int = -1) -> int:
-        answer = job.answer(job.say("giver", 3, stage, not_from=not_from))
-        assert answer is not None
-        return int(answer["pipeline"])
+    def state_source(stage: int, not_from: int = -1) -> int:
+        reply = job.reply(job.say("giver", 3, stage, not_from=not_from))
+        assert reply is not None
+        return int(reply["pipeline"])
 
-    chosen = giver(0)
-    assert giver(1) == chosen
-    other = giver(1, not_from=chosen)
-    assert other != chosen and giver(0, not_from=chosen) == other
+    chosen = state_source(0)
+    assert state_source(1) == chosen
+    other = state_source(1, not_from=chosen)
+    assert other != chosen and state_source(0, not_from=chosen) == other
     job.lose(other)
-    assert giver(0) not in (other, 3)
+    assert state_source(0) not in (other, 3)
 
 
 def test_those_who_come_back_at_the_same_time_copy_from_different_pipelines() -> None:
     job = Job(pipelines=4).start().begin(0)
     job.lose(0)
     job.lose(1)
-    givers = [job.answer(job.say("giver", pipeline, not_from=-1)) for pipeline in (0, 1)]
-    assert sorted(giver["pipeline"] for giver in givers if giver) == [2, 3]
+    givers = [job.reply(job.say("giver", pipeline, not_from=-1)) for pipeline in (0, 1)]
+    assert sorted(state_source["pipeline"] for state_source in givers if state_source) == [2, 3]
 
 
 def test_processes_that_were_started_again_come_back() -> None:
     job = Job(stages=2, pipelines=2).start().begin(0)
     assert job.batch_index(1, 0)["ticket"] == 0
     job.lose(1)
-    welcome = job.answer(job.hello(1, 0, incarnation=1))
+    welcome = job.reply(job.hello(1, 0, incarnation=1))
     assert welcome is not None and welcome["late"] and welcome["k"] == 1 and welcome["live"] == [0]
     assert welcome["g"] == 2  # unlike what the old processes could know
     job.hello(1, 1, incarnation=1)
     numbers = back(job, 1, incarnation=1)
     assert job.director.live == (0, 1)
-    assert [job.answer(number)["k"] for number in numbers] == [1, 1]  # type: ignore[index]
+    assert [job.reply(number)["k"] for number in numbers] == [1, 1]  # type: ignore[index]
     (joined,) = job.pushes("joined", 0, 1)
     assert joined["mesh"] == "host1:1.1" and joined["g"] == 2
     assert job.error(job.ready(1, 0)) == "replaced"
@@ -553,17 +553,17 @@ def test_nobody_joins_between_two_segments() -> None:
     finals = [job.final(pipeline, 0) for pipeline in (0, 1)]
     assert job.members(finals[0]) == [0, 1]
     numbers = back(job, 2)
-    assert not any(map(job.answer, numbers)) and job.director.live == (0, 1)
+    assert not any(map(job.reply, numbers)) and job.director.live == (0, 1)
     others = [job.final(pipeline, 1) for pipeline in (0, 1)]
     assert job.members(others[0]) == [0, 1]  # as at stage 0
     job.begin(1, 5, 10, but=1)
     late = job.gather(1, key="score/0", value={"n": 1}, scope="stage", fold="sum")  # it is not so far
-    assert not any(map(job.answer, numbers))
-    answer = job.gather(0, key="score/0", value={"n": 2}, scope="stage", fold="sum")
-    assert job.answer(answer)["value"] == job.answer(late)["value"] == {"n": 3}  # type: ignore[index]
+    assert not any(map(job.reply, numbers))
+    reply = job.gather(0, key="score/0", value={"n": 2}, scope="stage", fold="sum")
+    assert job.reply(reply)["value"] == job.reply(late)["value"] == {"n": 3}  # type: ignore[index]
     job.begin(1, 5, 10)
     for number in numbers:
-        welcome = job.answer(number)
+        welcome = job.reply(number)
         assert welcome is not None and welcome["segment"] == 1
     assert job.director.live == (0, 1, 2)
 
@@ -572,9 +572,9 @@ def test_who_joins_before_the_final_average_is_waited_for() -> None:
     job = Job(pipelines=2).start().begin(0, 0, 5)
     job.lose(1)
     numbers = back(job, 1)
-    assert job.answer(numbers[0]) is not None
+    assert job.reply(numbers[0]) is not None
     first = job.final(0)
-    assert job.answer(first) is None
+    assert job.reply(first) is None
     assert job.members(job.final(1)) == [0, 1] == job.members(first)
 
 
@@ -589,9 +589,9 @@ def test_a_silent_stage_keeps_its_pipeline_out_until_it_speaks() -> None:
         job.say("ping", pipeline, stage)
     job.tick(3.0)  # stage 0 of pipeline 1 is silent
     second = job.say("refreshed", 1, 1)
-    assert job.answer(first) is None and job.answer(second) is None
+    assert job.reply(first) is None and job.reply(second) is None
     job.say("ping", 1, 0)
-    assert job.answer(first) is not None and job.answer(second) is not None and job.director.live == (0, 1)
+    assert job.reply(first) is not None and job.reply(second) is not None and job.director.live == (0, 1)
 
 
 def test_who_comes_back_after_the_end_is_told_so() -> None:
@@ -600,7 +600,7 @@ def test_who_comes_back_after_the_end_is_told_so() -> None:
     job.say("giver", 1, not_from=-1)
     job.final(0)
     waiting = job.say("refreshed", 1)
-    assert job.answer(waiting) is None
+    assert job.reply(waiting) is None
     job.say("bye", 0)
     assert job.error(waiting) == "over" == job.error(job.say("giver", 1, not_from=-1))
     assert not job.director.over
@@ -616,7 +616,7 @@ def test_a_second_loss_starts_the_way_back_again() -> None:
     assert job.error(first) == "fenced"
     job.say("refreshed", 1, 1)
     assert job.director.live == (0,)
-    assert job.answer(job.say("refreshed", 1, 0)) is not None and job.director.live == (0, 1)
+    assert job.reply(job.say("refreshed", 1, 0)) is not None and job.director.live == (0, 1)
 
 
 def two_came_back_late(**rules: Any) -> Job:
@@ -637,8 +637,8 @@ def test_nobody_copies_from_those_who_still_copy() -> None:
     job = two_came_back_late()
     for pipeline in (1, 2):
         for not_from in (-1, 0):
-            giver = job.answer(job.say("giver", pipeline, not_from=not_from))
-            assert giver is not None and giver["pipeline"] == 0
+            state_source = job.reply(job.say("giver", pipeline, not_from=not_from))
+            assert state_source is not None and state_source["pipeline"] == 0
 
 
 def test_whoever_alone_has_the_newest_weights_is_borne_with_longer() -> None:
@@ -660,8 +660,8 @@ def test_when_the_newest_weights_are_lost_one_of_those_who_copied_them_goes_on_w
     job.now = 1.0
     job.say("ping", 2)  # it was heard of last
     job.lose(0)
-    givers = [job.answer(job.say("giver", pipeline, not_from=0)) for pipeline in (1, 2)]
-    assert [giver and giver["pipeline"] for giver in givers] == [2, 2]
+    givers = [job.reply(job.say("giver", pipeline, not_from=0)) for pipeline in (1, 2)]
+    assert [state_source and state_source["pipeline"] for state_source in givers] == [2, 2]
     assert any("pipeline 2 goes on with an older copy" in note for note in job.director.take_notes())
     assert job.batch_index(2, 0, segment=1)["ticket"] == 5
 
@@ -673,13 +673,13 @@ def test_a_final_average_is_repeated_by_those_who_are_left() -> None:
     job = Job(pipelines=3).start().begin(0)
     numbers = [job.final(pipeline) for pipeline in range(3)]
     assert job.members(numbers[0]) == [0, 1, 2]
-    rounds = {job.answer(number)["round"] for number in numbers}  # type: ignore[index]
+    rounds = {job.reply(number)["round"] for number in numbers}  # type: ignore[index]
     job.lose(1)
     confirm = [job.gather(pipeline, key="final/0/0", value=False, scope="stage") for pipeline in (0, 2)]
-    assert job.answer(confirm[0])["value"] is False  # type: ignore[index]
+    assert job.reply(confirm[0])["value"] is False  # type: ignore[index]
     again = [job.final(pipeline, attempt=1) for pipeline in (0, 2)]
     assert job.members(again[0]) == job.members(again[1]) == [0, 2]
-    assert job.answer(again[0])["round"] not in rounds  # type: ignore[index]
+    assert job.reply(again[0])["round"] not in rounds  # type: ignore[index]
 
 
 def test_a_lost_pipeline_has_no_final_average() -> None:
@@ -707,9 +707,9 @@ def test_a_gather_is_complete_when_all_members_have_given(scope: str, members: l
     job = Job(stages=2, pipelines=3).start()
     numbers = []
     for rank in members:
-        assert not any(map(job.answer, numbers))
+        assert not any(map(job.reply, numbers))
         numbers.append(job.gather(rank // 2, rank % 2, value=rank * 10, scope=scope, fold="rows to first"))
-    first, *others = map(job.answer, numbers)
+    first, *others = map(job.reply, numbers)
     assert first["rows"] == [[rank, rank * 10] for rank in members]  # type: ignore[index]
     assert all(other["value"] is None and other["rows"] is None for other in others)  # type: ignore[index]
 
@@ -732,7 +732,7 @@ def test_a_gather_is_complete_when_all_members_have_given(scope: str, members: l
 def test_what_everybody_is_told_is_folded(fold: str, values: list[Any], value: Any) -> None:
     job = Job(pipelines=3).start()
     numbers = [job.gather(pipeline, value=one, fold=fold) for pipeline, one in enumerate(values)]
-    assert [job.answer(number)["value"] for number in numbers] == [value] * 3  # type: ignore[index]
+    assert [job.reply(number)["value"] for number in numbers] == [value] * 3  # type: ignore[index]
 
 
 def test_the_speaker_is_the_last_stage_of_the_first_pipeline_that_is_there() -> None:
@@ -744,8 +744,8 @@ def test_the_speaker_is_the_last_stage_of_the_first_pipeline_that_is_there() -> 
         if (pipeline, stage) != (0, 0)
     }
     job.lose(0)
-    assert {place for place, number in numbers.items() if (job.answer(number) or {}).get("rows")} == {(1, 1)}
-    assert [rank for rank, _ in job.answer(numbers[1, 1])["rows"]] == [2, 3, 4, 5]  # type: ignore[index]
+    assert {place for place, number in numbers.items() if (job.reply(number) or {}).get("rows")} == {(1, 1)}
+    assert [rank for rank, _ in job.reply(numbers[1, 1])["rows"]] == [2, 3, 4, 5]  # type: ignore[index]
 
 
 @pytest.mark.parametrize("fields", [{"fold": "rows"}, {"fold": "sum"}, {"fold": "sum", "value": {"n": "1"}}])
@@ -784,17 +784,17 @@ def test_the_books_stay_small_when_uneven_replicas_probe_two_thousand_times() ->
             job.say("first", pipeline, key=f"live/{probe}", value=[0, 1, 2], segment=0)
     inner = job.director._job
     assert inner is not None
-    assert len(inner.gathers) <= 2 * 3 * WAITING + REMEMBERED  # open ones, who waits for them, and finished ones
+    assert len(inner.gathers) <= 2 * 3 * WAITING + HISTORY_SIZE  # open ones, who waits for them, and finished ones
     assert (
         len(inner.replies.expired(inner.membership.asking(), -1.0)) == 0
         and len(inner.membership.asking()) <= 3 * WAITING
     )
-    assert all(len(worker.answers) <= reply_cache.REMEMBERED for worker in inner.membership.members.values())
+    assert all(len(worker.answers) <= reply_cache.HISTORY_SIZE for worker in inner.membership.members.values())
     for segment in (1, 2):
         job.begin(segment, 100 * segment, 100 * segment + 100)
     assert len(inner.first_values) == 0
     job.tick(1000.0)  # every time limit has passed
-    assert len(inner.gathers) <= REMEMBERED and not inner.membership.asking()
+    assert len(inner.gathers) <= HISTORY_SIZE and not inner.membership.asking()
 
 
 def test_the_agreements_of_the_start_and_of_who_may_come_back_are_kept() -> None:
@@ -807,8 +807,8 @@ def test_the_agreements_of_the_start_and_of_who_may_come_back_are_kept() -> None
         job.begin(segment, 100 * segment, 100 * segment + 100)
         job.say("first", 0, key="live", value=[0], segment=segment)
     job.generations[job.name(1)] = 0
-    assert job.answer(job.say("first", 1, key="live", value=[1], segment=0))["value"] == [0, 1]  # type: ignore[index]
-    assert job.answer(job.say("first", 1, key="cut", value=[5, 5], segment=-1))["value"] == [4, 6]  # type: ignore[index]
+    assert job.reply(job.say("first", 1, key="live", value=[1], segment=0))["value"] == [0, 1]  # type: ignore[index]
+    assert job.reply(job.say("first", 1, key="cut", value=[5, 5], segment=-1))["value"] == [4, 6]  # type: ignore[index]
     assert len(job.director._job.first_values) == 4  # type: ignore[union-attr, arg-type]
 
 
@@ -841,30 +841,30 @@ def test_the_answer_of_a_gather_is_decided_once() -> None:
     job.lose(2)
     back(job, 2)
     late = job.gather(2, value={"n": 1}, fold="sum")
-    assert job.answer(late)["value"] == {"n": 2}  # type: ignore[index]
+    assert job.reply(late)["value"] == {"n": 2}  # type: ignore[index]
 
 
 def test_who_is_not_of_the_last_stage_only_listens() -> None:
     job = Job(stages=2, pipelines=1).start()
     listener = job.gather(0, 0, value=None, scope="last", fold="given")
-    assert job.answer(listener) is None
+    assert job.reply(listener) is None
     job.gather(0, 1, value=0.5, scope="last", fold="given")
-    assert job.answer(listener)["value"] == 0.5  # type: ignore[index]
+    assert job.reply(listener)["value"] == 0.5  # type: ignore[index]
 
 
 def test_the_time_limit_of_a_gather_names_who_is_missing() -> None:
     job = Job(pipelines=3, heartbeat_timeout_s=1e6).start()
     waiting = job.gather(1, key="score/3", value=1)
     job.tick(100.0)
-    assert job.answer(waiting)["text"] == (  # type: ignore[index]
+    assert job.reply(waiting)["text"] == (  # type: ignore[index]
         "waited 100 s (gather) for stage 0 of pipeline 0, stage 0 of pipeline 2 to give 'score/3'"
     )
 
 
 def test_the_first_value_is_everybodys() -> None:
     job = Job(pipelines=2).start()
-    assert job.answer(job.say("first", 1, key="cut", value=[4, 6], segment=-1))["value"] == [4, 6]  # type: ignore[index]
-    assert job.answer(job.say("first", 0, key="cut", value=[5, 5], segment=-1))["value"] == [4, 6]  # type: ignore[index]
+    assert job.reply(job.say("first", 1, key="cut", value=[4, 6], segment=-1))["value"] == [4, 6]  # type: ignore[index]
+    assert job.reply(job.say("first", 0, key="cut", value=[5, 5], segment=-1))["value"] == [4, 6]  # type: ignore[index]
 
 
 # --- the end

@@ -96,7 +96,7 @@ def test_a_slow_one_goes_on_while_it_helps_and_when_nobody_else_can() -> None:
     assert shares.over
 
 
-def under_way(count: int, batches: int) -> WorkQueue:
+def in_flight(count: int, batches: int) -> WorkQueue:
     """Two replicas, `count` tickets; the first one has begun `batches` batches."""
     shares = WorkQueue(2, even=False)
     shares.begin(0, 0, count)
@@ -106,7 +106,7 @@ def under_way(count: int, batches: int) -> WorkQueue:
 
 
 def test_news_that_comes_together_does_not_make_a_replica_look_infinitely_fast() -> None:
-    shares = under_way(400, 2)
+    shares = in_flight(400, 2)
     shares.done(0, 0, 0.1)
     shares.done(0, 1, 0.1)
     learn(shares, 1, 0.005, 3)
@@ -137,7 +137,7 @@ def test_the_last_tickets_are_handed_out_one_by_one() -> None:
 
 
 def test_several_batches_are_through_at_once() -> None:
-    shares = under_way(100, 5)
+    shares = in_flight(100, 5)
     shares.done(0, 0, 1.0)
     shares.done(0, 4, 9.0)
     shares.ask(0, 5, 9.0)
