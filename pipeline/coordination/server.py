@@ -64,7 +64,7 @@ class Coordinator:
     """
 
     def __init__(self, key: bytes, address: str) -> None:
-        self._director = CoordinatorStateMachine(time.monotonic())
+        self._state_machine = CoordinatorStateMachine(time.monotonic())
         self.on_stopped: Callable[[str], object] | None = None  # called once, when too few pipelines are left
         self.on_server: Callable[[str, int], object] = lambda what, number: None  # called when one is lost, or returns
         self._lost_servers: frozenset[int] = frozenset()
@@ -112,7 +112,7 @@ class Coordinator:
     @property
     def needed(self) -> bool:
         """Whether workers have come and some of them still count on it."""
-        return self._director.met and not self._director.over
+        return self._state_machine.met and not self._state_machine.over
 
     def end(self) -> None:
         """Makes `run` return; may be called by any thread."""
@@ -125,23 +125,23 @@ class Coordinator:
 
     def run(self, *, for_ever: bool = False) -> None:
         """Serves until all workers have said bye, or are lost and silent; `for_ever`: until this process is ended."""
-        director, expected = self._director, time.monotonic()
+        state_machine, expected = self._state_machine, time.monotonic()
         self._admit()  # a socket signals at its descriptor only after having been found empty
         self._report_rejected_clients()
-        while not (self._ended or (director.over and not for_ever)):
+        while not (self._ended or (state_machine.over and not for_ever)):
             now = time.monotonic()
             if now > expected + PAUSE_S:
-                director.paused(now - expected, now)
+                state_machine.paused(now - expected, now)
             drained = self._receive()
             while self._notices:
                 pipeline, reason, incarnation = self._notices.popleft()
-                self._send(director.lost(pipeline, reason, time.monotonic(), incarnation=incarnation))
-            self._send(director.tick(time.monotonic()))
+                self._send(state_machine.lost(pipeline, reason, time.monotonic(), incarnation=incarnation))
+            self._send(state_machine.tick(time.monotonic()))
             self._report_events()
             expected = time.monotonic()
-            if drained and (for_ever or not director.over):
+            if drained and (for_ever or not state_machine.over):
                 expected += self._sleep()
-            self._ended = self._ended or (self._parentless and not director.met)
+            self._ended = self._ended or (self._parentless and not state_machine.met)
 
     def close(self) -> None:
         """Lets the last answers leave."""
@@ -155,7 +155,7 @@ class Coordinator:
 
     def _receive(self) -> bool:
         """Takes a bounded number of messages in; whether these were all."""
-        receive, handle, clock = self._router.recv_multipart, self._director.handle, time.monotonic
+        receive, handle, clock = self._router.recv_multipart, self._state_machine.handle, time.monotonic
         for _ in range(BATCH):
             try:
                 frames = receive(zmq.NOBLOCK)
@@ -180,7 +180,7 @@ class Coordinator:
 
         The sockets' descriptors tell of changes only, so what is there already must be asked for first.
         """
-        wake = self._director.next_wake
+        wake = self._state_machine.next_wake
         planned = SLEEP_S if wake is None else min(max(wake - time.monotonic(), 0.0), SLEEP_S)
         if int(self._router.get(zmq.EVENTS)) & zmq.POLLIN:
             return 0.0
@@ -224,13 +224,13 @@ class Coordinator:
             print(f"coordinator: {text}", file=sys.stderr, flush=True)
 
     def _report_events(self) -> None:
-        if self._director.stopped is not None and self.on_stopped is not None:
-            self.on_stopped(self._director.stopped)
+        if self._state_machine.stopped is not None and self.on_stopped is not None:
+            self.on_stopped(self._state_machine.stopped)
             self.on_stopped = None
-        before, self._lost_servers = self._lost_servers, self._director.lost_servers
+        before, self._lost_servers = self._lost_servers, self._state_machine.lost_servers
         for number in before ^ self._lost_servers:
             self.on_server(SERVER_LOST if number in self._lost_servers else SERVER_RETURNED, number)
-        for note in self._director.take_notes():
+        for note in self._state_machine.take_notes():
             print(f"coordinator: {note}", file=sys.stderr, flush=True)
 
 

@@ -83,7 +83,7 @@ def test_no_push_is_lost_with_a_server_and_training_goes_on_soon(kind: Any, late
         for worker in done.workers.values():
             assert worker.numbers.x.view(3, EACH).unique(dim=1).flatten().tolist() == counts
         assert sum(counts) == 30 and done.engine.now < usual_s + late_s
-        assert done.coordinator.director.lost_servers <= {moment % SERVERS}
+        assert done.coordinator.state_machine.lost_servers <= {moment % SERVERS}
 
 
 def test_replicas_are_equal_after_a_stop_though_a_server_is_lost_while_they_read() -> None:
@@ -106,7 +106,7 @@ def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may
         counts = [float(done.workers[pipeline, 0].numbers.updates) for pipeline in range(3)]
         for worker in done.workers.values():
             assert worker.numbers.x.view(3, EACH).unique(dim=1).flatten().tolist() == counts
-        notes = done.coordinator.director.take_notes()
+        notes = done.coordinator.state_machine.take_notes()
         assert [note for note in notes if "counts again" in note] == [
             f"server {number} has copies of everything that it keeps, and counts again" for number in order
         ]
@@ -114,7 +114,7 @@ def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may
 
 def test_a_server_that_stands_still_for_a_moment_is_not_lost() -> None:
     done = run(Fault(0.05, "frozen", server(0), 0, SILENCE_S / 2))
-    assert not done.coordinator.director.lost_servers
+    assert not done.coordinator.state_machine.lost_servers
 
 
 # --- real processes

@@ -108,7 +108,7 @@ class Session:
         hello: what this worker is; ask it first.
         coordinator: its name, in words.
         max_silence_s: its silence after which it is lost; default 5 heartbeat timeouts, at least 10 s.
-        speech: how messages travel.
+        serializer: how messages travel.
 
     Attributes:
         generation: of this pipeline. fenced: from its declaration as lost until it is live again.
@@ -123,9 +123,9 @@ class Session:
         coordinator: str = "the coordinator",
         *,
         max_silence_s: float | None = None,
-        speech: Serializer = JSON_SERIALIZER,
+        serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self.hello, self._speech = hello, speech
+        self.hello, self._serializer = hello, serializer
         self.generation, self.fenced = 0, False
         self.live: tuple[int, ...] = ()
         self.peers: Mapping[int, str] = {}
@@ -183,7 +183,7 @@ class Session:
         waits = tuple(sent) if number - acked > MAX_IN_FLIGHT // 2 else None
         name = name_of(type(waiting.request))
         header = RequestHeader(name, number, waiting.generation, acked, waits, waiting.done)
-        return self._speech.asked(header, waiting.encoded)
+        return self._serializer.asked(header, waiting.encoded)
 
     def events(self) -> list[SessionEvent]:
         """What has happened since the last call, in this order."""
@@ -209,7 +209,7 @@ class Session:
         elif isinstance(request, NextBatch) and request in self._granted:
             self._events.append(Resolved(number, self._granted.pop(request)))
         else:
-            encoded = self._speech.request(request)
+            encoded = self._serializer.request(request)
             self._waiting[number] = PendingRequest(request, kind, self.generation, self._done, encoded)
             self._done = None
         self._asked = number
@@ -271,7 +271,7 @@ class Session:
         return True
 
     def _ping(self, *, anew: bool = False) -> Payload:
-        return self._speech.ping(Ping(self.generation, next(iter(self._waiting), self._asked + 1), anew))
+        return self._serializer.ping(Ping(self.generation, next(iter(self._waiting), self._asked + 1), anew))
 
     # --- in: what came
 
@@ -279,7 +279,7 @@ class Session:
         """An answer, or news."""
         self._heard = now
         try:
-            told = self._speech.decode_from_coordinator(payload, self._pending_kind)
+            told = self._serializer.decode_from_coordinator(payload, self._pending_kind)
         except Malformed as error:
             if not self._warned:
                 self._events.append(MalformedMessage(str(error)))

@@ -58,11 +58,11 @@ class JobState:
         self,
         rules: JobRules,
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
-        speech: Serializer = JSON_SERIALIZER,
+        serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self.rules, self._make_scheduler, self._speech = rules, make_scheduler, speech
+        self.rules, self._make_scheduler, self._serializer = rules, make_scheduler, serializer
         self.membership = Membership(rules)
-        self.replies = ReplyCache(speech)
+        self.replies = ReplyCache(serializer)
         self.shares = WorkQueue(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
         self.clock = WaveClock(rules.stages)
         self._timers: dict[Requester, int] = {}  # who waits for the clock, and what it is to say
@@ -85,7 +85,7 @@ class JobState:
         """Takes in what comes with a question; who asks, if it is to be answered now."""
         member = self._seen(member_id, now)
         if member is None:
-            self.replies.send(member_id, reject_unknown_worker(header, self._speech))
+            self.replies.send(member_id, reject_unknown_worker(header, self._serializer))
             return None
         self.replies.acknowledged(member, header.acked)
         if header.waits is not None:
@@ -123,7 +123,7 @@ class JobState:
         """Somebody is there."""
         member = self._seen(member_id, now)
         if member is None:
-            self.replies.send(member_id, reject_unknown_worker(ping, self._speech))
+            self.replies.send(member_id, reject_unknown_worker(ping, self._serializer))
             return
         pipeline = self.membership.pipelines[member.pipeline]
         self.replies.acknowledged(member, ping.acked)
@@ -486,9 +486,9 @@ class JobState:
         self.replies.reply(waiting, GroupFormed(form.round, form.members, form.reason, generations))
 
 
-def reject_unknown_worker(said: Ping | RequestHeader, speech: Serializer) -> Payload:
+def reject_unknown_worker(said: Ping | RequestHeader, serializer: Serializer) -> Payload:
     """What a process of an older incarnation is told."""
     if isinstance(said, Ping):
-        return speech.notification(Superseded(REPLACED))
-    (payload,) = speech.answers(Refusal("replaced", REPLACED), said.number)
+        return serializer.notification(Superseded(REPLACED))
+    (payload,) = serializer.answers(Refusal("replaced", REPLACED), said.number)
     return payload

@@ -37,9 +37,9 @@ class CoordinatorStateMachine:
         self,
         now: float,
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
-        speech: Serializer = JSON_SERIALIZER,
+        serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self._began, self._make_scheduler, self._speech = now, make_scheduler, speech
+        self._began, self._make_scheduler, self._serializer = now, make_scheduler, serializer
         self._early: dict[int, str] = {}  # pipelines that the launcher lost before anybody came
         self._job: JobState | None = None
 
@@ -49,17 +49,17 @@ class CoordinatorStateMachine:
         Raises:
             Malformed: the message cannot be understood; nothing has changed.
         """
-        asked, job = self._speech.decode_from_worker(payload), self._job
+        asked, job = self._serializer.decode_from_worker(payload), self._job
         if isinstance(asked, Ping):
             if job is None:
-                return [(worker_id, reject_unknown_worker(asked, self._speech))]
+                return [(worker_id, reject_unknown_worker(asked, self._serializer))]
             job.ping(worker_id, asked, now)
             return job.replies.taken()
         header, request = asked
         if isinstance(request, Hello):
             return self._hello(worker_id, header.number, request, now)
         if job is None:
-            return [(worker_id, reject_unknown_worker(header, self._speech))]
+            return [(worker_id, reject_unknown_worker(header, self._serializer))]
         requester = job.hear(worker_id, header, now)
         if requester is not None:
             reply = HANDLERS[type(request)](job, requester, request, now)
@@ -68,7 +68,7 @@ class CoordinatorStateMachine:
         return job.replies.taken()
 
     def _hello(self, worker_id: bytes, number: int, hello: Hello, now: float) -> Outgoing:
-        job = self._job or JobState(hello.rules, self._make_scheduler, self._speech)
+        job = self._job or JobState(hello.rules, self._make_scheduler, self._serializer)
         job.hello(worker_id, number, hello, now)
         if self._job is None:
             self._job = job

@@ -23,10 +23,10 @@ NEVER = float("inf")
 class ReplyCache:
     """What is to be sent, in order, and what has been."""
 
-    def __init__(self, speech: Serializer = JSON_SERIALIZER) -> None:
+    def __init__(self, serializer: Serializer = JSON_SERIALIZER) -> None:
         self.expire_at = NEVER  # no question is too old before that
-        self._speech, self._out = speech, Outgoing()
-        self._pong = speech.notification(Pong())
+        self._serializer, self._out = serializer, Outgoing()
+        self._pong = serializer.notification(Pong())
 
     def taken(self) -> Outgoing:
         """All that is to be sent since the last call."""
@@ -41,12 +41,12 @@ class ReplyCache:
 
     def refuse(self, member_id: bytes, number: int, refusal: Refusal) -> None:
         """An answer to somebody who is no member."""
-        self.send(member_id, *self._speech.answers(refusal, number))
+        self.send(member_id, *self._serializer.answers(refusal, number))
 
     def push(self, notification: Message, members: Iterable[Member]) -> None:
         """News, to all of these who are still there."""
         try:
-            payload = self._speech.notification(notification)
+            payload = self._serializer.notification(notification)
         except RecursionError:  # somebody's value could just be read
             return
         self._out.extend((member.id, payload) for member in members if not member.gone)
@@ -73,9 +73,9 @@ class ReplyCache:
         requesters = list(requesters)
         numbers = [requester.number for requester in requesters]
         try:
-            payloads = self._speech.answers(reply, *numbers)
+            payloads = self._serializer.answers(reply, *numbers)
         except RecursionError:
-            payloads = self._speech.answers(Refusal("refused", "nested too deeply to be passed on"), *numbers)
+            payloads = self._serializer.answers(Refusal("refused", "nested too deeply to be passed on"), *numbers)
         for (member, number), payload in zip(requesters, payloads, strict=True):
             member.asks.pop(number, None)
             member.answers[number] = payload

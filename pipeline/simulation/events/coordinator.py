@@ -71,10 +71,10 @@ class VirtualCoordinator:
         engine: Engine,
         delay_s: Callable[[], float],
         make_scheduler: Callable[..., GroupScheduler],
-        speech: Serializer = JSON_SERIALIZER,
+        serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
-        self.engine, self.delay_s, self.speech = engine, delay_s, speech
-        self.director = CoordinatorStateMachine(engine.now, make_scheduler, speech)
+        self.engine, self.delay_s, self.serializer = engine, delay_s, serializer
+        self.state_machine = CoordinatorStateMachine(engine.now, make_scheduler, serializer)
         self._lines: dict[bytes, VirtualConnection] = {}
         self._wake_at: float | None = None
 
@@ -87,15 +87,15 @@ class VirtualCoordinator:
         return VirtualConnection(self, client)
 
     def hear(self, name: bytes, payload: Payload) -> None:
-        self._send(self.director.handle(name, payload, self.engine.now))
+        self._send(self.state_machine.handle(name, payload, self.engine.now))
 
     def lost(self, pipeline: int, reason: str, incarnation: int) -> None:
         """The launcher's notice."""
-        self._send(self.director.lost(pipeline, reason, self.engine.now, incarnation=incarnation))
+        self._send(self.state_machine.lost(pipeline, reason, self.engine.now, incarnation=incarnation))
 
     def _send(self, outgoing: Outgoing) -> None:
         self._bring(outgoing)
-        wake = self.director.next_wake
+        wake = self.state_machine.next_wake
         if wake is not None and (self._wake_at is None or wake < self._wake_at):
             self._wake_at = wake
             self.engine.at(wake, partial(self._tick, wake))
@@ -107,7 +107,7 @@ class VirtualCoordinator:
     def _tick(self, due: float) -> None:
         if self._wake_at == due:
             self._wake_at = None
-            self._send(self.director.tick(self.engine.now))
+            self._send(self.state_machine.tick(self.engine.now))
 
 
 class VirtualConnection:
@@ -180,7 +180,7 @@ class VirtualClient(ClientApi):
     ) -> None:
         self.machine = machine
         self._engine = coordinator.engine
-        self._session = Session(hello, speech=coordinator.speech)
+        self._session = Session(hello, serializer=coordinator.serializer)
         self._on_lost, self._on_joined, self._on_server = on_lost, on_joined, on_server
         self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}  # with when they were asked what
         self.waited: defaultdict[type, float] = defaultdict(float)

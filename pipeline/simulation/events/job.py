@@ -115,7 +115,7 @@ class JobRun:
         watched: makes of a worker's handlers those that it uses.
     """
 
-    speech: Serializer = JSON_SERIALIZER  # how workers and the coordinator talk
+    serializer: Serializer = JSON_SERIALIZER  # how workers and the coordinator talk
     coordinator_class: type[VirtualCoordinator] = VirtualCoordinator
     client_class: type[VirtualClient] = VirtualClient
 
@@ -162,7 +162,7 @@ class JobRun:
         )
         self.wires = self._make_wires()
         self.nccl = VirtualNccl(self.engine, self._delay_s, [])
-        self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.speech)
+        self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.serializer)
         self.servers = VirtualServers(self.wires, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}
         self._coming = 0  # pipelines that are to be started again
@@ -236,7 +236,7 @@ class JobRun:
         A server that was restarted is empty until it has been filled, even if nobody has noticed its loss yet. One that
         a worker has reported is about to be declared lost.
         """
-        if not self.servers.all_running or self.coordinator.director.lost_servers:
+        if not self.servers.all_running or self.coordinator.state_machine.lost_servers:
             return False
         running = [worker for worker in self.workers.values() if worker.machine.alive and not worker.ended]
         return all(

@@ -231,7 +231,7 @@ def _complaints(case: Case, run: JobRun) -> Iterator[str]:
         return
     workers = run.workers.values()
     losses = any(worker.elastic_group.lost for worker in workers) or any(fate.kind != "cut" for fate in case.job.fates)
-    if run.coordinator.director.stopped:
+    if run.coordinator.state_machine.stopped:
         return  # all were lost at the same time, and nobody can be copied
     for worker in workers:
         if worker.machine.alive and worker.ended not in ("finished", "the job was over"):

@@ -70,7 +70,7 @@ class TimedCoordinator(VirtualCoordinator):
         self._under_way[due].append((name, payload))
 
     def _hear_all(self) -> None:
-        handle, now, outgoing = self.director.handle, self.engine.now, Outgoing()
+        handle, now, outgoing = self.state_machine.handle, self.engine.now, Outgoing()
         for name, payload in self._under_way.pop(now):
             outgoing += handle(name, payload, now)
         self._send(outgoing)

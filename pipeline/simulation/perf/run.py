@@ -39,7 +39,7 @@ class TimedRun(JobRun):
 
     job: TimedJob
     network: HostLinks
-    speech = PassThroughSerializer()
+    serializer = PassThroughSerializer()
     coordinator_class = TimedCoordinator
     client_class: type[VirtualClient] = TimedClient
 

@@ -166,7 +166,7 @@ def test_other_rules_are_the_users_mistake() -> None:
     with coordinator() as server, job(server.address) as work:
         first, second = work.client(0), work.client(1, rules=JobRules(stages=1, pipelines=2, max_group=4))
         waiting = ThreadPoolExecutor(1).submit(first.hello)
-        until(lambda: server._director.met)
+        until(lambda: server._state_machine.met)
         with pytest.raises(UserError, match="give every process the same flags"):
             second.hello()
         third = work.client(1)

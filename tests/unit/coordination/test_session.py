@@ -26,7 +26,7 @@ class Network:
 
     def __init__(self, pipelines: int) -> None:
         rules = JobRules(stages=1, pipelines=pipelines, policy="all")
-        self.director = CoordinatorStateMachine(0.0)
+        self.state_machine = CoordinatorStateMachine(0.0)
         self.sessions = [Session(Hello(0, pipeline, 0, f"host{pipeline}", 9.0, rules)) for pipeline in range(pipelines)]
         self.cut: set[int] = set()
         self.answers: dict[tuple[int, int], tuple[Any, tuple[int, ...]]] = {}  # with who seemed live on arrival
@@ -43,7 +43,7 @@ class Network:
 
     def send(self, pipeline: int, payloads: list[bytes]) -> None:
         for payload in payloads:
-            self.deliver(self.director.handle(self.sessions[pipeline].identity, payload, 0.0))
+            self.deliver(self.state_machine.handle(self.sessions[pipeline].identity, payload, 0.0))
 
     def deliver(self, outgoing: Outgoing) -> None:
         for name, payload in outgoing:
@@ -56,11 +56,11 @@ class Network:
                         self.answers[pipeline, event.number] = event.value, session.live
 
     def lose(self, pipeline: int) -> None:
-        self.deliver(self.director.lost(pipeline, "killed", 0.0))
+        self.deliver(self.state_machine.lost(pipeline, "killed", 0.0))
 
     def rejoin(self, pipeline: int) -> None:
         self.ask(pipeline, StateCopied())
-        assert pipeline in self.director.live
+        assert pipeline in self.state_machine.live
 
     def reconnect(self, pipeline: int) -> None:
         """As with ZeroMQ, what was queued during the outage is sent before anything else."""

@@ -29,7 +29,7 @@ class Job:
 
     def __init__(self, *, stages: int = 1, pipelines: int = 2, **rules: Any) -> None:
         self.rules = JobRules(**{"stages": stages, "pipelines": pipelines, "policy": "all", **rules})
-        self.director = CoordinatorStateMachine(0.0)
+        self.state_machine = CoordinatorStateMachine(0.0)
         self.now = 0.0
         self.told: dict[bytes, list[Message]] = {}
         self.generations: dict[bytes, int] = {}
@@ -50,7 +50,7 @@ class Job:
         self.numbers += 1
         worker = self.name(pipeline, stage, incarnation)
         message = {"type": kind, "n": self.numbers, "g": self.generations.get(worker, 0), **fields}
-        self.deliver(self.director.handle(worker, wire(message), self.now))
+        self.deliver(self.state_machine.handle(worker, wire(message), self.now))
         return self.numbers
 
     def hello(self, pipeline: int, stage: int = 0, incarnation: int = 0, **fields: Any) -> int:
@@ -65,7 +65,7 @@ class Job:
         return self
 
     def begin(self, segment: int, first: int = 0, stop: int = 100, *, but: int = -1) -> Job:
-        for pipeline in self.director.live:
+        for pipeline in self.state_machine.live:
             for stage in range(self.rules.stages):
                 if pipeline != but:
                     self.say("begin", pipeline, stage, segment=segment, first=first, stop=stop)
@@ -81,10 +81,10 @@ class Job:
 
     def tick(self, now: float) -> None:
         self.now = now
-        self.deliver(self.director.tick(now))
+        self.deliver(self.state_machine.tick(now))
 
     def lose(self, pipeline: int, why: str = "killed") -> None:
-        self.deliver(self.director.lost(pipeline, why, self.now))
+        self.deliver(self.state_machine.lost(pipeline, why, self.now))
 
     def ready(self, pipeline: int, stage: int = 0, incarnation: int = 0, step: int = 1) -> int:
         return self.say("ready", pipeline, stage, incarnation, step=step, scope="")
@@ -152,7 +152,7 @@ def test_the_time_limit_of_the_start_names_who_is_missing() -> None:
     job = Job(stages=2, heartbeat_timeout_s=1e6)
     waiting = job.hello(0, 0)
     job.hello(1, 1)
-    assert job.director.next_wake == 100.0
+    assert job.state_machine.next_wake == 100.0
     job.tick(100.0)
     reply = job.reply(waiting)
     assert reply is not None and reply["error"] == "timeout"
@@ -190,7 +190,7 @@ def test_what_is_told_comes_to_the_last_stage_of_the_first_live_pipeline_only() 
 def test_what_cannot_be_understood_changes_nothing(message: Message) -> None:
     job = Job().start()
     with pytest.raises(Malformed):
-        job.director.handle(job.name(0), wire(message), 0.0)
+        job.state_machine.handle(job.name(0), wire(message), 0.0)
     groups = [job.ready(0), job.ready(1)]
     assert [job.members(number) for number in groups] == [[0, 1], [0, 1]]
 
@@ -198,10 +198,10 @@ def test_what_cannot_be_understood_changes_nothing(message: Message) -> None:
 def test_a_message_that_comes_twice_has_one_answer() -> None:
     job = Job().start().begin(0)
     message = {"type": "ready", "n": 77, "g": 0, "step": 1, "scope": ""}
-    assert job.director.handle(job.name(0), wire(message), 0.0) == []
-    assert job.director.handle(job.name(0), wire(message), 0.0) == []  # it waits already
+    assert job.state_machine.handle(job.name(0), wire(message), 0.0) == []
+    assert job.state_machine.handle(job.name(0), wire(message), 0.0) == []  # it waits already
     job.ready(1)
-    (again,) = job.director.handle(job.name(0), wire(message), 0.0)  # its answer was lost on the way
+    (again,) = job.state_machine.handle(job.name(0), wire(message), 0.0)  # its answer was lost on the way
     reply = json.loads(again[1])
     assert reply["members"] == [0, 1] and reply["n"] == 77
 
@@ -225,7 +225,7 @@ def test_groups_are_mapped_to_the_requests_of_their_own_stage() -> None:
 def test_the_scheduler_is_woken_when_it_wants() -> None:
     job = Job(policy="partial", wait="reference", heartbeat_timeout_s=100.0).start()
     lone = job.ready(0)
-    wake = job.director.next_wake
+    wake = job.state_machine.next_wake
     assert wake is not None and 0 < wake < 0.1
     job.tick(wake)
     assert job.members(lone) == [0]
@@ -247,43 +247,43 @@ def test_silence_of_exactly_the_timeout_is_a_loss() -> None:
     job = Job(pipelines=2, heartbeat_timeout_s=3.0).start()
     job.now = 1.0
     job.say("ping", 1)
-    assert job.director.next_wake == 3.0
+    assert job.state_machine.next_wake == 3.0
     job.tick(2.999999)
-    assert job.director.live == (0, 1)
+    assert job.state_machine.live == (0, 1)
     job.tick(3.0)
-    assert job.director.live == (1,)
-    assert job.director.next_wake == 4.0
+    assert job.state_machine.live == (1,)
+    assert job.state_machine.next_wake == 4.0
     (lost,) = job.pushes("lost", 1)
     assert lost["pipeline"] == 0 and lost["g"] == 1 and "stage 0 was silent for 3 s" in lost["text"]
 
 
 def test_a_loop_that_stood_still_loses_nobody() -> None:
     job = Job(heartbeat_timeout_s=3.0).start()
-    job.director.paused(10.0, job.now + 10.0)
+    job.state_machine.paused(10.0, job.now + 10.0)
     job.tick(10.0)
-    assert job.director.live == (0, 1)
+    assert job.state_machine.live == (0, 1)
     job.tick(13.0)
-    assert job.director.live == (1,)
+    assert job.state_machine.live == (1,)
 
 
 def test_the_last_pipeline_is_borne_with_longer_since_nobody_waits_for_it() -> None:
     job = Job(heartbeat_timeout_s=3.0).start()
     job.tick(3.0)
-    assert job.director.live == (1,) and job.director.stopped is None
-    assert 3.0 < job.director.next_wake < 4.0
+    assert job.state_machine.live == (1,) and job.state_machine.stopped is None
+    assert 3.0 < job.state_machine.next_wake < 4.0
     job.tick(29.9)
-    assert job.director.live == (1,)
+    assert job.state_machine.live == (1,)
     job.tick(31.0)
-    assert job.director.live == () and job.director.stopped is not None
+    assert job.state_machine.live == () and job.state_machine.stopped is not None
 
 
 def test_the_last_team_gets_the_same_patience_as_the_last_pipeline() -> None:
     job = Job(pipelines=4, team=2, even=True, heartbeat_timeout_s=1.0).start()
     job.lose(3)
     job.tick(2.0)
-    assert job.director.live == (0, 1) and job.director.stopped is None
+    assert job.state_machine.live == (0, 1) and job.state_machine.stopped is None
     job.tick(10.0)
-    assert job.director.stopped is not None
+    assert job.state_machine.stopped is not None
 
 
 def test_a_loss_is_told_to_all_and_lets_them_go_on() -> None:
@@ -308,12 +308,12 @@ def test_news_of_a_loss_come_before_the_groups_that_follow_from_it() -> None:
 def test_a_suspicion_is_a_loss_unless_it_comes_from_a_lost_pipeline() -> None:
     job = Job(pipelines=3).start()
     job.say("suspect", 0, pipeline=1)
-    assert job.director.live == (0, 2)
+    assert job.state_machine.live == (0, 2)
     late = job.say("suspect", 1, pipeline=0, g=0)
     assert job.error(late) == "fenced"
     job.say("suspect", 1, pipeline=0)  # it has been told of its new generation
     job.say("suspect", 2, pipeline=2)  # itself
-    assert job.director.live == (0, 2)
+    assert job.state_machine.live == (0, 2)
 
 
 def test_a_server_is_lost_on_a_workers_word_unless_it_has_the_last_copy_of_anything() -> None:
@@ -324,8 +324,8 @@ def test_a_server_is_lost_on_a_workers_word_unless_it_has_the_last_copy_of_anyth
     assert [job.pushes("server lost", pipeline) for pipeline in range(3)] == [
         [{"type": "server lost", "server": 1}]
     ] * 3
-    assert "server 1 was declared lost: it was silent (stage 0)" in job.director.take_notes()
-    job.deliver(job.director.handle(job.name(0), wire({"type": "ping", "g": 0, "anew": True}), 0.0))
+    assert "server 1 was declared lost: it was silent (stage 0)" in job.state_machine.take_notes()
+    job.deliver(job.state_machine.handle(job.name(0), wire({"type": "ping", "g": 0, "anew": True}), 0.0))
     assert job.pushes("present", 0)[-1]["lost_servers"] == [1]
     assert job.reply(job.hello(2, incarnation=1))["lost_servers"] == [1]  # type: ignore[index]
 
@@ -337,10 +337,10 @@ def test_a_lost_server_counts_again_when_every_stage_has_filled_it_at_one_stop()
     job.begin(1)  # what was copied is out of date
     job.say("server filled", 0, 1, server=1, address="here:1")
     job.say("server filled", 0, 0, server=1, address="there:2")  # not the same process any more
-    assert job.director.lost_servers == {1} and not job.pushes("server returned", 1)
+    assert job.state_machine.lost_servers == {1} and not job.pushes("server returned", 1)
     job.say("server filled", 0, 1, server=1, address="there:2")
     assert job.pushes("server returned", 1) == [{"type": "server returned", "server": 1, "address": "there:2"}]
-    assert not job.director.lost_servers
+    assert not job.state_machine.lost_servers
     job.say("suspect server", 0, server=2, why="it was silent")
     welcome = job.reply(job.hello(1, incarnation=1))
     assert (welcome["lost_servers"], welcome["returned_servers"]) == ([2], [[1, "there:2"]])  # type: ignore[index]
@@ -449,7 +449,7 @@ def back(job: Job, pipeline: int, incarnation: int = 0) -> list[int]:
     numbers = []
     for stage in range(job.rules.stages):
         state_source = job.reply(job.say("giver", pipeline, stage, incarnation, not_from=-1))
-        assert state_source is not None and state_source["pipeline"] in job.director.live, state_source
+        assert state_source is not None and state_source["pipeline"] in job.state_machine.live, state_source
         numbers.append(job.say("refreshed", pipeline, stage, incarnation))
     return numbers
 
@@ -461,11 +461,11 @@ def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
     state_source = job.reply(job.say("giver", 1, 0, not_from=-1))
     assert state_source is not None and state_source["mesh"] == f"host{state_source['pipeline']}:0.0"
     first = job.say("refreshed", 1, 0)
-    assert job.reply(first) is None and job.director.live == (0, 2)
+    assert job.reply(first) is None and job.state_machine.live == (0, 2)
     second = job.say("refreshed", 1, 1)
     for welcome in (job.reply(first), job.reply(second)):
         assert welcome is not None and (welcome["g"], welcome["segment"], welcome["k"]) == (1, 0, 3)
-    assert job.director.live == (0, 1, 2)
+    assert job.state_machine.live == (0, 1, 2)
     (joined,) = job.pushes("joined", 2, 1)
     assert joined == {"type": "joined", "pipeline": 1, "g": 1, "mesh": "host1:1.0"}
     assert job.batch_index(1, 3)["ticket"] == 0  # handed out again
@@ -507,7 +507,7 @@ def test_processes_that_were_started_again_come_back() -> None:
     assert welcome["g"] == 2  # unlike what the old processes could know
     job.hello(1, 1, incarnation=1)
     numbers = back(job, 1, incarnation=1)
-    assert job.director.live == (0, 1)
+    assert job.state_machine.live == (0, 1)
     assert [job.reply(number)["k"] for number in numbers] == [1, 1]  # type: ignore[index]
     (joined,) = job.pushes("joined", 0, 1)
     assert joined["mesh"] == "host1:1.1" and joined["g"] == 2
@@ -540,11 +540,11 @@ def test_a_new_incarnation_is_the_end_of_the_old_one_even_if_nobody_said_so() ->
     waiting = job.ready(0)
     job.hello(1, incarnation=1)
     assert job.members(waiting) == [0] and len(job.pushes("lost", 0)) == 1
-    job.deliver(job.director.lost(1, "the launcher is slow", 0.0, incarnation=0))
+    job.deliver(job.state_machine.lost(1, "the launcher is slow", 0.0, incarnation=0))
     back(job, 1, incarnation=1)
-    assert job.director.live == (0, 1)
-    job.deliver(job.director.lost(1, "the launcher is slow", 0.0, incarnation=0))
-    assert job.director.live == (0, 1)
+    assert job.state_machine.live == (0, 1)
+    job.deliver(job.state_machine.lost(1, "the launcher is slow", 0.0, incarnation=0))
+    assert job.state_machine.live == (0, 1)
 
 
 def test_nobody_joins_between_two_segments() -> None:
@@ -553,7 +553,7 @@ def test_nobody_joins_between_two_segments() -> None:
     finals = [job.final(pipeline, 0) for pipeline in (0, 1)]
     assert job.members(finals[0]) == [0, 1]
     numbers = back(job, 2)
-    assert not any(map(job.reply, numbers)) and job.director.live == (0, 1)
+    assert not any(map(job.reply, numbers)) and job.state_machine.live == (0, 1)
     others = [job.final(pipeline, 1) for pipeline in (0, 1)]
     assert job.members(others[0]) == [0, 1]  # as at stage 0
     job.begin(1, 5, 10, but=1)
@@ -565,7 +565,7 @@ def test_nobody_joins_between_two_segments() -> None:
     for number in numbers:
         welcome = job.reply(number)
         assert welcome is not None and welcome["segment"] == 1
-    assert job.director.live == (0, 1, 2)
+    assert job.state_machine.live == (0, 1, 2)
 
 
 def test_who_joins_before_the_final_average_is_waited_for() -> None:
@@ -591,7 +591,7 @@ def test_a_silent_stage_keeps_its_pipeline_out_until_it_speaks() -> None:
     second = job.say("refreshed", 1, 1)
     assert job.reply(first) is None and job.reply(second) is None
     job.say("ping", 1, 0)
-    assert job.reply(first) is not None and job.reply(second) is not None and job.director.live == (0, 1)
+    assert job.reply(first) is not None and job.reply(second) is not None and job.state_machine.live == (0, 1)
 
 
 def test_who_comes_back_after_the_end_is_told_so() -> None:
@@ -603,9 +603,9 @@ def test_who_comes_back_after_the_end_is_told_so() -> None:
     assert job.reply(waiting) is None
     job.say("bye", 0)
     assert job.error(waiting) == "over" == job.error(job.say("giver", 1, not_from=-1))
-    assert not job.director.over
+    assert not job.state_machine.over
     job.say("bye", 1)
-    assert job.director.over
+    assert job.state_machine.over
 
 
 def test_a_second_loss_starts_the_way_back_again() -> None:
@@ -615,8 +615,8 @@ def test_a_second_loss_starts_the_way_back_again() -> None:
     job.lose(1)
     assert job.error(first) == "fenced"
     job.say("refreshed", 1, 1)
-    assert job.director.live == (0,)
-    assert job.reply(job.say("refreshed", 1, 0)) is not None and job.director.live == (0, 1)
+    assert job.state_machine.live == (0,)
+    assert job.reply(job.say("refreshed", 1, 0)) is not None and job.state_machine.live == (0, 1)
 
 
 def two_came_back_late(**rules: Any) -> Job:
@@ -627,9 +627,9 @@ def two_came_back_late(**rules: Any) -> Job:
     job.final(0)
     back(job, 1)
     back(job, 2)
-    assert job.director.live == (0,)
+    assert job.state_machine.live == (0,)
     job.begin(1, 5, 10)
-    assert job.director.live == (0, 1, 2)
+    assert job.state_machine.live == (0, 1, 2)
     return job
 
 
@@ -648,11 +648,11 @@ def test_whoever_alone_has_the_newest_weights_is_borne_with_longer() -> None:
         job.say("ping", 1)
         job.say("ping", 2)
         job.tick(now)
-    assert job.director.live == (0, 1, 2)
+    assert job.state_machine.live == (0, 1, 2)
     job.say("begin", 1, segment=1, first=5, stop=10)  # it has copied
     job.say("ping", 2)
     job.tick(7.0)
-    assert job.director.live == (1, 2)
+    assert job.state_machine.live == (1, 2)
 
 
 def test_when_the_newest_weights_are_lost_one_of_those_who_copied_them_goes_on_with_what_it_has() -> None:
@@ -662,7 +662,7 @@ def test_when_the_newest_weights_are_lost_one_of_those_who_copied_them_goes_on_w
     job.lose(0)
     givers = [job.reply(job.say("giver", pipeline, not_from=0)) for pipeline in (1, 2)]
     assert [state_source and state_source["pipeline"] for state_source in givers] == [2, 2]
-    assert any("pipeline 2 goes on with an older copy" in note for note in job.director.take_notes())
+    assert any("pipeline 2 goes on with an older copy" in note for note in job.state_machine.take_notes())
     assert job.batch_index(2, 0, segment=1)["ticket"] == 5
 
 
@@ -782,7 +782,7 @@ def test_the_books_stay_small_when_uneven_replicas_probe_two_thousand_times() ->
         for pipeline in (0, 1) if probe % 10 else (0, 1, 2):  # the third one makes a tenth of the updates
             job.gather(pipeline, key=f"consensus/{probe if pipeline < 2 else probe // 10}", value=[0.5] * 10)
             job.say("first", pipeline, key=f"live/{probe}", value=[0, 1, 2], segment=0)
-    inner = job.director._job
+    inner = job.state_machine._job
     assert inner is not None
     assert len(inner.gathers) <= 2 * 3 * WAITING + HISTORY_SIZE  # open ones, who waits for them, and finished ones
     assert (
@@ -809,19 +809,19 @@ def test_the_agreements_of_the_start_and_of_who_may_come_back_are_kept() -> None
     job.generations[job.name(1)] = 0
     assert job.reply(job.say("first", 1, key="live", value=[1], segment=0))["value"] == [0, 1]  # type: ignore[index]
     assert job.reply(job.say("first", 1, key="cut", value=[5, 5], segment=-1))["value"] == [4, 6]  # type: ignore[index]
-    assert len(job.director._job.first_values) == 4  # type: ignore[union-attr, arg-type]
+    assert len(job.state_machine._job.first_values) == 4  # type: ignore[union-attr, arg-type]
 
 
 def test_answers_that_have_arrived_are_not_remembered() -> None:
     job = Job(pipelines=1).start()
     asked = [job.gather(0, key=str(number), value="x" * 1000, fold="rows to first") for number in range(10)]
-    worker = job.director._job.membership.members[job.name(0)]  # type: ignore[union-attr]
+    worker = job.state_machine._job.membership.members[job.name(0)]  # type: ignore[union-attr]
     assert set(asked) <= worker.answers.keys()
     job.say("ping", 0, a=asked[-1])
     assert list(worker.answers) == asked[-1:]
     job.told.clear()
     late = {"type": "gather", "n": asked[0], "g": 0, "key": "0", "value": "x", "scope": "all", "fold": "rows to first"}
-    job.director.handle(job.name(0), wire(late), 0.0)  # a late copy of a question
+    job.state_machine.handle(job.name(0), wire(late), 0.0)  # a late copy of a question
     assert not job.told
 
 
@@ -874,16 +874,16 @@ def test_the_end_is_when_all_have_said_bye_or_are_lost_and_silent() -> None:
     job = Job(pipelines=3, heartbeat_timeout_s=3.0).start().begin(0)
     job.lose(2)
     job.say("bye", 0)
-    assert not job.director.over
+    assert not job.state_machine.over
     waiting = job.ready(1)
     assert job.members(waiting) == [1]  # nobody waits for who has said bye
     job.say("bye", 1)
-    assert job.director.over and job.director.live == ()
+    assert job.state_machine.over and job.state_machine.live == ()
     assert not job.pushes("stop", 1)  # two have finished
     job.say("ping", 2)
-    assert not job.director.over
+    assert not job.state_machine.over
     job.tick(3.0)
-    assert job.director.over
+    assert job.state_machine.over
 
 
 def test_a_crash_after_the_end_is_no_loss() -> None:
@@ -947,10 +947,10 @@ def test_whatever_happens_each_question_has_one_answer_and_the_end_answers_all(s
     asked = list(range(1, job.numbers + 1))
     for _ in range(400):
         anything(job, chance, incarnations, asked)
-        wake = job.director.next_wake
+        wake = job.state_machine.next_wake
         assert wake is None or wake > job.now - 0.31  # it does not lie behind what has been looked at
     for _ in range(3):
         job.tick(job.now + 200.0)  # all are silent, and every time limit has passed
     answers = [message["n"] for told in job.told.values() for message in told if "n" in message]
     assert sorted(answers) == asked
-    assert job.director.over and job.director.next_wake is None
+    assert job.state_machine.over and job.state_machine.next_wake is None
