@@ -56,14 +56,14 @@ class Rounded(FakeWeights):
         self.x = self.x + torch.randn(self.size, generator=self._random, dtype=torch.float64)
 
 
-def run(*fates: Fault, numbers: Any = Counts, seed: int = 0, **more: Any) -> JobRun:
+def run(*faults: Fault, numbers: Any = Counts, seed: int = 0, **more: Any) -> JobRun:
     values = {"pipelines": 3, "samples": 60, "batch_size": 2, "epochs": 1, "delay_s": 0.002, **more}
     job = VirtualJob(
         sync=lambda: HetPipe(ParameterServerClient(slice_bytes=128), mean=False),
         numbers=numbers,
         servers=SERVERS,
         server_replicas=2,
-        fates=fates,
+        faults=faults,
         seed=seed,
         **values,
     )
@@ -91,8 +91,8 @@ def test_replicas_are_equal_after_a_stop_though_a_server_is_lost_while_they_read
     job: dict[str, Any] = {"numbers": Rounded, "samples": 36, "delay_s": 0.01}
     usual_s = run(**job).engine.now
     for moment in range(40):
-        fate = Fault((0.8 + 0.2 * moment / 40) * usual_s, "killed", server(moment % SERVERS), 0, inf)
-        (found,) = run(fate, **job).means.values()
+        fault = Fault((0.8 + 0.2 * moment / 40) * usual_s, "killed", server(moment % SERVERS), 0, inf)
+        (found,) = run(fault, **job).means.values()
         assert all(torch.equal(x, found[0]) for x in found), moment
 
 
@@ -101,8 +101,8 @@ def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may
     """Every server of a ring of two copies is lost once, one after another, and no push with them."""
     for seed in range(2):
         order = [(seed + number) % SERVERS for number in range(SERVERS)]
-        fates = [Fault(0.03 * seed + 1.2 * at, kind, server(number), 0, 0.6) for at, number in enumerate(order, 1)]
-        done = run(*fates, seed=seed, samples=24, epochs=24, forward_s=0.01, backward_s=0.03)
+        faults = [Fault(0.03 * seed + 1.2 * at, kind, server(number), 0, 0.6) for at, number in enumerate(order, 1)]
+        done = run(*faults, seed=seed, samples=24, epochs=24, forward_s=0.01, backward_s=0.03)
         counts = [float(done.workers[pipeline, 0].numbers.updates) for pipeline in range(3)]
         for worker in done.workers.values():
             assert worker.numbers.x.view(3, EACH).unique(dim=1).flatten().tolist() == counts

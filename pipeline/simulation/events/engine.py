@@ -35,16 +35,16 @@ class Machine:
         self.late: list[Callable[[], object]] = []  # what happened while it stood still
 
 
-Happening = tuple[Machine | None, Callable[[], object]]
-Events = deque[Happening]  # of one moment, in the order in which they were told
+ScheduledEvent = tuple[Machine | None, Callable[[], object]]
+Events = deque[ScheduledEvent]  # of one moment, in the order in which they were told
 
 
 class VirtualTask(greenlet):  # type: ignore[misc]  # which has no types
-    """Code that may wait. `goes_on`: the event that ends its wait."""
+    """Code that may wait. `resume_event`: the event that ends its wait."""
 
     __slots__ = ("goes_on", "machine")
     machine: Machine
-    goes_on: Happening
+    resume_event: ScheduledEvent
 
 
 current_task: Callable[[], VirtualTask] = getcurrent  # the task that calls this
@@ -76,7 +76,7 @@ class Engine:
         """Calls `act` then, unless its machine is dead; when it goes on, if it stands still."""
         self._tell(time, (machine, act))
 
-    def _tell(self, time: float, event: Happening) -> None:
+    def _tell(self, time: float, event: ScheduledEvent) -> None:
         self.count += 1
         if time < self.now:
             time = self.now
@@ -111,13 +111,13 @@ class Engine:
     def spawn(self, machine: Machine, work: Callable[[], object]) -> None:
         """Begins `work` on a machine, now; an error in it ends the run."""
         task = VirtualTask(work, parent=self._hub)
-        task.machine, task.goes_on = machine, (machine, task.switch)
+        task.machine, task.resume_event = machine, (machine, task.switch)
         machine.tasks.append(task)
         self.wake(task)
 
     def sleep(self, seconds: float) -> None:
         """The task that calls this goes on so much later."""
-        self._tell(self.now + seconds, current_task().goes_on)
+        self._tell(self.now + seconds, current_task().resume_event)
         self.now = self._of_all
         self._hub.switch()
 
@@ -155,7 +155,7 @@ class Engine:
     def wake(self, task: VirtualTask, at: float = 0.0) -> None:
         """Ends the `pause` of a task, then or now, unless it was killed meanwhile; to be called once only."""
         if task.machine.alive:
-            self._tell(at, task.goes_on)
+            self._tell(at, task.resume_event)
 
     def future(self) -> Future[Any]:
         """One for whose result a task waits on this clock."""

@@ -63,8 +63,8 @@ class FakeWeights:
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
         """The gradient, (2,): the step that comes next."""
-        chance = draw(self._seed, *self._place, self.updates)
-        return torch.tensor([chance % 1000 / 1000 - 0.5, chance // 1000 % 1000 / 1000 - 0.5], dtype=torch.float64)
+        rng = draw(self._seed, *self._place, self.updates)
+        return torch.tensor([rng % 1000 / 1000 - 0.5, rng // 1000 % 1000 / 1000 - 0.5], dtype=torch.float64)
 
     def parameters(self, flat: Tensor) -> dict[str, Tensor]:
         return {self._slot.name: flat}

@@ -86,7 +86,7 @@ class VirtualJob:
     hetero: Slowdowns = field(default_factory=Slowdowns)
     rules: Mapping[str, Any] = field(default_factory=dict)  # of the coordinator, beside what the synchroniser says
     delay_s: float = 0.0  # messages are on their way for up to so long
-    fates: tuple[Fault, ...] = ()
+    faults: tuple[Fault, ...] = ()
     norm: bool = False
     ordered: bool = False
     replica_transport: str = "tcp"
@@ -160,24 +160,24 @@ class JobRun:
         self.segments = Segments(
             calendar=calendar, pipelines=apart, global_batches_per_epoch=self.plan.batches_per_epoch
         )
-        self.wires = self._make_wires()
+        self.links = self._make_links()
         self.nccl = VirtualNccl(self.engine, self._delay_s, [])
         self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.serializer)
-        self.servers = VirtualServers(self.wires, servers, timeout_s=job.timeout_s)
+        self.servers = VirtualServers(self.links, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}
         self._coming = 0  # pipelines that are to be started again
         self.done: Counter[int] = Counter()
         self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)
         for pipeline in range(job.pipelines):
             self._start(pipeline, 0)
-        for fate in job.fates:
-            self.engine.at(fate.at, partial(self._befall, fate))
+        for fault in job.faults:
+            self.engine.at(fault.at, partial(self._inject, fault))
 
     def _make_scheduler(self, *values: Any, **more: Any) -> GroupScheduler:
         self.scheduler = self._schedulers(*values, **more)
         return self.scheduler
 
-    def _make_wires(self) -> VirtualNetwork:
+    def _make_links(self) -> VirtualNetwork:
         return VirtualNetwork(self.engine, lambda source, to, nbytes: self._delay_s())
 
     def _make_pipe(self, pipeline: int) -> Pipe:
@@ -188,7 +188,7 @@ class JobRun:
 
     def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator:
         """That of a worker, which is new."""
-        return VirtualCommunicator(self.wires, machine, place.pipeline, machine.name, timeout_s=self.job.timeout_s)
+        return VirtualCommunicator(self.links, machine, place.pipeline, machine.name, timeout_s=self.job.timeout_s)
 
     def _delay_s(self) -> float:
         return self.job.delay_s * (draw(self.job.seed, self.engine.count) % 1000) / 1000
@@ -213,22 +213,22 @@ class JobRun:
     def _of(self, pipeline: int) -> list[VirtualWorker]:
         return [self.workers[pipeline, stage] for stage in range(self.job.stages)]
 
-    def _befall(self, fate: Fault) -> None:
-        if is_server(fate.pipeline):
+    def _inject(self, fault: Fault) -> None:
+        if is_server(fault.pipeline):
             if self._all_copies_count():
-                self.servers.befall(fate.pipeline - SERVERS, fate.kind, fate.seconds)
+                self.servers.inject(fault.pipeline - SERVERS, fault.kind, fault.seconds)
             return
-        workers = self._of(fate.pipeline)
+        workers = self._of(fault.pipeline)
         if any(worker.ended for worker in workers) or not workers[0].machine.alive:
             return
-        if fate.kind == "cut":
-            workers[fate.stage].client.line.cut(fate.seconds)
-        elif fate.kind == "frozen":
+        if fault.kind == "cut":
+            workers[fault.stage].client.line.cut(fault.seconds)
+        elif fault.kind == "frozen":
             for worker in workers:
                 self.engine.freeze(worker.machine)
-                self.engine.at(self.engine.now + fate.seconds, partial(self.engine.thaw, worker.machine))
+                self.engine.at(self.engine.now + fault.seconds, partial(self.engine.thaw, worker.machine))
         else:
-            self._kill(fate.pipeline, fate.seconds)
+            self._kill(fault.pipeline, fault.seconds)
 
     def _all_copies_count(self) -> bool:
         """Whether one server can fail without taking the last usable copy of any weights with it.
@@ -250,7 +250,7 @@ class JobRun:
         incarnation = workers[0].incarnation
         for worker in workers:
             self.engine.kill(worker.machine)
-            self.wires.broke(worker.machine.name)
+            self.links.broke(worker.machine.name)
         self.engine.at(now + self._delay_s(), lambda: self.coordinator.lost(pipeline, "it was killed", incarnation))
         if seconds < float("inf"):
             self._coming += 1

@@ -64,7 +64,7 @@ class VirtualCommunicator(Communicator):
 
     def __init__(
         self,
-        wires: VirtualNetwork,
+        links: VirtualNetwork,
         machine: Machine,
         pipeline: int,
         address: str,
@@ -72,15 +72,15 @@ class VirtualCommunicator(Communicator):
         timeout_s: float,
         on_broken: Callable[[int], object] = lambda pipeline: None,
     ) -> None:
-        engine = wires.engine
+        engine = links.engine
         mailbox = Mailbox(pipeline, changed=VirtualCondition(engine), now=engine.time)
         super().__init__(pipeline, mailbox, timeout_s=timeout_s, now=engine.time)
-        self._wires, self._machine, self.address, self.on_broken = wires, machine, address, on_broken
+        self._links, self._machine, self.address, self.on_broken = links, machine, address, on_broken
         self._peers: Mapping[int, str] = {}
         self._first: dict[str, tuple[int, int]] = {}  # address -> both generations when it was first heard of
         self._met: dict[str, tuple[int, int]] = {}  # and those of the last frame from there
         self._asked: dict[Future[Frame], str] = {}  # questions that wait, and whom they went to
-        wires.listeners[address] = self
+        links.listeners[address] = self
 
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
         """Replaces who lives, where they listen, and the generations below which nothing counts any more."""
@@ -115,15 +115,15 @@ class VirtualCommunicator(Communicator):
             return
         data = b"".join(payload)
         self.sent = self.sent.and_then(SentBytes(len(data), frames.tensor_bytes(payload)))
-        self._wires.carry(self.address, address, len(data), lambda: self._arrive(address, header, data))
+        self._links.carry(self.address, address, len(data), lambda: self._arrive(address, header, data))
 
     def _arrive(self, address: str, header: Header, data: bytes) -> None:
-        there = self._wires.listeners.get(address)
+        there = self._links.listeners.get(address)
         if there is not None:
             there.hear(self.address, header, data)
 
     def is_cut(self, peer: Peer) -> bool:
-        return self._peers.get(peer) not in (None, *self._wires.listeners)
+        return self._peers.get(peer) not in (None, *self._links.listeners)
 
     @contextmanager
     def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[RpcConnection]:
@@ -139,21 +139,21 @@ class VirtualCommunicator(Communicator):
         self, peer: Peer, address: str, header: Header, payload: Pieces, within_s: float | None = None
     ) -> Future[Frame]:
         """Sends a question; the answer that will come, if it does within so long."""
-        future: Future[Frame] = self._wires.engine.future()
+        future: Future[Frame] = self._links.engine.future()
         data = b"".join(payload)
         self.sent = self.sent.and_then(SentBytes(len(data), frames.tensor_bytes(payload)))
         self._asked[future] = address
 
         def ask() -> None:
-            there = self._wires.listeners.get(address)
+            there = self._links.listeners.get(address)
             if there is None:
                 self._fail([future], peer, ConnectionRefusedError(address))
             else:
                 there.serve_one(self, future, header, data)
 
-        self._wires.carry(self.address, address, len(data), ask)
+        self._links.carry(self.address, address, len(data), ask)
         if within_s is not None:
-            self._wires.engine.at(self.now() + within_s, lambda: self._expire(future, peer), self._machine)
+            self._links.engine.at(self.now() + within_s, lambda: self._expire(future, peer), self._machine)
         return future
 
     def _expire(self, future: Future[Frame], peer: Peer) -> None:
@@ -178,7 +178,7 @@ class VirtualCommunicator(Communicator):
             else:
                 self._mailbox.put_gave_up(header.sender, header.round, header.part, header.stream)
 
-        self._wires.engine.at(self._wires.engine.now, take, self._machine)
+        self._links.engine.at(self._links.engine.now, take, self._machine)
 
     def serve_one(self, asker: VirtualCommunicator, future: Future[Frame], header: Header, data: bytes) -> None:
         """A question, answered by a task of its own, as by a thread of the real mesh."""
@@ -187,9 +187,9 @@ class VirtualCommunicator(Communicator):
             head, payload = self._reply_to(header, None if header.kind == FrameKind.STATE else _memory(data))
             came = b"".join(payload)
             self.sent = self.sent.and_then(SentBytes(len(came), frames.tensor_bytes(payload)))
-            self._wires.carry(self.address, asker.address, len(came), lambda: asker.answered(future, (head, came)))
+            self._links.carry(self.address, asker.address, len(came), lambda: asker.answered(future, (head, came)))
 
-        self._wires.engine.spawn(self._machine, reply)
+        self._links.engine.spawn(self._machine, reply)
 
     def knows(self, other: VirtualCommunicator) -> bool:
         """Whether there is a connection to it."""
@@ -206,7 +206,7 @@ class VirtualCommunicator(Communicator):
             if self._mailbox.cut(other.pipeline, theirs, own):
                 self.on_broken(other.pipeline)
 
-        self._wires.engine.at(self._wires.engine.now, notice, self._machine)
+        self._links.engine.at(self._links.engine.now, notice, self._machine)
 
 
 class VirtualRpcConnection:

@@ -24,8 +24,8 @@ class VirtualServers:
         stores: what each keeps. addresses: where each listens, or did last.
     """
 
-    def __init__(self, wires: VirtualNetwork, count: int, *, timeout_s: float) -> None:
-        self._wires, self._timeout_s = wires, timeout_s
+    def __init__(self, links: VirtualNetwork, count: int, *, timeout_s: float) -> None:
+        self._links, self._timeout_s = links, timeout_s
         self.alive: dict[str, ShardStore] = {}  # by address
         self.stores = [ShardStore() for _ in range(count)]
         self._machines = [Machine("") for _ in range(count)]
@@ -35,7 +35,7 @@ class VirtualServers:
 
     def _start(self, number: int, incarnation: int) -> None:
         store, machine = ShardStore(), Machine(machine_of(number, incarnation))
-        mesh = VirtualCommunicator(self._wires, machine, server(number), machine.name, timeout_s=self._timeout_s)
+        mesh = VirtualCommunicator(self._links, machine, server(number), machine.name, timeout_s=self._timeout_s)
         serve(mesh, store)
         self.stores[number], self._machines[number], self.addresses[server(number)] = store, machine, mesh.address
         self.alive[mesh.address] = store
@@ -45,14 +45,14 @@ class VirtualServers:
         """Whether none is dead or stands still."""
         return all(machine.alive and not machine.frozen for machine in self._machines)
 
-    def befall(self, number: int, kind: Literal["killed", "frozen", "cut"], seconds: float) -> None:
+    def inject(self, number: int, kind: Literal["killed", "frozen", "cut"], seconds: float) -> None:
         """Kills one, and starts it again after so long, or lets it stand still; there is no line to cut."""
-        machine, engine = self._machines[number], self._wires.engine
+        machine, engine = self._machines[number], self._links.engine
         if not machine.alive:
             return
         if kind == "killed":
             engine.kill(machine)
-            self._wires.broke(machine.name)
+            self._links.broke(machine.name)
             del self.alive[machine.name]
             if seconds < inf:
                 incarnation = int(machine.name.rpartition("i")[2]) + 1

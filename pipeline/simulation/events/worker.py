@@ -124,13 +124,13 @@ class VirtualWorker:
         self.ended = ""  # how its life has ended
         self.position = "saying hello"
         self.ends: dict[int, int | None] = {}  # segment -> the first batch that was not of it
-        self._find_others()
+        self._connect()
         run.engine.spawn(self.machine, self.live)
 
     def _make_numbers(self) -> FakeWeights:
         return self.job.numbers(self.job.seed, self.place.stage, self.place.pipeline)
 
-    def _find_others(self) -> None:
+    def _connect(self) -> None:
         """The ways to the coordinator and to other replicas."""
         run, job, place = self.run, self.job, self.place
         mesh = run.make_communicator(self.machine, place)

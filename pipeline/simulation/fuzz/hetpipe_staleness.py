@@ -32,7 +32,7 @@ from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe, Waves
 from pipeline.sync.timing import Timing
 
-MOST = 10  # complaints; the others are probably the same
+MAX_FAILURES = 10  # complaints; the others are probably the same
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,16 +51,16 @@ class StalenessCase:
 
 def random_staleness_case(seed: int) -> StalenessCase:
     """Small ones that have enough to do to come as far apart as they may."""
-    chance = Random(seed)
-    stages = chance.choice((1, 1, 2, 3))
-    waves = Waves(stages=stages, length=chance.choice((stages, 1, 2, 3)), staleness=chance.choice((0, 0, 1, 2)))
-    pipelines, most = chance.choice((2, 2, 3)), int(waves.bound) + 4
+    rng = Random(seed)
+    stages = rng.choice((1, 1, 2, 3))
+    waves = Waves(stages=stages, length=rng.choice((stages, 1, 2, 3)), staleness=rng.choice((0, 0, 1, 2)))
+    pipelines, most = rng.choice((2, 2, 3)), int(waves.bound) + 4
     return StalenessCase(
         seed=seed,
         waves=waves,
-        counts=tuple(chance.randint(most // 2, most) for _ in range(pipelines)),
-        speeds=tuple(chance.choice((1.0, 3.0, 30.0)) for _ in range(pipelines)),
-        timing=chance.choice(("blocking", "background")),
+        counts=tuple(rng.randint(most // 2, most) for _ in range(pipelines)),
+        speeds=tuple(rng.choice((1.0, 3.0, 30.0)) for _ in range(pipelines)),
+        timing=rng.choice(("blocking", "background")),
     )
 
 
@@ -72,7 +72,7 @@ def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) ->
     Raises:
         RuntimeError: workers wait for ever, weights lack too many of the own micro-batches, or servers lost an update.
     """
-    course = _Course(job, make)
+    course = _StalenessRun(job, make)
     places = [(pipeline, stage) for pipeline in range(len(job.counts)) for stage in range(job.waves.stages)]
     stuck = _get_on({place: course.worker(*place) for place in places}, job)
     if stuck:
@@ -85,9 +85,9 @@ def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) ->
 
 def _get_on(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCase) -> list[tuple[int, int]]:
     """Lets them get on in a random order; who waits when nobody can go on any more."""
-    chance, waiting = Random(job.seed), dict[tuple[int, int], Iterator[bool]]()
+    rng, waiting = Random(job.seed), dict[tuple[int, int], Iterator[bool]]()
     while workers:
-        (place,) = chance.choices(list(workers), [job.speeds[pipeline] for pipeline, _ in workers])
+        (place,) = rng.choices(list(workers), [job.speeds[pipeline] for pipeline, _ in workers])
         got_on = next(workers[place], None)
         if got_on is False:
             waiting[place] = workers.pop(place)
@@ -127,7 +127,7 @@ def _actions(stages: int, stage: int, count: int) -> tuple[Action, ...]:
     return tuple(program(SCHEDULES["hetpipe"], PipelineSpec(stages=stages, mixing=1, paced=True), stage, range(count)))
 
 
-class _Contents:
+class _StageWeights:
     """Those of one stage, x, and an answer of the servers that is not in them yet, as a mixer has them."""
 
     def __init__(self, x: Tensor, sync: HetPipe) -> None:
@@ -148,7 +148,7 @@ class _Contents:
         return self._coming is None
 
 
-class _Course:
+class _StalenessRun:
     """What the workers have in common. `lacking`: the answer of `max_staleness` so far."""
 
     def __init__(self, job: StalenessCase, make: Callable[..., HetPipe]) -> None:
@@ -165,7 +165,7 @@ class _Course:
         waves, server, timing = self._job.waves, self.servers[stage], self._job.timing
         sync = self._make(server, length=waves.length, staleness=waves.staleness, mean=False, timing=timing)
         standing = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
-        weights, step = _Contents(server.x, sync), 0
+        weights, step = _StageWeights(server.x, sync), 0
         sync.begin(server.x, standing=standing)
         for op, microbatch, _ in _actions(waves.stages, stage, self._job.counts[pipeline]):
             if op.traits.receives:
@@ -220,7 +220,7 @@ class _Course:
         self.lacking = max(self.lacking, *map(int, others))
 
 
-def complaint(job: StalenessCase) -> str:
+def violation(job: StalenessCase) -> str:
     """What is wrong with this order, in words; "" for nothing."""
     try:
         lacking = max_staleness(job)
@@ -236,11 +236,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     found = 0
     for seed in range(options.first, options.first + options.orders):
-        wrong = complaint(random_staleness_case(seed))
+        wrong = violation(random_staleness_case(seed))
         if wrong:
             found += 1
             print(wrong, flush=True)
-        if found == MOST:
+        if found == MAX_FAILURES:
             break
     print(f"{seed + 1 - options.first} orders, {found} with weights that are too old")
     sys.exit(1 if found else 0)

@@ -57,7 +57,7 @@ from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import Synchroniser
 
-AGAIN = 10  # every tenth job is run a second time
+RERUN_EVERY = 10  # every tenth job is run a second time
 SERVERS = 3  # where they have copies for each other
 LONGEST_S = 300.0  # virtual; any of these jobs is over long before
 SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
@@ -93,7 +93,7 @@ ALL_SYNCS = {**SYNCS, **GOSSIPS, **GRADIENT_SYNCS}
 HIERARCHICAL_SYNCS = ("local-sgd", *GOSSIPS, *(name for name in GRADIENT_SYNCS if name != "dist-sync"))
 
 
-USUAL: Mapping[str, Any] = {"sync": "preduce", "hetero": "0", "samples": 40, "epochs": 1, "batch_size": 4}
+DEFAULTS: Mapping[str, Any] = {"sync": "preduce", "hetero": "0", "samples": 40, "epochs": 1, "batch_size": 4}
 CODE = ("numbers",)  # what of a job cannot be written down
 
 
@@ -118,8 +118,8 @@ class Case:
 
     @classmethod
     def of(cls, **values: Any) -> Case:
-        """With these values of a `VirtualJob`, synchroniser and slow-downs by name; the others are as `USUAL`."""
-        given = {**USUAL, **values}
+        """With these values of a `VirtualJob`, synchroniser and slow-downs by name; the others are as `DEFAULTS`."""
+        given = {**DEFAULTS, **values}
         sync = NamedSync(given["sync"], given.get("team", 1))
         named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(given["hetero"])}
         return cls(VirtualJob(**{**given, **named}), given["sync"], given["hetero"])
@@ -132,27 +132,27 @@ class Case:
         values = {field.name: getattr(self.job, field.name) for field in fields(VirtualJob) if field.name not in CODE}
         return values | {"sync": self.sync, "hetero": self.hetero}
 
-    def unusual(self) -> dict[str, Any]:
+    def overrides(self) -> dict[str, Any]:
         """Its values that are not as usual."""
         usual = Case.of()._all()
         return {name: value for name, value in self._all().items() if value != usual[name]}
 
     def text(self) -> str:
         """As JSON."""
-        return json.dumps({"seed": self.job.seed, **self.unusual()})
+        return json.dumps({"seed": self.job.seed, **self.overrides()})
 
     @classmethod
     def read(cls, text: str) -> Case:
         values = json.loads(text)
-        return cls.of(**{**values, "fates": tuple(Fault(*fate) for fate in values.get("fates", ()))})
+        return cls.of(**{**values, "fates": tuple(Fault(*fault) for fault in values.get("fates", ()))})
 
 
 def random_case(seed: int) -> Case:
     """Anything that may happen to a job, more of it than would happen in a year."""
-    chance = iter(range(10_000))
+    rng = iter(range(10_000))
 
     def pick(*choices: Any) -> Any:
-        return choices[draw(seed, next(chance)) % len(choices)]
+        return choices[draw(seed, next(rng)) % len(choices)]
 
     pipelines, stages = pick(1, 2, 2, 3, 3, 4, 5), pick(1, 1, 2, 2, 3)
     sync = pick("preduce", "preduce", *SYNCS)
@@ -164,7 +164,7 @@ def random_case(seed: int) -> Case:
         2 if sync in HIERARCHICAL_SYNCS and draw(seed, 2) % 3 == 0 else 1
     )  # as many of them as there would be pipelines
     schedule = "pipedream" if sync.startswith("hetpipe") else pick("pipedream", "pipedream", "1f1b", "gpipe")
-    fates = tuple(
+    faults = tuple(
         Fault(
             pick(*range(0, 400)) / 2000,
             pick("killed", "killed", "frozen", "cut", "cut"),
@@ -196,14 +196,14 @@ def random_case(seed: int) -> Case:
         server_replicas=copies,
         ordered=draw(seed, 5) % 3 == 0,
         replica_transport="nccl" if draw(seed, 5) % 3 == 0 and draw(seed, 6) % 3 > 0 else "tcp",
-        fates=tuple(
-            fate._replace(seconds=1.0) if fate.kind != "killed" and fate.seconds == inf else fate
-            for fate in (*fates, *(_of_a_server(seed, number) for number in range(copies > 1 and draw(seed, 3) % 6)))
+        faults=tuple(
+            fault._replace(seconds=1.0) if fault.kind != "killed" and fault.seconds == inf else fault
+            for fault in (*faults, *(_server_fault(seed, number) for number in range(copies > 1 and draw(seed, 3) % 6)))
         ),
     )
 
 
-def _of_a_server(seed: int, number: int) -> Fault:
+def _server_fault(seed: int, number: int) -> Fault:
     at, kind, victim, lasts = (draw(seed, 4, number, what) for what in range(4))
     kinds: tuple[Literal["killed", "frozen"], ...] = ("killed", "frozen")
     return Fault(at % 1000 / 1000, kinds[kind % 2], server(victim % SERVERS), 0, (0.01, 0.6, 2.0)[lasts % 3])
@@ -219,18 +219,24 @@ def broken(case: Case) -> str:
         run.run(LONGEST_S)
     except Exception as error:
         return f"an error: {type(error).__name__}: {error}"
-    complaint = next(_complaints(case, run), "")
-    if not complaint and case.job.seed % AGAIN == 0 and JobRun(case.job).run(LONGEST_S).footprint() != run.footprint():
+    violation = next(_violations(case, run), "")
+    if (
+        not violation
+        and case.job.seed % RERUN_EVERY == 0
+        and JobRun(case.job).run(LONGEST_S).footprint() != run.footprint()
+    ):
         return "it goes another way the second time"
-    return complaint
+    return violation
 
 
-def _complaints(case: Case, run: JobRun) -> Iterator[str]:
+def _violations(case: Case, run: JobRun) -> Iterator[str]:
     if run.unfinished():
         yield f"stuck: {'; '.join(run.unfinished())}"
         return
     workers = run.workers.values()
-    losses = any(worker.elastic_group.lost for worker in workers) or any(fate.kind != "cut" for fate in case.job.fates)
+    losses = any(worker.elastic_group.lost for worker in workers) or any(
+        fault.kind != "cut" for fault in case.job.faults
+    )
     if run.coordinator.state_machine.stopped:
         return  # all were lost at the same time, and nobody can be copied
     for worker in workers:
@@ -243,13 +249,13 @@ def _complaints(case: Case, run: JobRun) -> Iterator[str]:
     twice = [batch_index for batch_index, times in run.done.items() if times > case.job.team]
     if twice and not losses:
         yield f"tickets {twice} were trained twice, and nobody was lost"
-    yield from _unequal(case, run, losses=losses)
+    yield from _replica_violations(case, run, losses=losses)
     for worker in workers:
         if worker.ended == "finished":
-            yield from _unlike_its_servers(run, worker)
+            yield from _server_violations(run, worker)
 
 
-def _unequal(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
+def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
     for (segment, stage), found in run.means.items():
         if any(not torch.equal(x, found[0]) for x in found):
             yield f"replicas of stage {stage} differ after the average of segment {segment}"
@@ -273,7 +279,7 @@ def _unequal(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
             yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last stop"
 
 
-def _unlike_its_servers(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
+def _server_violations(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
     """Changes that this worker knows of and a server does not, or the other way round."""
     changes, ring, whose = (
         worker.sync.notes().get("changes"),
@@ -297,21 +303,21 @@ def _unlike_its_servers(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
 
 def smaller(case: Case) -> Iterator[Case]:
     """Jobs in which one thing less happens."""
-    job, unusual = case.job, case.unusual()
-    for at in range(len(job.fates)):
-        yield case.but(fates=job.fates[:at] + job.fates[at + 1 :])
+    job, overrides = case.job, case.overrides()
+    for at in range(len(job.faults)):
+        yield case.but(faults=job.faults[:at] + job.faults[at + 1 :])
     usual = Case.of()
     options = ("rules", "hetero", "delay_s", "accumulate", "checkpoint_every", "microbatches", "schedule", "sync")
     for name in (*options, "replica_transport", "ordered"):
-        if name in unusual:
-            yield case.but(**{name: USUAL.get(name, getattr(usual.job, name))})
+        if name in overrides:
+            yield case.but(**{name: DEFAULTS.get(name, getattr(usual.job, name))})
     for name, least in (("epochs", 1), ("stages", 1), ("pipelines", 1), ("samples", 20)):
         value = getattr(job, name)
         if value > least:
             less = value // 2 if name == "samples" else value - job.team if name == "pipelines" else value - 1
             fits = less > 0
-            fits = fits and (all(fate.pipeline < less for fate in job.fates) if name == "pipelines" else True)
-            fits = fits and (all(fate.stage < job.stages - 1 for fate in job.fates) if name == "stages" else True)
+            fits = fits and (all(fault.pipeline < less for fault in job.faults) if name == "pipelines" else True)
+            fits = fits and (all(fault.stage < job.stages - 1 for fault in job.faults) if name == "stages" else True)
             if fits:
                 yield case.but(**{name: less})
 
@@ -332,7 +338,7 @@ def shrunk(case: Case, fails: Callable[[Case], object] = broken) -> Case:
     return case
 
 
-MOST = 10  # failures; the others are probably the same
+MAX_FAILURES = 10  # failures; the others are probably the same
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -345,18 +351,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if options.job and options.trace:
         record_job(Case.read(options.job).job, options.trace, until=LONGEST_S)
     if options.job:
-        complaint = broken(Case.read(options.job))
-        print(complaint or "all laws hold")
-        sys.exit(1 if complaint else 0)
+        violation = broken(Case.read(options.job))
+        print(violation or "all laws hold")
+        sys.exit(1 if violation else 0)
     found = 0
     for seed in range(options.first, options.first + options.jobs):
-        complaint = broken(random_case(seed))
-        if complaint:
+        violation = broken(random_case(seed))
+        if violation:
             found += 1
             case = shrunk(random_case(seed))
-            print(f"seed {seed}: {complaint}\n  smallest: {broken(case)}")
+            print(f"seed {seed}: {violation}\n  smallest: {broken(case)}")
             print(f"  python -m pipeline.simulation.fuzz.jobs --job '{case.text()}'", flush=True)
-        if found == MOST:
+        if found == MAX_FAILURES:
             break
     print(f"{seed + 1 - options.first} jobs, {found} broke a law")
     sys.exit(1 if found else 0)

@@ -113,7 +113,7 @@ class AllReduceReplicas(StaticReplicas):
 class AllReduceWorker(TimedWorker):
     """A process of a job whose replicas all live."""
 
-    def _find_others(self) -> None:
+    def _connect(self) -> None:
         return None
 
     def live(self) -> None:

@@ -16,7 +16,7 @@ from pipeline.sync.comm_ops import Average, CommGenerator, Exchange, Join, Locat
 from pipeline.sync.protocol import Synchroniser
 
 
-class Talk(NamedTuple):
+class CollectiveKey(NamedTuple):
     """A dialogue that every member of a group has, with the others."""
 
     stage: int
@@ -24,13 +24,13 @@ class Talk(NamedTuple):
     what: str
 
 
-class Alike:
+class MemoizedSynchroniser:
     """Any synchroniser for jobs in which weights are there to be sent, and stay what they are.
 
     said: talk -> after how many answers it ends, as soon as one member knows.
     """
 
-    def __init__(self, sync: Synchroniser, stage: int, said: MutableMapping[Talk, int]) -> None:
+    def __init__(self, sync: Synchroniser, stage: int, said: MutableMapping[CollectiveKey, int]) -> None:
         self._sync, self._stage, self._said = sync, stage, said
 
     def __getattr__(self, name: str) -> Any:
@@ -47,7 +47,7 @@ class Alike:
     ) -> CommGenerator[Tensor]:
         if group is None:
             return (yield from dialogue)
-        talk, answers, alike = Talk(self._stage, group.round, what), 0, True
+        talk, answers, alike = CollectiveKey(self._stage, group.round, what), 0, True
         try:
             request = next(dialogue)
             while True:

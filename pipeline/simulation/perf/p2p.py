@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 Hosts = Sequence[Sequence[str]]  # [stage][pipeline]
 
 
-class Meetings:
+class Collectives:
     """Where replicas wait for each other, and for what they send then.
 
     hosts: [stage][pipeline].
@@ -77,7 +77,7 @@ class Meetings:
 
 
 @dataclass
-class _Telling:
+class _Exchange:
     """One number of a stream: who has said what, when that arrives on which host, and who waits for how many."""
 
     said: dict[Peer, Mapping[Peer, Payload]] = field(default_factory=dict)
@@ -92,7 +92,7 @@ class Exchanges:
 
     def __init__(self, engine: Engine, hosts: Hosts, due: Callable[[str, str, float], float]) -> None:
         self._engine, self._hosts, self._due = engine, hosts, due
-        self._open: dict[tuple[int, str, int], _Telling] = {}
+        self._open: dict[tuple[int, str, int], _Exchange] = {}
 
     def meet(
         self, me: Place, stream: str, number: int, payloads: Mapping[Peer, Payload], nbytes: Mapping[Peer, float]
@@ -100,7 +100,7 @@ class Exchanges:
         """What each of these peers has for this one, who have named it as well, when all of that has arrived."""
         key = (me.stage, stream, number)
         if key not in self._open:
-            self._open[key] = _Telling()
+            self._open[key] = _Exchange()
         exchange = self._open[key]
         hosts, mine = self._hosts[me.stage], me.pipeline
         to = Counter[str]()
@@ -121,7 +121,7 @@ class Exchanges:
             del self._open[key]
         return {peer: exchange.said[peer][mine] for peer in payloads}
 
-    def _tell(self, exchange: _Telling, peers: Mapping[Peer, Payload]) -> None:
+    def _tell(self, exchange: _Exchange, peers: Mapping[Peer, Payload]) -> None:
         """One more of those whom these wait for has come."""
         for peer in peers:
             if exchange.missing.get(peer):
@@ -150,7 +150,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
     """One replica's end, where others may leave. What it sends is counted by the links between hosts."""
 
     def __init__(self, run: TimedRun, machine: Machine, place: Place) -> None:
-        super().__init__(run.wires, machine, place.pipeline, machine.name, timeout_s=NO_TIMEOUT_S)
+        super().__init__(run.links, machine, place.pipeline, machine.name, timeout_s=NO_TIMEOUT_S)
         self._run, self._place, self._stands_for = run, place, run.bytes_scale(place.stage)
 
     def average(

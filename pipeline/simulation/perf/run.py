@@ -25,9 +25,9 @@ from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.simulation.perf.allreduce import AllReduceWorker, TimedAllReduce
 from pipeline.simulation.perf.coordinator import TimedClient, TimedCoordinator
 from pipeline.simulation.perf.job import TimedJob
-from pipeline.simulation.perf.memoized_sync import Talk
+from pipeline.simulation.perf.memoized_sync import CollectiveKey
 from pipeline.simulation.perf.network import HostLinks
-from pipeline.simulation.perf.p2p import Exchanges, Meetings, TimedAveragingCommunicator, TimedCommunicator
+from pipeline.simulation.perf.p2p import Collectives, Exchanges, TimedAveragingCommunicator, TimedCommunicator
 from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.simulation.perf.worker import ConstantWeights, TimedWorker
@@ -48,17 +48,17 @@ class TimedRun(JobRun):
         sync = job.sync()
         self.gossips = isinstance(sync, Gossip)  # whoever has all for neighbours may be the only one
         self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}  # of workers who do the same
-        self.said: dict[Talk, int] = {}  # of dialogues that are the same for all members of a group
+        self.said: dict[CollectiveKey, int] = {}  # of dialogues that are the same for all members of a group
         if job.hetero.leaving:
             self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
         disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
         self.engine.allows_run_ahead = not disturbed  # nothing happens to a worker, or beside it, while it computes
 
-    def _make_wires(self) -> VirtualNetwork:
+    def _make_links(self) -> VirtualNetwork:
         job = self.job
         self.network = HostLinks(self.engine, job.pace)
-        self.meetings = Meetings(self.engine, job.hosts)
+        self.meetings = Collectives(self.engine, job.hosts)
         self.exchanges = Exchanges(self.engine, job.hosts, self.network.due)
         self.sums = (
             [TimedAllReduce(job, stage, self.engine, self.network) for stage in range(job.stages)] if job.fixed else []
@@ -114,7 +114,7 @@ class TimedRun(JobRun):
         life, next_life = hetero.life(place, incarnation), hetero.life(place, incarnation + 1)
         if life is not None and next_life is not None:
             end = Fault(self.engine.now + life.stays_s, "killed", pipeline, 0, next_life.away_s)
-            self.engine.at(end.at, partial(self._befall, end))
+            self.engine.at(end.at, partial(self._inject, end))
 
     def _kill(self, pipeline: int, seconds: float) -> None:
         super()._kill(pipeline, seconds)

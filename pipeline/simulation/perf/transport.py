@@ -15,8 +15,8 @@ from pipeline.simulation.perf.network import HostLinks
 from pipeline.transport.protocol import Tensors
 
 SMALL_MESSAGES = {"N": 64, "C": 24}  # norms, tickets: channel -> bytes
-Parcel = tuple[int, Tensors]
-NOTHING: Parcel = (0, ())
+Message = tuple[int, Tensors]
+NOTHING: Message = (0, ())
 
 
 class TimedEdge:
@@ -26,10 +26,10 @@ class TimedEdge:
 
     def __init__(self, engine: Engine, due: Callable[[], float]) -> None:
         self._engine, self._due = engine, due
-        self._sent: list[tuple[float, Parcel]] = []  # a few at most
+        self._sent: list[tuple[float, Message]] = []  # a few at most
         self._waiting: VirtualTask | None = None
 
-    def put(self, action: Action | None = None, message: Parcel = NOTHING) -> None:
+    def put(self, action: Action | None = None, message: Message = NOTHING) -> None:
         """It leaves now; as the handler of an action it sends a message that says nothing."""
         due = self._due()
         self._sent.append((due, message))
@@ -37,7 +37,7 @@ class TimedEdge:
             self._engine.wake(self._waiting, due)
             self._waiting = None
 
-    def take(self, action: Action | None = None) -> Parcel:
+    def take(self, action: Action | None = None) -> Message:
         """The next one, when it has come."""
         engine = self._engine
         if not self._sent:
@@ -59,10 +59,10 @@ class TimedPipe(Pipe):
         self._limited_until = defaultdict[tuple[int, int], float](float)
         self._edges: dict[Edge, TimedEdge] = {}
 
-    def put(self, edge: Edge, message: Parcel) -> None:
+    def put(self, edge: Edge, message: Message) -> None:
         self.edge(edge).put(message=message)
 
-    def take(self, edge: Edge) -> Parcel:
+    def take(self, edge: Edge) -> Message:
         return self.edge(edge).take()
 
     def edge(self, edge: Edge) -> TimedEdge:

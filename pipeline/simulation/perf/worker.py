@@ -35,7 +35,7 @@ from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.simulation.perf.job import TimedJob
-from pipeline.simulation.perf.memoized_sync import Alike
+from pipeline.simulation.perf.memoized_sync import MemoizedSynchroniser
 from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.stage.buffers import make_buffers
@@ -179,13 +179,13 @@ class TimedWorker(VirtualWorker):
     def _make_numbers(self) -> FakeWeights:
         return ConstantWeights(self.job.vectors)
 
-    def _find_others(self) -> None:
-        super()._find_others()
+    def _connect(self) -> None:
+        super()._connect()
         self.elastic_group.stats = TimeOnlyStats()
 
     def _make_sync(self) -> Synchroniser:
         sync = super()._make_sync()
-        return Alike(sync, self.place.stage, self.run.said) if self.job.alike else sync
+        return MemoizedSynchroniser(sync, self.place.stage, self.run.said) if self.job.alike else sync
 
     def now(self) -> float:
         return self._engine.now

@@ -29,8 +29,8 @@ from tests.conftest import thorough
 def test_no_random_job_breaks_a_law(part: int) -> None:
     """Another hundred each; `make search` looks at ten thousand."""
     for seed in range(part * 100, part * 100 + 100):
-        complaint = broken(random_case(seed))
-        assert not complaint, f"{complaint}\npython -m pipeline.simulation.fuzz.jobs --job '{random_case(seed).text()}'"
+        violation = broken(random_case(seed))
+        assert not violation, f"{violation}\npython -m pipeline.simulation.fuzz.jobs --job '{random_case(seed).text()}'"
 
 
 ONCE_WRONG = {
@@ -192,9 +192,9 @@ def without_weights(case: Case, **more: Any) -> Case:
 
 @pytest.mark.parametrize("sync", ALL_SYNCS)
 def test_a_stage_may_have_no_weights(sync: str) -> None:
-    fates = (Fault(0.03, "killed", 1, 1, 0.01),)
+    faults = (Fault(0.03, "killed", 1, 1, 0.01),)
     assert not broken(
-        without_weights(Case.of(sync=sync, stages=3, pipelines=3, samples=60, checkpoint_every=4, fates=fates))
+        without_weights(Case.of(sync=sync, stages=3, pipelines=3, samples=60, checkpoint_every=4, faults=faults))
     )
 
 
@@ -209,12 +209,12 @@ def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> 
     """Say that every killed pipeline broke one: stages, late messages and other misfortunes have no part in it."""
 
     def fails(case: Case) -> bool:
-        return any(fate.kind == "killed" for fate in case.job.fates)
+        return any(fault.kind == "killed" for fault in case.job.faults)
 
     misfortunes = tuple(Fault(0.01 * n, kind, 0, 0, 0.1) for n, kind in enumerate(("cut", "killed", "frozen", "cut")))  # type: ignore[arg-type]
-    large = Case.of(seed=3, stages=2, pipelines=3, epochs=3, samples=130, delay_s=0.03, fates=misfortunes)
+    large = Case.of(seed=3, stages=2, pipelines=3, epochs=3, samples=130, delay_s=0.03, faults=misfortunes)
     small = shrunk(large, fails)
-    assert small == Case.of(seed=3, stages=1, pipelines=1, samples=16, fates=misfortunes[1:2])
+    assert small == Case.of(seed=3, stages=1, pipelines=1, samples=16, faults=misfortunes[1:2])
     with pytest.raises(SystemExit) as stopped:
         main(["--job", small.but(pipelines=2).text()])
     assert stopped.value.code == 0 and capsys.readouterr().out == "all laws hold\n"

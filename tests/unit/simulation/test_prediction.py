@@ -262,11 +262,11 @@ def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[st
     ],
 )
 def test_what_cannot_be_predicted_is_said_in_one_line(
-    words: str, complaint: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    words: str, violation: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["simulate", "--", *words.replace("FILE", str(written(tmp_path))).split()]) == 2
     error = capsys.readouterr().err
-    assert complaint in error and error.count("\n") == 1
+    assert violation in error and error.count("\n") == 1
 
 
 def test_pipedream_holds_a_version_of_the_weights_for_every_batch_in_flight() -> None:

@@ -129,7 +129,7 @@ class Remembering(FakeWeights):
 def test_a_team_is_lost_and_comes_back_as_one(name: str) -> None:
     """One of pipelines 2 and 3 is killed in the first epoch and started again; in the second they are mates again."""
     case = Case.of(
-        seed=1, sync=name, pipelines=6, team=2, samples=240, epochs=3, fates=(Fault(0.02, "killed", 3, 0, 0.01),)
+        seed=1, sync=name, pipelines=6, team=2, samples=240, epochs=3, faults=(Fault(0.02, "killed", 3, 0, 0.01),)
     )
     run = JobRun(replace(case.job, numbers=Remembering)).run()
     assert not run.unfinished() and {worker.ended for worker in run.workers.values()} == {"finished"}
@@ -143,7 +143,7 @@ def test_a_team_is_lost_and_comes_back_as_one(name: str) -> None:
 
 def test_who_is_left_of_a_team_waits_for_its_mate_until_the_others_have_finished() -> None:
     case = Case.of(
-        seed=1, sync="choco", pipelines=6, team=2, samples=240, epochs=2, fates=(Fault(0.02, "killed", 2, 0, inf),)
+        seed=1, sync="choco", pipelines=6, team=2, samples=240, epochs=2, faults=(Fault(0.02, "killed", 2, 0, inf),)
     )
     run = JobRun(case.job).run()
     assert {pipeline: run.workers[pipeline, 0].ended for pipeline in range(6) if pipeline != 2} == {

@@ -71,7 +71,7 @@ class Counting(AllReduce):
 def test_a_replica_that_joins_late_counts_as_the_others_do() -> None:
     job = VirtualJob(sync=Counting, stages=2, pipelines=3, samples=240, epochs=2)
     for at in (0.03, 0.11):
-        run = JobRun(replace(job, fates=(Fault(at, "killed", 1, 0, 0.02),))).run()
+        run = JobRun(replace(job, faults=(Fault(at, "killed", 1, 0, 0.02),))).run()
         assert not run.unfinished() and run.workers[1, 0].incarnation == 1
         assert {worker.mixer.step for worker in run.workers.values()} == {run.segments.calendar.total_updates}
 
