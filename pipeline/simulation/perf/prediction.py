@@ -64,7 +64,7 @@ def reduced_gc() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
-def forecast(
+def predict(
     job: TimedJob,
     placement: Placement,
     *,
