@@ -31,7 +31,7 @@ from pipeline.settings import Settings
 from pipeline.simulation.events.tracing import recording
 from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
-from pipeline.simulation.perf.prediction import Prediction, in_words, predict
+from pipeline.simulation.perf.prediction import Prediction, format_prediction, predict
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import make_synchroniser
@@ -75,7 +75,7 @@ def simulate(
         f"{settings.pipeline}, {placement.num_stages} stage(s) x {placement.num_pipelines} pipeline(s), "
         f"{settings.synchroniser}, {found.updates} updates in {found.seconds:.4g} s"
     )
-    return in_words(found, title)
+    return format_prediction(found, title)
 
 
 def _draw(settings: Settings, placement: Placement, path: Path, predicted: Callable[..., Prediction]) -> str:

@@ -113,7 +113,7 @@ def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_byte
     )
 
 
-def in_words(found: Prediction, title: str) -> str:
+def format_prediction(found: Prediction, title: str) -> str:
     """A short table: the whole job, a line per stage with its mean over pipelines, and the links."""
     stages = sorted({worker.stage for worker in found.workers})
     lines = [
