@@ -4,7 +4,7 @@
     job
     python -m pipeline.simulation.fuzz.jobs --job '{...}'     that one again, as the search has printed it
 
-The laws (`broken`): everybody who lives comes to the end; every ticket is trained, and none twice unless a pipeline was
+The laws (`first_violation`): everybody who lives comes to the end; every ticket is trained, and none twice unless a pipeline was
 lost meanwhile; the stages of a pipeline end a segment at the same batch; replicas are equal after an average, and their
 mean is what all updates together make of it; those that share gradients do not part meanwhile; every server has made
 each change once that a pipeline knows of, also one that was lost and came back; the same job goes the same way again.
@@ -212,7 +212,7 @@ def _server_fault(seed: int, number: int) -> Fault:
 # --- the laws
 
 
-def broken(case: Case) -> str:
+def first_violation(case: Case) -> str:
     """Which law the job breaks, in words; "" for none."""
     run = JobRun(case.job)
     try:
@@ -322,7 +322,7 @@ def smaller(case: Case) -> Iterator[Case]:
                 yield case.but(**{name: less})
 
 
-def shrunk(case: Case, fails: Callable[[Case], object] = broken) -> Case:
+def shrink(case: Case, fails: Callable[[Case], object] = first_violation) -> Case:
     """The smallest job on the way down that still breaks a law."""
     found = True
     while found:
@@ -351,16 +351,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if options.job and options.trace:
         record_job(Case.read(options.job).job, options.trace, until=LONGEST_S)
     if options.job:
-        violation = broken(Case.read(options.job))
+        violation = first_violation(Case.read(options.job))
         print(violation or "all laws hold")
         sys.exit(1 if violation else 0)
     found = 0
     for seed in range(options.first, options.first + options.jobs):
-        violation = broken(random_case(seed))
+        violation = first_violation(random_case(seed))
         if violation:
             found += 1
-            case = shrunk(random_case(seed))
-            print(f"seed {seed}: {violation}\n  smallest: {broken(case)}")
+            case = shrink(random_case(seed))
+            print(f"seed {seed}: {violation}\n  smallest: {first_violation(case)}")
             print(f"  python -m pipeline.simulation.fuzz.jobs --job '{case.text()}'", flush=True)
         if found == MAX_FAILURES:
             break

@@ -16,7 +16,7 @@ from pipeline.coordination.rpc.messages import JoinGroup
 from pipeline.hetero.parse import parse_profile
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
-from pipeline.simulation.fuzz.jobs import ALL_SYNCS, LONGEST_S, Case, broken, main, random_case, shrunk
+from pipeline.simulation.fuzz.jobs import ALL_SYNCS, LONGEST_S, Case, first_violation, main, random_case, shrink
 from pipeline.sync.compression.two_bit import TwoBit
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
@@ -29,7 +29,7 @@ from tests.conftest import thorough
 def test_no_random_job_breaks_a_law(part: int) -> None:
     """Another hundred each; `make search` looks at ten thousand."""
     for seed in range(part * 100, part * 100 + 100):
-        violation = broken(random_case(seed))
+        violation = first_violation(random_case(seed))
         assert not violation, f"{violation}\npython -m pipeline.simulation.fuzz.jobs --job '{random_case(seed).text()}'"
 
 
@@ -120,12 +120,12 @@ ONCE_WRONG = {
 
 @pytest.mark.parametrize("story", ONCE_WRONG)
 def test_what_went_wrong_once_goes_right(story: str) -> None:
-    assert not broken(Case.read(ONCE_WRONG[story]))
+    assert not first_violation(Case.read(ONCE_WRONG[story]))
 
 
 @pytest.mark.parametrize("seed", [7000639, 7001093, 7001122, 7001265, 31013092])
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
-    assert not broken(random_case(seed).but(ordered=False, replica_transport="tcp"))
+    assert not first_violation(random_case(seed).but(ordered=False, replica_transport="tcp"))
 
 
 OVER_NCCL = {"stages": 3, "pipelines": 3, "ordered": True, "replica_transport": "nccl", "delay_s": 0.005}
@@ -133,7 +133,7 @@ OVER_NCCL = {"stages": 3, "pipelines": 3, "ordered": True, "replica_transport": 
 
 @pytest.mark.parametrize("sync", ALL_SYNCS)
 def test_sends_that_block_cannot_deadlock_with_any_synchroniser(sync: str) -> None:
-    assert not broken(Case.of(sync=sync, seed=1, samples=24, **OVER_NCCL))
+    assert not first_violation(Case.of(sync=sync, seed=1, samples=24, **OVER_NCCL))
 
 
 def test_virtual_jobs_mix_through_the_nccl_carrier() -> None:
@@ -142,13 +142,13 @@ def test_virtual_jobs_mix_through_the_nccl_carrier() -> None:
 
 def test_asking_for_a_group_with_a_transfer_in_flight_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pipeline.simulation.events.ordered_transport.OrderedPipeEnd.settle", lambda self: None)
-    assert "while a pipeline transfer is in flight" in broken(Case.of(**OVER_NCCL))
+    assert "while a pipeline transfer is in flight" in first_violation(Case.of(**OVER_NCCL))
 
 
 def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     shape = VirtualJob.shape
     monkeypatch.setattr(VirtualJob, "shape", lambda job, **more: shape(job, **{**more, "first_come": False}))
-    assert "transfer during a round" in broken(Case.of(sync="d-psgd", **OVER_NCCL))
+    assert "transfer during a round" in first_violation(Case.of(sync="d-psgd", **OVER_NCCL))
 
 
 def test_a_job_goes_the_same_way_again() -> None:
@@ -171,7 +171,7 @@ def test_stages_that_keep_replicas_waiting_never_deadlock() -> None:
         rules = {"connect_within": 1 + seed % 2, "max_group": 2}
         late = {"delay_s": 0.01 * (seed % 4), "hetero": slow[seed % 3]}
         case = Case.of(seed=seed, stages=2 + seed % 2, pipelines=3, rules=rules, **late)
-        assert not broken(case), case.text()
+        assert not first_violation(case), case.text()
 
 
 class Weightless(FakeWeights):
@@ -193,7 +193,7 @@ def without_weights(case: Case, **more: Any) -> Case:
 @pytest.mark.parametrize("sync", ALL_SYNCS)
 def test_a_stage_may_have_no_weights(sync: str) -> None:
     faults = (Fault(0.03, "killed", 1, 1, 0.01),)
-    assert not broken(
+    assert not first_violation(
         without_weights(Case.of(sync=sync, stages=3, pipelines=3, samples=60, checkpoint_every=4, faults=faults))
     )
 
@@ -202,7 +202,7 @@ def test_nothing_can_be_made_small_and_checked() -> None:
     """What two bits leave out is still to come at the end, so that the weights are not those of all updates."""
     served = partial(ParameterServerClient, compressor=TwoBit(0.5), rules={"compressor": "2bit:0.5"})
     case = without_weights(Case.of(sync="hetpipe", stages=3), sync=lambda: HetPipe(served(), checks=True))
-    assert broken(case).startswith("the mean of stage 0 is")
+    assert first_violation(case).startswith("the mean of stage 0 is")
 
 
 def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> None:
@@ -213,7 +213,7 @@ def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> 
 
     misfortunes = tuple(Fault(0.01 * n, kind, 0, 0, 0.1) for n, kind in enumerate(("cut", "killed", "frozen", "cut")))  # type: ignore[arg-type]
     large = Case.of(seed=3, stages=2, pipelines=3, epochs=3, samples=130, delay_s=0.03, faults=misfortunes)
-    small = shrunk(large, fails)
+    small = shrink(large, fails)
     assert small == Case.of(seed=3, stages=1, pipelines=1, samples=16, faults=misfortunes[1:2])
     with pytest.raises(SystemExit) as stopped:
         main(["--job", small.but(pipelines=2).text()])
