@@ -26,13 +26,13 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import CommGenerator, Payload, exchange, locate
-from pipeline.sync.protocol import ActsOn, Synchroniser
+from pipeline.sync.protocol import ActsOn, FullSynchroniser
 
 
 class HierarchicalSynchroniser:
     """A synchroniser of teams of `size`; whatever is not said here is as `sync` has it."""
 
-    def __init__(self, sync: Synchroniser, size: int) -> None:
+    def __init__(self, sync: FullSynchroniser, size: int) -> None:
         self._sync, self._size = sync, size
         self.acts_on: frozenset[ActsOn] = sync.acts_on | {"gradients"}
         self.joins = sync.joins or "gradients" not in sync.acts_on  # mates know each other without a coordinator
@@ -111,7 +111,7 @@ class HierarchicalSynchroniser:
         return {mine: payloads[mine], **{mate: payload for mate, payload in came.items() if payload is not None}}
 
 
-def make_hierarchical(sync: Synchroniser, size: int, *, name: str) -> Synchroniser:
+def make_hierarchical(sync: FullSynchroniser, size: int, *, name: str) -> FullSynchroniser:
     """The same algorithm between teams of `size`; `name` is what it is called.
 
     Raises:
@@ -123,4 +123,4 @@ def make_hierarchical(sync: Synchroniser, size: int, *, name: str) -> Synchronis
         raise UserError(
             f"--team {size} with --sync {name}: mates have to make the same steps; choose one where all do, as d_psgd"
         )
-    return cast(Synchroniser, HierarchicalSynchroniser(sync, size))
+    return cast(FullSynchroniser, HierarchicalSynchroniser(sync, size))

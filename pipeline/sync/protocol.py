@@ -1,16 +1,31 @@
-"""What a synchroniser is: what it acts on, with whom and when, and the dialogues by which it does.
+"""The synchroniser interface: a small core, optional protocols, and base classes that supply the defaults.
 
-    gradients     F B  J R U            R: `combine` makes the gradient that the update uses
-    parameters    F B  U W X            X: `mix` makes the weights to go on with
-                C F B  U W X            C: `renew` makes those for the next forward, where it may run ahead only so far
+A synchroniser keeps the replicas of one stage consistent. It does no I/O itself: methods that communicate are
+generators of requests (`comm_ops.py`).
 
-An algorithm may do both: those that track gradients exchange them beside the weights.
+    Synchroniser        with whom and when it communicates       every synchroniser
+    ParameterMixing     `mix` weights after the update           partial reduce, local SGD, gossip
+    GradientCombining   `combine` gradients before the update    all-reduce, PowerSGD, Signum
+    HasState            state for checkpoints and joiners        error feedback, outer optimisers
+    PeerServing         answers peers at any time                AD-PSGD
+    StalenessGating     may delay a forward                      HetPipe
+    UsesServers         talks to parameter servers               dist_sync, dist_async, HetPipe
+
+Their place in a step (F forward, B backward, U update, J and W: request and await a group):
+
+    gradients     F B  J R U            R: `combine`
+    parameters    F B  U W X            X: `mix`
+                C F B  U W X            C: `renew`
+
+A new algorithm subclasses one base class and overrides one method: `BaseSynchroniser.mix`,
+`GradientSynchroniser.combine`, or `decentralized.base.Gossip.gossip`. A `FILE.py:NAME` plug-in needs no base class
+(`plugin.py`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from torch import Size, Tensor
 
@@ -18,43 +33,47 @@ from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average
 from pipeline.sync.timing import Timing
 
-if TYPE_CHECKING:
-    from pipeline.sync.parameter_server.client import Slice
-
 ActsOn = Literal["gradients", "parameters"]
 Partners = Literal["partial", "all", "matching", "none"]
 
+ERROR = "error_memory"  # state key of the error-feedback residual
+
 
 class Part(NamedTuple):
-    """Where a parameter lies in a flat vector: x[start : start + shape.numel()]."""
+    """The place of one parameter in a flat vector: x[start : start + shape.numel()]."""
 
     name: str
     shape: Size
     start: int
 
 
-ERROR = "error_memory"  # what compression has left out so far
+class Slice(NamedTuple):
+    """Elements [start, stop) of a flat vector, and the parameter server that stores them."""
+
+    server: int
+    start: int
+    stop: int
+
+    def of(self, x: Tensor) -> Tensor:
+        return x[self.start : self.stop]
+
+    def overlaps(self, part: Part) -> bool:
+        return part.start < self.stop and self.start < part.start + part.shape.numel()
 
 
 class Synchroniser(Protocol):
-    """Keeps the replicas of one stage together.
+    """The core of every synchroniser: with whom and when the replicas of one stage communicate.
 
-    Attributes (read when the job is built):
-        acts_on: gradients, parameters, or both.
-        partners: how the coordinator forms the groups: of whoever is ready, of all, in pairs; "none": it finds its own.
-        even: every pipeline does the same number of batches; else fast ones do more.
-        timing: the next update waits for the mixing, or it goes on in the background.
-        every: updates between two calls of `mix`, which stands in the program only there.
-        at_stops: all replicas adopt their mean where a run stops, or validate and save it and keep their own weights.
-        serves: streams of exchanges that `answer` answers at any time.
-        paced: it is asked before every forward whether that may begin, and with these weights (`renews`).
-        joins: its `combine` asks for the group itself, when the others may have what it has said to servers.
-        sends_early: it takes the end of a gradient before all of it is there (`send_early`).
-        gives_early: the vector that it asks servers for is what its dialogue comes to: it may be used while it comes.
-        updates_elsewhere: the update here only keeps the gradient, which `mix` finds behind the weights.
-        uses_servers: there are servers to `ask`. slices: what they keep, once they were asked.
-        remembers: the names of what `state` may give, NAME or NAME-NUMBER; each is a vector like the weights.
-        differs: those of them that each replica has for itself.
+    Attributes (of all protocols here) are read once, when the job is built.
+
+    Attributes:
+        acts_on: "gradients" (`GradientCombining`), "parameters" (`ParameterMixing`), or both.
+        partners: how the coordinator forms groups: "partial" (whoever is ready), "all", "matching" (pairs), or "none"
+            (the synchroniser picks its own peers).
+        even: every pipeline processes the same number of batches; otherwise fast pipelines process more.
+        timing: whether the next update waits for the communication (`timing.py`).
+        at_stops: at a sync point (epoch end, validation, checkpoint) replicas adopt the result of `settle`
+            ("average"), or only validate and save it and continue with their own weights ("keep").
     """
 
     @property
@@ -66,120 +85,190 @@ class Synchroniser(Protocol):
     @property
     def timing(self) -> Timing: ...
     @property
-    def every(self) -> int: ...
-    @property
     def at_stops(self) -> Literal["average", "keep"]: ...
+
+    def says(self, stages: int, pipelines: int) -> str:
+        """Check the configuration against the layout, and describe it for the start-up log ("" for nothing).
+
+        Raises:
+            UserError: the configuration does not work with this layout.
+        """
+
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+        """Initialise from this replica's weights x, (weights,), and the layout of the parameters in them.
+
+        Gradients have the same layout. The vector given to `mix` may be longer: optimiser state and running statistics
+        follow the weights, and are only ever averaged. On resuming or joining late, `load_state` follows this call.
+
+        It is also called after every checkpoint, so that an uninterrupted run equals a resumed one. Whatever is not
+        part of `state` (compressors' RNG state, for example) must follow from that state and the step number.
+        """
+
+    def scope(self, step: int) -> str | None:
+        """Return whom to communicate with at update `step` (from 1): "" all replicas, "host" this host's, or None."""
+
+    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+        """Return the consensus weights at a sync point, bit-identical on all live replicas; raises as `average`."""
+
+    def notes(self) -> Mapping[str, float]:
+        """Return extra values for the event log's record of each update."""
+
+
+class ParameterMixing(Synchroniser, Protocol):
+    """A synchroniser that changes the weights after an update.
+
+    Attributes:
+        every: updates between two calls of `mix`.
+    """
+
     @property
-    def serves(self) -> frozenset[str]: ...
-    @property
-    def paced(self) -> bool: ...
+    def every(self) -> int: ...
+
+    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
+        """Return the weights to continue with after update `step`.
+
+        Args:
+            x: (n,); must not be modified.
+            group: the replicas to mix with; None if `partners` is "none".
+            learning_rate: the learning rate of that update.
+
+        Returns:
+            A new tensor, or x itself if nothing changed (the replica was alone, or a member was lost).
+        """
+
+    def adopted(self) -> None:
+        """Note that the result of the last `mix` or `renew` is now in the weights; overlap can delay this."""
+
+    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
+        """Flush pending communication after the last update before a sync point; returns weights as `mix` does."""
+
+
+class GradientCombining(Synchroniser, Protocol):
+    """A synchroniser that replaces the gradient before an update.
+
+    Attributes:
+        joins: `combine` gets no group, and requests one itself if it needs one (`comm_ops.join`).
+    """
+
     @property
     def joins(self) -> bool: ...
-    @property
-    def sends_early(self) -> bool: ...
-    @property
-    def gives_early(self) -> bool: ...
-    @property
-    def updates_elsewhere(self) -> bool: ...
-    @property
-    def uses_servers(self) -> bool: ...
-    @property
-    def slices(self) -> Sequence[Slice]: ...
+
+    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
+        """Return the gradient for update `step`, given this replica's, (weights,); conventions as for `mix`."""
+
+
+class HasState(Protocol):
+    """State that a resumed run or a joining replica needs besides the weights.
+
+    Attributes:
+        remembers: the keys that `state` may return, as NAME or NAME-NUMBER; each value is shaped like the weights.
+        differs: the keys whose values differ between replicas.
+    """
+
     @property
     def remembers(self) -> frozenset[str]: ...
     @property
     def differs(self) -> frozenset[str]: ...
 
-    def says(self, stages: int, pipelines: int) -> str:
-        """What follows from its settings for so many pipelines of so many stages, in words; "" for nothing.
-
-        Raises:
-            UserError: they do not go together.
-        """
-
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        """Hears of the weights that this replica starts from, (weights,), and which parameters lie in them.
-
-        Gradients lie alike. What `mix` gets may be longer: optimiser state and statistics follow the weights, which are
-        only ever averaged. One that resumes, or joins later, hears this too, and then gets its state by `load_state`.
-
-        So does everybody after a checkpoint, for whoever goes on from there has no more than `state`: the rest (what
-        compressors draw, and begin with) has to follow from that and from the steps, which are counted on.
-        """
-
-    def scope(self, step: int) -> str | None:
-        """Whom it wants to meet after update `step`, from 1: "" all replicas, "host" its host's; None: nobody."""
-
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        """The weights to go on with after update `step`.
-
-        Args:
-            x: (n,), not written.
-            group: whom it meets; None where it finds its own partners.
-            learning_rate: that of the update.
-
-        Returns:
-            New memory, or x itself when nothing happened (nobody else was there, or a member was lost).
-        """
-
-    def renews(self, microbatch: int) -> bool:
-        """Hears of every forward before it; whether `renew` must come first."""
-
-    def adopted(self) -> None:
-        """Hears that the weights have what its last `mix` or `renew` came to: later, where that was beside updates."""
-
-    def notes(self) -> Mapping[str, float]:
-        """What the event log says of every update, where this algorithm has more to tell."""
-
-    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
-        """The weights for that forward, after `step` updates, as `mix`."""
-
-    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        """After the last update before a stop: what is still to be said; the weights, as `mix`."""
-
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
-        """What all live replicas, who have wound up, adopt at a stop, equal bit for bit; raises as `average`."""
-
-    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
-        """Hears, while the backward runs, that a gradient is final from number `start` on.
-
-        `combine` gets all of it; or `mix`, where it `updates_elsewhere`, and only then is the learning rate told.
-        """
-
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
-        """The gradient to make update `step` with, of this replica's (weights,); as `mix` otherwise."""
-
-    def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
-        """What a peer gets for its payload, and what is added to x therefore, whatever this replica is doing."""
-
     def state(self) -> dict[str, Tensor]:
-        """What a joining replica or a resumed run needs besides the weights; live tensors, not copies."""
+        """Return the state tensors; they may be live tensors rather than copies."""
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """Takes over what `state` gave, of another replica or an earlier run; what is absent has not begun."""
+        """Load the `state` of another replica or an earlier run; a missing key means its initial value."""
 
     def values(self) -> Mapping[str, Any]:
-        """What else it needs, as JSON."""
+        """Return the remaining state as JSON values."""
 
     def load_values(self, values: Mapping[str, Any]) -> None:
-        """Takes that over, after `load_state`; {}: the state is not, or not any more, what the others count on."""
+        """Load `values`, after `load_state`. {} means that the state is no longer consistent with the peers'."""
 
 
-def begin_anew(sync: Synchroniser, x: Tensor, parts: Sequence[Part], standing: ReplicaContext) -> None:
-    """Tells it of the weights, (weights,), and where they lie; what it remembers it keeps."""
-    known = {name: tensor.clone() for name, tensor in sync.state().items()}
-    sync.begin(x, parts, standing)
-    if known:
-        sync.load_state(known)
+class PeerServing(Protocol):
+    """A synchroniser that answers peers' requests at any time, on a transport thread.
+
+    Attributes:
+        serves: the streams of `comm_ops.Exchange` that `answer` handles.
+    """
+
+    @property
+    def serves(self) -> frozenset[str]: ...
+
+    def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
+        """Return the reply to a peer's payload, and the correction to add to this replica's weights x."""
 
 
-def pushes_early(sync: Synchroniser, *, norm: bool) -> bool:
-    """Whether gradients leave during the backward, for an update elsewhere: not if their `norm` scales them later."""
+class StalenessGating(Protocol):
+    """A synchroniser that bounds staleness by refreshing the weights before a forward.
+
+    Attributes:
+        paced: whether `renews` is called before every forward.
+    """
+
+    @property
+    def paced(self) -> bool: ...
+
+    def renews(self, microbatch: int) -> bool:
+        """Return whether `renew` must run before the forward of this micro-batch."""
+
+    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
+        """Return the weights for that forward, after `step` updates; conventions as for `mix`."""
+
+
+class UsesServers(Protocol):
+    """A synchroniser that pushes to and pulls from parameter servers.
+
+    Attributes:
+        uses_servers: whether the job needs servers.
+        slices: how the vector is sharded over them; empty before the first request.
+        updates_elsewhere: the servers run the optimiser. `mix` then finds the gradient in x, after the weights.
+        sends_early: `send_early` is called during the backward.
+        gives_early: the result of `mix` or `combine` is the vector pulled from the servers, so the next forward may
+            start while it is still arriving.
+    """
+
+    @property
+    def uses_servers(self) -> bool: ...
+    @property
+    def slices(self) -> Sequence[Slice]: ...
+    @property
+    def updates_elsewhere(self) -> bool: ...
+    @property
+    def sends_early(self) -> bool: ...
+    @property
+    def gives_early(self) -> bool: ...
+
+    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
+        """Send gradient[start:], which is final although the backward is still running.
+
+        `combine` gets the whole gradient later. With `updates_elsewhere`, `mix` gets it, and `learning_rate` is set.
+        """
+
+
+class FullSynchroniser(
+    ParameterMixing, GradientCombining, HasState, PeerServing, StalenessGating, UsesServers, Protocol
+):
+    """All protocols together, with defaults for those an algorithm does not use; `make_synchroniser` returns this."""
+
+
+class StatefulSynchroniser(Synchroniser, HasState, Protocol):
+    """The core together with `HasState`."""
+
+
+def begin_anew(sync: StatefulSynchroniser, x: Tensor, parts: Sequence[Part], context: ReplicaContext) -> None:
+    """Call `sync.begin` with the weights x, (weights,), and preserve its state tensors across the call."""
+    state = {name: tensor.clone() for name, tensor in sync.state().items()}
+    sync.begin(x, parts, context)
+    if state:
+        sync.load_state(state)
+
+
+def pushes_early(sync: UsesServers, *, norm: bool) -> bool:
+    """Return whether gradients go to the servers' optimiser during the backward: not if their norm rescales them."""
     return sync.updates_elsewhere and sync.sends_early and not norm
 
 
 class BaseSynchroniser:
-    """What a `Synchroniser` is unless it says otherwise: mixes parameters after every update, and remembers nothing."""
+    """Default for every member of every protocol: stateless, and mixes parameters (as a no-op) after each update."""
 
     acts_on: frozenset[ActsOn] = frozenset({"parameters"})
     partners: Partners = "partial"
@@ -262,3 +351,11 @@ class BaseSynchroniser:
 
     def load_values(self, values: Mapping[str, Any]) -> None:
         return None
+
+
+class GradientSynchroniser(BaseSynchroniser):
+    """Base class for algorithms in which all replicas `combine` their gradients before every update."""
+
+    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
+    partners: Partners = "all"
+    even: bool = True

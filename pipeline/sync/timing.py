@@ -1,11 +1,11 @@
-"""When a dialogue runs beside the updates of its replica, as pure policies: what is the case in, what to do out.
+"""Timing policies: when a mixing round runs relative to the updates of its replica, as pure functions.
 
-    blocking        B5 J5 U5 W5 X5              J: ask for a group    W: meet it    X: start, finish, adopt
-    in background   U5 X5  F6 B6 U6 X6          X5: start with a copy of the weights; in the X after its end correct
-                       '------------^           by (result - copy), which preserves the mean, and start again
-    alongside       the same, but X6 waits for that end, so that every update has its dialogue
+    blocking        B5 J5 U5 W5 X5              J: request a group    W: wait for it    X: start, finish, adopt
+    in background   U5 X5  F6 B6 U6 X6          X5 starts a round on a copy of the weights. The first X after its end
+                       '------------^           adds (result - copy), which preserves the mean, and starts the next
+    alongside       the same, but X6 waits for the round to end, so that every update has its own round
 
-The answer to J comes during the update, or during the backward before it where J stands there (`with_mixing`).
+The reply to J arrives during the update, or during the preceding backward if J is placed there (`with_mixing`).
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ Timing = Literal["blocking", "background", "alongside"]
 
 
 class MixPoint(Enum):
-    """Where a replica stands: at an action of its program, or at the end of the program."""
+    """A point of a replica's program at which the mixer is called."""
 
     JOIN = "J"
     WAIT = "W"
     MIX = "X"
     DRAIN = "end"
 
-    __hash__ = object.__hash__  # the enum's own is a Python-level call
+    __hash__ = object.__hash__  # Enum's own hash is a slower, Python-level call
 
 
 class MixOp(Enum):
-    """What a mixer does then."""
+    """An operation of the mixer."""
 
-    ASK = "for a group"
+    ASK = "request a group"
     MEET = "wait until the group is known"
-    START = "a dialogue, with the weights as they are now"
-    FINISH = "wait for its end"
-    ADOPT = "its result in place of the weights"
-    CORRECT = "the weights by all that dialogues have changed meanwhile"
-    SHOW = "the weights as they are now to those who ask for them"
-    HIDE = "them"
+    START = "start a round with the current weights"
+    FINISH = "wait for the round to end"
+    ADOPT = "replace the weights with its result"
+    CORRECT = "add the changes of finished rounds to the weights"
+    SHOW = "publish the current weights to peers"
+    HIDE = "stop publishing them"
 
     __hash__ = object.__hash__
 
 
-TimingPolicy = Callable[[MixPoint, bool], "tuple[Move, ...]"]  # (where, whether a dialogue is under way) -> what to do
+TimingPolicy = Callable[[MixPoint, bool], tuple[MixOp, ...]]  # (point, whether a round is running) -> operations
 
 
 _BLOCKING: Mapping[MixPoint, tuple[MixOp, ...]] = MappingProxyType(
@@ -57,23 +57,23 @@ _BLOCKING: Mapping[MixPoint, tuple[MixOp, ...]] = MappingProxyType(
 )
 
 
-def blocking(moment: MixPoint, under_way: bool) -> tuple[MixOp, ...]:
-    """The next update waits for the mixing."""
-    return _BLOCKING[moment]
+def blocking(point: MixPoint, running: bool) -> tuple[MixOp, ...]:
+    """Make the next update wait for the round."""
+    return _BLOCKING[point]
 
 
-def in_background(moment: MixPoint, under_way: bool) -> tuple[MixOp, ...]:
-    """Updates go on, beside one dialogue at a time."""
-    if moment is MixPoint.MIX:
-        return (MixOp.CORRECT, MixOp.SHOW) if under_way else (MixOp.CORRECT, MixOp.SHOW, MixOp.START)
-    return (MixOp.FINISH, MixOp.HIDE, MixOp.CORRECT) if moment is MixPoint.DRAIN else ()
+def in_background(point: MixPoint, running: bool) -> tuple[MixOp, ...]:
+    """Never wait: updates continue while one round at a time runs."""
+    if point is MixPoint.MIX:
+        return (MixOp.CORRECT, MixOp.SHOW) if running else (MixOp.CORRECT, MixOp.SHOW, MixOp.START)
+    return (MixOp.FINISH, MixOp.HIDE, MixOp.CORRECT) if point is MixPoint.DRAIN else ()
 
 
-def alongside(moment: MixPoint, under_way: bool) -> tuple[MixOp, ...]:
-    """The next update goes on beside the mixing of this one, and then waits for it."""
-    if moment is MixPoint.MIX:
+def alongside(point: MixPoint, running: bool) -> tuple[MixOp, ...]:
+    """Overlap each round with the next update, then wait for it."""
+    if point is MixPoint.MIX:
         return (MixOp.FINISH, MixOp.CORRECT, MixOp.START)
-    return (MixOp.FINISH, MixOp.CORRECT) if moment is MixPoint.DRAIN else ()
+    return (MixOp.FINISH, MixOp.CORRECT) if point is MixPoint.DRAIN else ()
 
 
 TIMINGS: Mapping[Timing, TimingPolicy] = MappingProxyType(

@@ -34,7 +34,7 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.sparsification import RandomK, TopK
-from pipeline.sync.protocol import ActsOn, BaseSynchroniser, Part, Partners
+from pipeline.sync.protocol import GradientSynchroniser, Part
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -44,17 +44,13 @@ MOMENTUM, COLLECTED, LAST = "dgc_momentum", "dgc_collected", "dgc_last"  # u, v,
 WARM_UP = (1 / 4, 1 / 16, 1 / 64, 1 / 256)  # parts that are sent
 
 
-class Dgc(BaseSynchroniser):
+class Dgc(GradientSynchroniser):
     """Gives the optimiser, which is SGD with this `momentum`, what makes it go along d.
 
     chosen: sends a few numbers as they are, which are those that it takes. seed: of what it draws.
     warm_up: updates before it is so few. at_first: the parts that are sent until then.
     clip: c, of the gradient of this stage; None: any. masks: whether u_i becomes 0 where v_i does.
     """
-
-    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
-    partners: Partners = "all"
-    even: bool = True
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ from pipeline.sync.compression.per_parameter import PerParameterCodec, part_view
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.motef import GRADIENT
 from pipeline.sync.decentralized.neighbor_estimates import contractive_compressor
-from pipeline.sync.protocol import ActsOn, BaseSynchroniser, Part, Partners
+from pipeline.sync.protocol import GradientSynchroniser, Part
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -36,16 +36,13 @@ if TYPE_CHECKING:
 STREAM = "changes of gradients"
 
 
-class Ef21(BaseSynchroniser):
+class Ef21(GradientSynchroniser):
     """Gives the optimiser the mean of all h_i.
 
     Args:
         follow: a. afterwards: the momentum of the optimiser, which comes on top. seed: of compressors that draw.
     """
 
-    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
-    partners: Partners = "all"
-    even: bool = True
     remembers: frozenset[str] = frozenset({GRADIENT})
     differs: frozenset[str] = frozenset({GRADIENT})
 

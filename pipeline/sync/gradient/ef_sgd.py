@@ -32,22 +32,18 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.protocol import Compressor
-from pipeline.sync.protocol import ERROR, ActsOn, BaseSynchroniser, Part, Partners
+from pipeline.sync.protocol import ERROR, GradientSynchroniser, Part
 
 STREAM = "compressed gradients"
 MOMENTUM = "local_momentum"  # u_i
 
 
-class EfSgd(BaseSynchroniser):
+class EfSgd(GradientSynchroniser):
     """Every replica gives its compressed gradient to all, and adds up the same bits in the same order.
 
     unit: what is compressed, and remembered, is g / unit. seed: of compressors that draw.
     momentum, nesterov: applied before compression; 0 leaves momentum to the optimiser.
     """
-
-    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
-    partners: Partners = "all"
-    even: bool = True
 
     def __init__(
         self, compressor: Compressor, *, unit: float = 1.0, seed: int = 0, momentum: float = 0.0, nesterov: bool = False

@@ -31,7 +31,7 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.low_rank import LowRank
 from pipeline.sync.compression.per_parameter import check_finite, part_view
-from pipeline.sync.protocol import ERROR, ActsOn, BaseSynchroniser, Part, Partners
+from pipeline.sync.protocol import ERROR, GradientSynchroniser, Part
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -48,15 +48,11 @@ class PowerMemory:
     starts: Mapping[Part, Tensor]
 
 
-class PowerSgd(BaseSynchroniser):
+class PowerSgd(GradientSynchroniser):
     """The e_i are each replica's own; P and Q are equal on all, bit for bit, and so is the gradient that they make.
 
     factors: has r, and knows which parameters are worth it. seed: of the first Q.
     """
-
-    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
-    partners: Partners = "all"
-    even: bool = True
 
     def __init__(self, factors: LowRank, *, seed: int = 0) -> None:
         self._factors, self._seed = factors, seed

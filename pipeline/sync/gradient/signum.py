@@ -30,7 +30,7 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression.ops.bit_packing import flags, pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.per_parameter import check_finite
-from pipeline.sync.protocol import ActsOn, BaseSynchroniser, Part, Partners
+from pipeline.sync.protocol import GradientSynchroniser, Part
 
 if TYPE_CHECKING:
     from pipeline.sync.factory import SyncSettings
@@ -40,7 +40,7 @@ MOMENTUM = "vote_momentum"
 STREAM = "votes"
 
 
-class Signum(BaseSynchroniser):
+class Signum(GradientSynchroniser):
     """Every replica tells all others its votes, and counts theirs.
 
     Args:
@@ -48,9 +48,6 @@ class Signum(BaseSynchroniser):
         count: what the votes come to.
     """
 
-    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
-    partners: Partners = "all"
-    even: bool = True
     one_vote_each: bool = True  # whatever its batch holds: gradients are not weighted by their samples
 
     def __init__(self, *, momentum: float = 0.9, afterwards: float = 0.0, count: Count | None = None) -> None:

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
-from pipeline.sync.parameter_server.client import ParameterServerClient, Slice
-from pipeline.sync.protocol import BaseSynchroniser, Part
+from pipeline.sync.parameter_server.client import ParameterServerClient
+from pipeline.sync.protocol import BaseSynchroniser, Part, Slice
 
 
 class ParameterServerSynchroniser(BaseSynchroniser):

@@ -28,25 +28,11 @@ from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, ask, 
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import check_finite
 from pipeline.sync.compression.protocol import Compressor
-from pipeline.sync.protocol import ERROR, Part
+from pipeline.sync.protocol import ERROR, Part, Slice
 
 ALIGNED = 16  # numbers: no word of a packed payload, and no vector of a fused rule, lies on two slices
 MOST_SLICE_BYTES, LEAST_SLICE_BYTES, SLICES = 4 << 20, 128 << 10, 16
 SMALLER, SMALLEST_BYTES = 8, 64 << 10  # times are the first ones, but not smaller than this; nor are the last ones
-
-
-class Slice(NamedTuple):
-    """Numbers [start, stop) of a vector, and who keeps them."""
-
-    server: int
-    start: int
-    stop: int
-
-    def of(self, x: Tensor) -> Tensor:
-        return x[self.start : self.stop]
-
-    def overlaps(self, part: Part) -> bool:
-        return part.start < self.stop and self.start < part.start + part.shape.numel()
 
 
 class SliceHeading(NamedTuple):
