@@ -147,7 +147,7 @@ class ElasticCollectives:
             on_lost=self.elastic_group.on_lost,
             on_joined=self.elastic_group.on_joined,
             on_server=self.elastic_group.on_server,
-            patience_s=OUTAGE_S,
+            max_silence_s=OUTAGE_S,
         )
         mesh.on_broken = client.suspect
         diary.note("hello")
