@@ -27,7 +27,7 @@ from pipeline.planning.search import search
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import DEFAULT_MICROBATCHES, Settings
 from pipeline.simulation.perf.network import LinkSpeed
-from pipeline.simulation.perf.prediction import predict
+from pipeline.simulation.perf.prediction import predict_job
 from pipeline.train.profiling.memory_check import memory_table, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
@@ -199,7 +199,7 @@ def simulate_proposal(
     memories = worker_memories(settings, job, costs)
     memory_bytes = tuple(each.total for each in memories)
     timed = replace(job, seconds_by_worker=_seconds(question, proposal))
-    seen = predict(timed, placement, memory_bytes=memory_bytes)
+    seen = predict_job(timed, placement, memory_bytes=memory_bytes)
     return Judged(
         proposal=proposal,
         samples_per_s=seen.samples_per_s,

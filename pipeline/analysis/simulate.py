@@ -31,7 +31,7 @@ from pipeline.settings import Settings
 from pipeline.simulation.events.tracing import recording
 from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
-from pipeline.simulation.perf.prediction import Prediction, format_prediction, predict
+from pipeline.simulation.perf.prediction import Prediction, format_prediction, predict_job
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import make_synchroniser
@@ -126,12 +126,12 @@ def predict(
     job = build_job(settings, placement, costs, servers=servers, pace=partial(link_speed, settings, measured))
     needed = [memory.total for memory in worker_memories(settings, job, costs)]
     if trace is None:
-        return predict(job, placement, memory_bytes=needed)
+        return predict_job(job, placement, memory_bytes=needed)
 
     def run(job: TimedJob) -> TimedRun:
         return recording(trace, partial(TimedRun, job), until=math.inf, settings=settings.to_values())
 
-    return predict(job, placement, memory_bytes=needed, run=run)
+    return predict_job(job, placement, memory_bytes=needed, run=run)
 
 
 def _profile_of(settings: Settings, given: Path | None) -> Profile | None:

@@ -24,7 +24,7 @@ from pipeline.models.profile_file import BlockCost
 from pipeline.placement import Device, Placement
 from pipeline.schedules.validator import WorkerId
 from pipeline.settings import Settings
-from pipeline.simulation.perf.prediction import predict
+from pipeline.simulation.perf.prediction import predict_job
 from pipeline.timelines import report as telling
 from pipeline.timelines.report import RunAccount
 from pipeline.timelines.wait_analysis import Deed, Deeds
@@ -88,7 +88,7 @@ def replay_throughput(
         for worker in range(workers)
     }
     job = replace(build_job(settings, placement, costs, pace=pace), seconds_by_worker=places)
-    return predict(job, placement, memory_bytes=(0,) * workers).samples_per_s
+    return predict_job(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 
 def _costs(deeds: Sequence[Deed], worker: int, stages: int, pace: float) -> list[Costs]:

@@ -178,7 +178,7 @@ class ElasticReplicas:
         """
         patience = self._patience()
         while True:
-            giver, address = self._elastic_group.client.giver().result()
+            giver, address = self._elastic_group.client.state_source().result()
             if giver == self._elastic_group.pipeline:  # whoever had newer weights is lost: others copy these
                 return of_segment
             copied = self._adopt(giver, address)

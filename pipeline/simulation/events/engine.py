@@ -42,7 +42,7 @@ Events = deque[ScheduledEvent]  # of one moment, in the order in which they were
 class VirtualTask(greenlet):  # type: ignore[misc]  # which has no types
     """Code that may wait. `resume_event`: the event that ends its wait."""
 
-    __slots__ = ("goes_on", "machine")
+    __slots__ = ("resume_event", "machine")
     machine: Machine
     resume_event: ScheduledEvent
 

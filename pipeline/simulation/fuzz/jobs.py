@@ -144,7 +144,8 @@ class Case:
     @classmethod
     def read(cls, text: str) -> Case:
         values = json.loads(text)
-        return cls.of(**{**values, "fates": tuple(Fault(*fault) for fault in values.get("fates", ()))})
+        faults = values.pop("faults", None) or values.pop("fates", ())  # "fates" in release 1cac1df
+        return cls.of(**values, faults=tuple(Fault(*fault) for fault in faults))
 
 
 def random_case(seed: int) -> Case:

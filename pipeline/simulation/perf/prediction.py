@@ -64,7 +64,7 @@ def reduced_gc() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
-def predict(
+def predict_job(
     job: TimedJob,
     placement: Placement,
     *,

@@ -36,7 +36,7 @@ def test_no_random_job_breaks_a_law(part: int) -> None:
 ONCE_WRONG = {
     "who came late waited for a meeting that the only one who was to have it did not live to see": (
         '{"seed": 700, "sync": "choco", "stages": 3, "pipelines": 3, "samples": 45, "delay_s": 0.005, '
-        '"fates": [[0.0645, "killed", 1, 0, 0.0], [0.135, "frozen", 2, 0, 1.2], [0.014, "frozen", 1, 2, 1.2], '
+        '"faults": [[0.0645, "killed", 1, 0, 0.0], [0.135, "frozen", 2, 0, 1.2], [0.014, "frozen", 1, 2, 1.2], '
         '[0.1385, "killed", 0, 1, 0.01]]}'
     ),
     "replicas that had done a batch more than others took part in an average, while those waited for one's weights": (
@@ -44,52 +44,52 @@ ONCE_WRONG = {
     ),
     "a pipeline that had been lost was told late of a group, and waited for members that had left it": (
         '{"seed": 161, "sync": "local-sgd", "pipelines": 3, "samples": 65, '
-        '"fates": [[0.157, "cut", 1, 0, 0.6], [0.014, "frozen", 2, 0, 1.0], [0.1165, "frozen", 0, 0, 0.6]]}'
+        '"faults": [[0.157, "cut", 1, 0, 0.6], [0.014, "frozen", 2, 0, 1.0], [0.1165, "frozen", 0, 0, 0.6]]}'
     ),
     "a pipeline had met nobody but itself at one stage and was lost before the next; who came later was left out": (
         '{"seed": 504, "sync": "diloco", "stages": 2, "schedule": "gpipe", "microbatches": 2, "epochs": 2, '
-        '"checkpoint_every": 3, "fates": [[0.163, "killed", 1, 1, 0.001], [0.068, "killed", 1, 1, 0.001], '
+        '"checkpoint_every": 3, "faults": [[0.163, "killed", 1, 1, 0.001], [0.068, "killed", 1, 1, 0.001], '
         '[0.074, "cut", 1, 0, 1.0]]}'
     ),
     "a welcome that had waited for a cut line named as live who had been lost meanwhile": (
-        '{"seed": 2537, "stages": 3, "pipelines": 3, "samples": 16, "delay_s": 0.03, "fates": [[0.069, "cut", 2, 2, '
+        '{"seed": 2537, "stages": 3, "pipelines": 3, "samples": 16, "delay_s": 0.03, "faults": [[0.069, "cut", 2, 2, '
         '1.0], [0.0045, "cut", 1, 2, 1.2], [0.1195, "killed", 1, 0, 0.0], [0.1205, "cut", 0, 0, 1.0], [0.1625, '
         '"cut", 1, 2, 0.1]]}'
     ),
     "a pipeline that came back counted its steps from an old copy, and averaged where others met their host": (
-        '{"seed": 3996, "sync": "local-sgd by hosts", "stages": 2, "samples": 90, "delay_s": 0.0005, "fates": '
+        '{"seed": 3996, "sync": "local-sgd by hosts", "stages": 2, "samples": 90, "delay_s": 0.0005, "faults": '
         '[[0.014, "killed", 1, 0, 0.001]]}'
     ),
     "stages of a pipeline that came back had copied different steps, and were due for an average at different times": (
         '{"seed": 12700, "sync": "local-sgd by hosts", "stages": 2, "pipelines": 3, "schedule": "gpipe", '
-        '"microbatches": 4, "samples": 90, "hetero": "random:probability=0.1,seconds=0.02", "fates": [[0.0225, '
+        '"microbatches": 4, "samples": 90, "hetero": "random:probability=0.1,seconds=0.02", "faults": [[0.0225, '
         '"frozen", 0, 0, 1.0], [0.0225, "cut", 1, 0, 1.2], [0.182, "killed", 2, 0, 0.6]]}'
     ),
     "a pipeline was declared lost before it had heard its neighbours, and used what it knew of them when it was back": (
         '{"seed": 83, "sync": "beer", "stages": 2, "epochs": 2, "accumulate": 2, "hetero": "slow:factor=2,stage=0", '
-        '"delay_s": 0.005, "fates": [[0.1705, "cut", 1, 0, 1.2], [0.0925, "cut", 0, 1, 0.001], [0.09, "cut", 1, 1, '
+        '"delay_s": 0.005, "faults": [[0.1705, "cut", 1, 0, 1.2], [0.0925, "cut", 0, 1, 0.001], [0.09, "cut", 1, 1, '
         "1.0]]}"
     ),
     "mates counted what they tell each other anew in every life, and one believed a word from the life before": (
         '{"seed": 3061, "sync": "choco", "stages": 3, "pipelines": 4, "team": 2, "schedule": "1f1b", "samples": 130, '
-        '"accumulate": 2, "delay_s": 0.005, "fates": [[0.0495, "cut", 2, 0, 0.6]]}'
+        '"accumulate": 2, "delay_s": 0.005, "faults": [[0.0495, "cut", 2, 0, 0.6]]}'
     ),
     "two pipelines were taken in and still copied when the only one with the newest weights stood still for a while": (
         '{"seed": 434, "sync": "preduce, overlapped", "pipelines": 3, "checkpoint_every": 1, "delay_s": 0.005, '
-        '"fates": [[0.1435, "cut", 2, 0, 1.2], [0.098, "killed", 2, 0, 0.01], [0.179, "killed", 1, 0, 0.001], [0.156, '
+        '"faults": [[0.1435, "cut", 2, 0, 1.2], [0.098, "killed", 2, 0, 0.01], [0.179, "killed", 1, 0, 0.001], [0.156, '
         '"frozen", 0, 0, 1.0]]}'
     ),
     "a pipeline was taken in, and one of its stages still copied when the only one that had newer weights was killed": (
-        '{"seed": 434, "stages": 2, "samples": 60, "checkpoint_every": 1, "delay_s": 0.005, "fates": [[0.1, "killed", '
+        '{"seed": 434, "stages": 2, "samples": 60, "checkpoint_every": 1, "delay_s": 0.005, "faults": [[0.1, "killed", '
         '1, 0, 0.012], [0.134, "killed", 0, 0, Infinity]]}'
     ),
     "stage 0 was fenced between its welcome and its second copy, while stage 1 already waited for a ticket": (
-        '{"seed": 7001122, "stages": 2, "samples": 20, "epochs": 2, "fates": [[0.0855, "cut", 1, 0, 1.2], '
+        '{"seed": 7001122, "stages": 2, "samples": 20, "epochs": 2, "faults": [[0.0855, "cut", 1, 0, 1.2], '
         '[0.043, "killed", 1, 1, 0.0], [0.0105, "cut", 0, 0, 0.1]]}'
     ),
     "two mates got the same group before and after a loss, and saw different generations in it": (
         '{"seed": 7000639, "sync": "sgp", "stages": 2, "pipelines": 4, "team": 2, "samples": 65, "hetero": '
-        '"slow:pipeline=0,factor=5", "fates": [[0.0675, "cut", 2, 1, 0.1], [0.114, "killed", 0, 0, 1.2]]}'
+        '"slow:pipeline=0,factor=5", "faults": [[0.0675, "cut", 2, 1, 0.1], [0.114, "killed", 0, 0, 1.2]]}'
     ),
     "a pipeline got no batch of a segment, and did not tell the servers that it had no work": (
         '{"seed": 8100486, "sync": "hetpipe", "servers": 3, "server_replicas": 2, "samples": 16, '
@@ -97,23 +97,23 @@ ONCE_WRONG = {
     ),
     "the only pipeline that had batches was killed before it gave the servers their first weights": (
         '{"seed": 12, "sync": "hetpipe, D = 0", "samples": 8, "delay_s": 0.01, '
-        '"fates": [[0.06, "killed", 1, 0, Infinity]]}'
+        '"faults": [[0.06, "killed", 1, 0, Infinity]]}'
     ),
     "stage 1 was fenced between its welcome and its second copy, while stage 0 already trained": (
         '{"seed": 1002809, "sync": "preduce, overlapped", "stages": 2, "samples": 20, "epochs": 2, "delay_s": 0.005, '
-        '"fates": [[0.0759, "cut", 0, 1, 0.6], [0.5637, "killed", 1, 1, 0.001], [0.5924, "cut", 1, 1, 0.6]]}'
+        '"faults": [[0.0759, "cut", 0, 1, 0.6], [0.5637, "killed", 1, 1, 0.001], [0.5924, "cut", 1, 1, 0.6]]}'
     ),
     "a loss at a final average left the stages with different counts of meetings, and a later joiner missed one": (
         '{"seed": 1003728, "sync": "dcd-psgd", "stages": 2, "samples": 65, "checkpoint_every": 1, "delay_s": 0.03, '
-        '"fates": [[1.2625, "cut", 0, 1, 0.001], [1.3552, "killed", 0, 1, 0.1], [1.0784, "killed", 1, 1, 0.01]]}'
+        '"faults": [[1.2625, "cut", 0, 1, 0.001], [1.3552, "killed", 0, 1, 0.1], [1.0784, "killed", 1, 1, 0.01]]}'
     ),
     "the job stopped while one stage was still at the end of a segment and the others were in the next": (
         '{"seed": 1003989, "sync": "dcd-psgd", "stages": 3, "pipelines": 4, "team": 2, "samples": 20, "epochs": 3, '
-        '"delay_s": 0.0005, "fates": [[0.0321, "killed", 3, 2, Infinity], [0.0469, "cut", 1, 2, 6.0]]}'
+        '"delay_s": 0.0005, "faults": [[0.0321, "killed", 3, 2, Infinity], [0.0469, "cut", 1, 2, 6.0]]}'
     ),
     "the simulator killed the second copy of a slice while the first was restarted and still empty": (
         '{"seed": 1004487, "sync": "hetpipe", "servers": 3, "server_replicas": 2, "samples": 20, '
-        '"fates": [[0.0036, "killed", 2147483650, 0, 0.01], [0.0313, "killed", 2147483649, 0, 0.01]]}'
+        '"faults": [[0.0036, "killed", 2147483650, 0, 0.01], [0.0313, "killed", 2147483649, 0, 0.01]]}'
     ),
 }
 

@@ -27,7 +27,7 @@ from pipeline.report.plots import draw_growth
 from pipeline.settings import Settings
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.perf.job import TimedJob
-from pipeline.simulation.perf.prediction import Prediction, predict
+from pipeline.simulation.perf.prediction import Prediction, predict_job
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
@@ -309,7 +309,7 @@ def test_what_one_replica_works_out_for_all_takes_as_long_as_if_each_did(sync: s
     settings = settings_of("train_resnet.py", f"{OF_BOTH} 5 --sync {sync} --pipeline pipedream --accumulate 2".split())
     placement = grid(2, 4)
     job = build_job(settings, placement, emulated_costs(settings, placement), pace=partial(link_speed, settings, None))
-    shared, alone = (predict(replace(job, alike=alike), placement, memory_bytes=(0, 0)) for alike in (True, False))
+    shared, alone = (predict_job(replace(job, alike=alike), placement, memory_bytes=(0, 0)) for alike in (True, False))
     assert job.alike and shared == alone
 
 
