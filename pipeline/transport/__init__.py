@@ -12,12 +12,13 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from pipeline.errors import UserError
+from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.protocol import Transport, WorkerId
 
 if TYPE_CHECKING:
     from pipeline.cluster.world import World
 
-__all__ = ["Transport", "WorkerId", "choose_transport", "needs_launch_order"]
+__all__ = ["Transport", "WorkerId", "choose_transport", "device_waiter", "needs_launch_order"]
 
 Edge = tuple[int, int, str]  # source, destination, channel
 
@@ -52,8 +53,13 @@ def choose_transport(backend: str, world: World, edges: Collection[Edge], *, lap
     if world.device.type == "cuda":
         from pipeline.transport.host_staging import StagedTransport
 
-        return StagedTransport(transport, world.device)
+        return StagedTransport(transport, world.device, device_waiter(world))
     return transport
+
+
+def device_waiter(world: World) -> DeviceWaiter:
+    """Return a waiter for this worker's GPU, with the job's timeout."""
+    return DeviceWaiter(str(WorkerId(world.stage, world.pipeline)), world.timeout_s)
 
 
 def needs_launch_order(backend: str, world: World) -> bool:

@@ -1,28 +1,37 @@
-"""Tensors on a GPU over a transport for CPUs, through pinned host memory: for ranks that share a GPU, or MPI.
+"""Sends GPU tensors over a CPU transport (MPI or Gloo) through pinned host memory, as for ranks that share a GPU.
 
-A send copies to the host on a stream of its own and leaves once the copy is done; nobody waits for it but the next
-receive, before which everything that is due is sent (or two stages could wait for each other's copies).
+A send copies to the host on a side stream. A sender thread passes the message on as soon as that copy is done, whatever
+the stage does meanwhile. A receive first waits for that thread, so the inner transport is never used by two threads at
+once, and no message is held back while the stage waits for its peer.
 """
 
 from __future__ import annotations
 
+import threading
 from collections import deque
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import torch
 
-from pipeline.transport.protocol import HOST_CHANNELS, BaseTransport, Tensors, Transport
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
+from pipeline.transport.protocol import CHANNELS, HOST_CHANNELS, BaseTransport, Tensors, Transport
+from pipeline.transport.sender_thread import SenderThread
 
 
 class StagedTransport(BaseTransport):
-    """Wraps `inner`, whose tensors live in host memory; what it hands out lives on `device`."""
+    """Wraps `inner`, a transport for host tensors, and returns received tensors on `device`."""
 
-    def __init__(self, inner: Transport, device: torch.device) -> None:
+    def __init__(self, inner: Transport, device: torch.device, waiter: DeviceWaiter = DEFAULT_WAITER) -> None:
         self._inner, self._device = inner, device
         self._stream: Any = _stream(device)  # to the host
-        self._inbound: Any = _stream(device)  # from there, so that a copy does not wait for one the other way
-        self._due: deque[tuple[Any, tuple[int, str, int, Tensors]]] = deque()
+        self._inbound: Any = _stream(device)  # to the device; separate, so that the two directions overlap
+        self._waiter, self._sender = waiter, SenderThread("staged-sender")
+        self._sends: deque[Future[None]] = deque()
+        self._lock = threading.Lock()  # `inner` is not thread-safe
+        self._closed = False
 
     @property
     def bytes_sent(self) -> int:
@@ -33,17 +42,24 @@ class StagedTransport(BaseTransport):
         self._inner.bytes_sent = value
 
     def post(self, source: int, channel: str, microbatch: int) -> None:
-        self.release()
-        self._inner.post(source, channel, microbatch)
+        with self._lock:
+            self._inner.post(source, channel, microbatch)
 
     def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
-        self.release()
+        while self._sends and self._sends[0].done():
+            self._sends.popleft().result()
         if channel in HOST_CHANNELS:  # no copy to wait for
-            self._inner.send(to, channel, microbatch, tensors)
+            self._send_when_copied(to, channel, microbatch, tensors, None)
             return
         copies, event = self._to_host(tensors)
-        self._due.append((event, (to, channel, microbatch, copies)))
-        self.release()
+        self._sends.append(self._sender.submit(partial(self._send_when_copied, to, channel, microbatch, copies, event)))
+
+    def _send_when_copied(self, to: int, channel: str, microbatch: int, tensors: Tensors, event: Any) -> None:
+        if event is not None:
+            self._waiter.wait_event(event, f"{CHANNELS[channel[0]]} {microbatch} for worker {to}")
+        with self._lock:
+            if not self._closed:
+                self._inner.send(to, channel, microbatch, tensors)
 
     def _to_host(self, tensors: Tensors) -> tuple[Tensors, Any]:
         if self._stream is None:
@@ -60,19 +76,13 @@ class StagedTransport(BaseTransport):
             event.record(self._stream)
         return tuple(copies), event
 
-    def release(self) -> None:
-        while self._due and (self._due[0][0] is None or self._due[0][0].query()):
-            self._inner.send(*self._due.popleft()[1])
-
-    def _send_all(self) -> None:
-        while self._due:
-            event, message = self._due.popleft()
-            if event is not None:
-                event.synchronize()
-            self._inner.send(*message)
+    def _finish_sends(self) -> None:
+        """Wait until the sender thread is idle, and raise its first error."""
+        while self._sends:
+            self._sends.popleft().result()
 
     def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
-        self._send_all()
+        self._finish_sends()
         tensors = self._inner.recv(source, channel, microbatch)
         if channel in HOST_CHANNELS:
             return tensors
@@ -81,7 +91,7 @@ class StagedTransport(BaseTransport):
         return self._to_device(tensors)
 
     def _to_device(self, tensors: Tensors) -> Tensors:
-        """Copies on the stream of its own, for which the computing stream waits, and the host does not."""
+        """Copy on a side stream; the compute stream waits for the copy, and the host does not."""
         current = torch.cuda.current_stream(self._device)
         received = []
         with torch.cuda.stream(self._inbound):
@@ -96,14 +106,18 @@ class StagedTransport(BaseTransport):
         return self._inner.unlimited()
 
     def flush(self) -> None:
-        self._send_all()
+        self._finish_sends()
         self._inner.flush()
 
     def close(self) -> None:
-        self._due.clear()
-        self._inner.close()
+        while self._sends:
+            self._sends.pop().cancel()
+        self._sender.close()
+        with self._lock:
+            self._closed = True
+            self._inner.close()
 
 
 def _stream(device: torch.device) -> Any:
-    """For copies; nothing where the tensors lie there already."""
+    """Return a side stream for copies, or None on a CPU."""
     return torch.cuda.Stream(device) if device.type == "cuda" else None  # type: ignore[no-untyped-call]

@@ -191,8 +191,7 @@ class NcclRound:
 
     def _swap_messages(self, messages: Mapping[int, Any], kind: int) -> dict[int, Any]:
         peers, part = list(messages), self._first_part + kind
-        for peer, message in messages.items():
-            self._talk.send_pieces(peer, part, [json.dumps(message).encode()])
+        self._talk.send_pieces({peer: [json.dumps(message).encode()] for peer, message in messages.items()}, part)
         return dict(zip(peers, map(_decode, self._talk.collect_bytes(peers, part)), strict=True))
 
 

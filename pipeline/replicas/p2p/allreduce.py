@@ -31,6 +31,7 @@ class RoundSender(Protocol):
     memory: BufferPool  # for results
 
     def send(self, peer: int, header: Header, *payload: View | bytes) -> None: ...
+    def send_all(self, header: Header, payloads: Mapping[int, Sequence[View | bytes]]) -> None: ...
     def is_cut(self, peer: int) -> bool: ...
 
 
@@ -74,8 +75,7 @@ class Round:
         for member in self._others:
             key = PartKey(member, self._number, 2 * part + 1, self._stream)
             self._mailbox.post(key, bytes_of(chunks[member][1]))
-        for member in self._others:
-            self._send(member, 2 * part, chunks[member][0])
+        self.send_pieces({member: [view_of(chunks[member][0])] for member in self._others}, 2 * part)
         mine, mean = chunks[self._mesh.pipeline]
         theirs = dict(zip(self._others, self.collect(self._others, 2 * part, mine), strict=True))
         mean_of([theirs.get(member, mine) for member in self._members], mean)
@@ -87,14 +87,11 @@ class Round:
         return result
 
     def send_to_others(self, x: Tensor, part: int) -> None:
-        for member in self._others:
-            self._send(member, part, x)
+        self.send_pieces(dict.fromkeys(self._others, (view_of(x),)), part)
 
-    def _send(self, member: int, part: int, x: Tensor) -> None:
-        self.send_pieces(member, part, [view_of(x)])
-
-    def send_pieces(self, member: int, part: int, pieces: Sequence[View | bytes]) -> None:
-        self._mesh.send(member, self._header(FrameKind.PART, part), *pieces)
+    def send_pieces(self, payloads: Mapping[int, Sequence[View | bytes]], part: int) -> None:
+        """Send each of these members its payload as part `part` of the round."""
+        self._mesh.send_all(self._header(FrameKind.PART, part), payloads)
 
     def _header(self, kind: FrameKind, part: int) -> Header:
         generation = self._mailbox.generation

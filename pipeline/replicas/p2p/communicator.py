@@ -11,6 +11,7 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from itertools import islice
 from time import monotonic
 from typing import Any, Protocol
 
@@ -21,10 +22,12 @@ from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.allreduce import Round
 from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes, stream_id
+from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.mailbox import Mailbox
-from pipeline.replicas.p2p.packing import on_host, pack, unpack
+from pipeline.replicas.p2p.packing import pack, unpack
 from pipeline.sync.comm_ops import Payload
 from pipeline.transport.buffer_pool import BufferPool
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 Pieces = list[frames.View | bytes]
 Server = Callable[[Peer, Payload], "Payload | None"]
@@ -52,13 +55,20 @@ class Communicator(ABC):
     """
 
     def __init__(
-        self, pipeline: int, mailbox: Mailbox, *, timeout_s: float, now: Callable[[], float] = monotonic
+        self,
+        pipeline: int,
+        mailbox: Mailbox,
+        *,
+        timeout_s: float,
+        now: Callable[[], float] = monotonic,
+        waiter: DeviceWaiter = DEFAULT_WAITER,
     ) -> None:
         self.pipeline, self.memory = pipeline, BufferPool()
         self._mailbox, self.timeout_s, self.now = mailbox, timeout_s, now
         self._servers: dict[int, Server] = {}  # by stream
         self._provide: StateProvider | None = None
         self.sent = SentBytes()
+        self.waiter, self._copier = waiter, HostCopier(waiter)
 
     # what carries it
 
@@ -69,6 +79,11 @@ class Communicator(ABC):
         Raises:
             PeerLost: the peer took nothing before the deadline.
         """
+
+    def send_all(self, header: Header, payloads: Mapping[Peer, Sequence[frames.View | bytes]]) -> None:
+        """Send each peer one frame, and return when all have left; raises as `send`."""
+        for peer, payload in payloads.items():
+            self.send(peer, header, *payload)
 
     @abstractmethod
     def is_cut(self, peer: Peer) -> bool:
@@ -123,10 +138,10 @@ class Communicator(ABC):
         """
         if tuple(members) == (self.pipeline,):
             return x.clone()
-        host = _flat_on_host(x)
+        host = self._flat_on_host(x)
         with self.open_round(round, members, generations) as talk:
             mean = talk.mean(host, part)
-        return mean.to(x.device)
+        return self._copier.to_device(mean, x.device)
 
     def broadcast_from(
         self,
@@ -140,13 +155,20 @@ class Communicator(ABC):
     ) -> Tensor:
         """The root's x, in new memory. Arguments and errors as in `average`; the root outlives lost receivers."""
         if root == self.pipeline:
-            host = _flat_on_host(x)
+            host = self._flat_on_host(x)
             with self.open_round(round, members, None) as talk:
                 talk.send_to_others(host, 2 * part)
             return x.clone()
         with self.open_round(round, members, generations) as talk:
             (theirs,) = talk.collect([root], 2 * part, x)
-        return theirs.to(x.device)
+        return self._copier.to_device(theirs, x.device)
+
+    def _flat_on_host(self, x: Tensor) -> Tensor:
+        """Return x as a contiguous (n,) tensor in host memory; raises ValueError if it is not flat."""
+        if x.dim() != 1:
+            raise ValueError(f"a tensor of shape {tuple(x.shape)} cannot be averaged: flatten it to (n,)")
+        (host,) = self._copier.to_host([x.detach() if x.requires_grad else x])
+        return host.contiguous()
 
     @contextlib.contextmanager
     def open_round(
@@ -187,9 +209,18 @@ class Communicator(ABC):
             return dict(zip(payloads, self.ask(list(payloads.items()), stream), strict=True))
         peers = list(payloads)
         with self.open_round(number, sorted((self.pipeline, *peers)), generations, stream_id(stream)) as talk:
-            for peer, payload in payloads.items():
-                talk.send_pieces(peer, 0, pack(payload))
+            talk.send_pieces(self._pack_all(payloads), 0)
             return dict(zip(peers, map(unpack, talk.collect_bytes(peers, 0)), strict=True))
+
+    def _pack(self, payload: Payload) -> Pieces:
+        return pack(tuple(self._copier.to_host(payload)))
+
+    def _pack_all(self, payloads: Mapping[Peer, Payload]) -> dict[Peer, Pieces]:
+        """Serialise each peer's payload; what several peers get is copied from the GPU and packed only once."""
+        distinct = {id(payload): payload for payload in payloads.values()}
+        host = iter(self._copier.to_host([tensor for payload in distinct.values() for tensor in payload]))
+        packed = {key: pack(tuple(islice(host, len(payload)))) for key, payload in distinct.items()}
+        return {peer: packed[id(payload)] for peer, payload in payloads.items()}
 
     def ask(
         self,
@@ -220,7 +251,7 @@ class Communicator(ABC):
         with contextlib.ExitStack() as using:
             lines = {peer: using.enter_context(self._line(peer, stream, within_s)) for peer in of_peer}
             for peer, line in lines.items():
-                line.ask(header, map(pack, of_peer[peer]), beside=several)
+                line.ask(header, map(self._pack, of_peer[peer]), beside=several)
                 if len(lines) > 1:
                     line.read_ahead(len(of_peer[peer]), self.memory.take)
             answers = (self._read_payload(peer, lines[peer]) for peer, _ in questions)
@@ -273,7 +304,7 @@ class Communicator(ABC):
         if server is None or header.generation < self._mailbox.generation_of(header.sender):
             return None
         mine = server(header.sender, unpack(memory))
-        return None if mine is None else pack(mine)
+        return None if mine is None else self._pack(mine)
 
     def _provided(self) -> Pieces | None:
         return None if self._provide is None else frames.pack_state(*self._provide())
@@ -282,14 +313,3 @@ class Communicator(ABC):
 def _refused(peer: Peer, why: bytes) -> None:
     if why:
         raise PeerLost(f"{named(peer)} refused: {why.decode(errors='replace')}")
-
-
-def _flat_on_host(x: Tensor) -> Tensor:
-    """x as a contiguous (n,) tensor in host memory.
-
-    Raises:
-        ValueError: it is not flat.
-    """
-    if x.dim() != 1:
-        raise ValueError(f"a tensor of shape {tuple(x.shape)} cannot be averaged: give it flat, (n,)")
-    return on_host(x).contiguous()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import ipaddress
 import json
 import socket
 import struct
@@ -26,7 +27,9 @@ from pipeline.cluster.channel import client_handshake, split_address
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.transport.protocol import DTYPES
 
-SOCKET_BYTES = 4 << 20  # a buffer that takes a whole small model, so that its sender need not wait for its receiver
+LOOPBACK_BUFFER_BYTES = (
+    4 << 20
+)  # a buffer that takes a whole small model, so that its sender need not wait for its receiver
 MAX_BYTES = 1 << 40  # that may follow a header
 MAX_PIECES = 512  # of one system call; Linux takes 1024
 ALIGNED = 64  # bytes, where a tensor of a state begins
@@ -171,7 +174,7 @@ def dial(address: str, key: bytes, *, timeout_s: float, keep: Callable[[socket.s
     sock = socket.socket(family, kind, protocol)
     try:
         keep(sock)
-        tune(sock)
+        tune(sock, str(where[0]))
         sock.settimeout(timeout_s)
         sock.connect(where)
         client_handshake(sock, key, address)
@@ -187,7 +190,9 @@ def listen(host: str) -> socket.socket:
     family, _, _, _, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        tune(sock)  # accepted connections inherit it, the size of buffers in time for the window to scale
+        tune(
+            sock, str(where[0])
+        )  # accepted connections inherit it, the size of buffers in time for the window to scale
         sock.bind(where)
         sock.listen(1024)
     except OSError:
@@ -196,12 +201,17 @@ def listen(host: str) -> socket.socket:
     return sock
 
 
-def tune(sock: socket.socket) -> None:
+def tune(sock: socket.socket, ip: str) -> None:
+    """Set the options of a socket that will connect to, or listen on, `ip`.
+
+    Buffer sizes are fixed on loopback only. Setting them turns off the kernel's autotuning, and `net.core.wmem_max`
+    (often 208 KB) then caps the throughput of links with a long round trip.
+    """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if SOCKET_BYTES:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BYTES)
+    if ipaddress.ip_address(ip).is_loopback:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOOPBACK_BUFFER_BYTES)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, LOOPBACK_BUFFER_BYTES)
 
 
 def set_deadline(sock: socket.socket, timeout_s: float, *, receiving: bool = True) -> None:

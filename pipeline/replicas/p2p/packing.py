@@ -27,7 +27,7 @@ def pack(payload: Payload) -> list[View | bytes]:
     Raises:
         ValueError: a type that cannot be sent.
     """
-    tensors = [dense(on_host(tensor)) for tensor in payload]
+    tensors = [dense(tensor) for tensor in payload]
     pieces: list[View | bytes] = [_head(tuple(map(layout_of, tensors)))]
     for tensor in tensors:
         if tensor.nbytes:
@@ -79,10 +79,3 @@ def _tensor(memory: Tensor, at: int, layout: Layout) -> Tensor:
         return torch.empty(shape, dtype=dtype)
     flat = memory[at : at + layout.nbytes].view(dtype)
     return flat if stride == (1,) else flat.as_strided(shape, stride, at // dtype.itemsize)
-
-
-def on_host(x: Tensor) -> Tensor:
-    """x in host memory, through pinned memory when it comes from a GPU."""
-    if x.device.type == "cpu":
-        return x.detach() if x.requires_grad else x
-    return torch.empty(x.shape, dtype=x.dtype, pin_memory=True).copy_(x.detach())

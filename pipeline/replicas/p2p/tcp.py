@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent import futures
 from functools import partial
 
 from pipeline.cluster.channel import join_address
@@ -20,9 +21,13 @@ from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Communicator, RpcConnection
 from pipeline.replicas.p2p.connections import IncomingConnection, OutgoingConnection, end_all
 from pipeline.replicas.p2p.frames import FrameKind, Header, SentBytes
+from pipeline.replicas.p2p.host_copies import PinnedPool
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.replicas.p2p.rpc_connection import SocketRpcConnection
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
+from pipeline.transport.sender_thread import SenderThread
 
+MIN_PARALLEL_BYTES = 1 << 20  # a smaller frame is sent about as fast as a thread wakes up
 CONNECTED = 16  # connections made before they are needed
 
 
@@ -45,8 +50,13 @@ class TcpCommunicator(Communicator):
         address: str = "127.0.0.1",
         timeout_s: float,
         on_broken: Callable[[int], object] = lambda pipeline: None,
+        pin_memory: bool = False,
+        waiter: DeviceWaiter = DEFAULT_WAITER,
     ) -> None:
-        super().__init__(pipeline, Mailbox(pipeline), timeout_s=timeout_s)
+        super().__init__(pipeline, Mailbox(pipeline), timeout_s=timeout_s, waiter=waiter)
+        if pin_memory:
+            self.memory = PinnedPool()
+        self._senders: dict[Peer, SenderThread] = {}
         self.on_broken = on_broken
         self._key = frames.p2p_key(key)
         self._lock = threading.Lock()
@@ -163,6 +173,29 @@ class TcpCommunicator(Communicator):
         except OSError:
             self._drop(peer, "parts", link)
             self._mailbox.cut(peer, link.generation, own)
+
+    def send_all(self, header: Header, payloads: Mapping[Peer, Sequence[frames.View | bytes]]) -> None:
+        """Send large frames in parallel, from one thread per peer, so that a slow link delays no other peer."""
+        large = [peer for peer, payload in payloads.items() if sum(map(len, payload)) >= MIN_PARALLEL_BYTES]
+        if len(large) < 2:
+            super().send_all(header, payloads)
+            return
+        with self._lock:
+            if self._closed:
+                return
+            for peer in set(large[1:]) - self._senders.keys():
+                self._senders[peer] = SenderThread("p2p-sender")
+            sends = {
+                peer: self._senders[peer].submit(partial(self.send, peer, header, *payloads[peer]))
+                for peer in large[1:]
+            }
+        try:
+            for peer in [*(peer for peer in payloads if peer not in large), large[0]]:
+                self.send(peer, header, *payloads[peer])
+        finally:
+            futures.wait(sends.values())  # they read the caller's memory; their sockets have the deadline
+        for send in sends.values():
+            send.result()
 
     def is_cut(self, peer: int) -> bool:
         with self._lock:
@@ -284,6 +317,8 @@ class TcpCommunicator(Communicator):
             self._closed = True
             links, callers, threads = list(self._links.values()), list(self._callers.values()), list(self._threads)
             self._links.clear()
+            while self._senders:
+                self._senders.popitem()[1].close()
         self._mailbox.close()
         self._porch.close()
         end_all(links, callers)

@@ -122,7 +122,7 @@ def test_a_member_alone_gets_a_copy() -> None:
 
 
 def test_what_is_not_flat_is_refused() -> None:
-    with meshes(2) as made, pytest.raises(ValueError, match=r"shape \(2, 2\) cannot be averaged: give it flat"):
+    with meshes(2) as made, pytest.raises(ValueError, match=r"shape \(2, 2\) cannot be averaged: flatten it"):
         made[0].average(torch.ones(2, 2), (0, 1), 0)
 
 

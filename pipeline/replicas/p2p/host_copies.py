@@ -1,0 +1,79 @@
+"""Copies between a GPU and the pinned host buffers that TCP sends from and receives into.
+
+They run on side streams, one per direction, so that the compute stream can work beside a background round.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.transport.buffer_pool import BufferPool
+from pipeline.transport.device_wait import DeviceWaiter
+
+MIN_PINNED_BYTES = 4 << 10
+
+
+class PinnedPool(BufferPool):
+    """Pinned buffers from torch's caching host allocator, which reuses one only after the copies from it are done.
+
+    Control messages stay in pageable memory: pinning may wait for the whole GPU, and so for an NCCL transfer that
+    such a message is about to abort.
+    """
+
+    def take(self, nbytes: int) -> Tensor:
+        if nbytes < MIN_PINNED_BYTES:
+            return torch.empty(nbytes, dtype=torch.uint8)
+        return torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
+
+
+class HostCopier:
+    """Moves one replica's tensors to and from the host; CPU tensors pass through. Any thread may call it."""
+
+    def __init__(self, waiter: DeviceWaiter) -> None:
+        self._waiter = waiter
+        self._streams: dict[tuple[torch.device, str], Any] = {}
+
+    def to_host(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Return the tensors in host memory, with one wait for all; a tensor given twice is copied once.
+
+        Raises:
+            Overdue: the GPU did not finish before the deadline.
+        """
+        on_gpu = {id(tensor): tensor for tensor in tensors if not tensor.is_cpu}
+        if not on_gpu:
+            return tensors
+        streams = {device: self._stream(device, "out") for device in {tensor.device for tensor in on_gpu.values()}}
+        for device, stream in streams.items():
+            stream.wait_stream(torch.cuda.current_stream(device))
+        copies = {}
+        for key, tensor in on_gpu.items():
+            with torch.cuda.stream(streams[tensor.device]):
+                host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True)
+                copies[key] = host.copy_(tensor.detach(), non_blocking=True)
+        for stream in streams.values():
+            self._waiter.wait_stream(stream, "computing and copying what is sent to other replicas")
+        return [copies.get(id(tensor), tensor) for tensor in tensors]
+
+    def to_device(self, host: Tensor, device: torch.device) -> Tensor:
+        """Return `host` on `device`, ready for the current stream; raises as `to_host`."""
+        if device.type == "cpu":
+            return host
+        stream, current = self._stream(device, "in"), torch.cuda.current_stream(device)
+        with torch.cuda.stream(stream):
+            result = host.to(device, non_blocking=True)
+        result.record_stream(current)
+        if threading.current_thread() is threading.main_thread():
+            current.wait_stream(stream)
+        else:  # a background round must not stall the kernels that training queues meanwhile
+            self._waiter.wait_stream(stream, "copying what other replicas sent")
+        return result
+
+    def _stream(self, device: torch.device, direction: str) -> Any:
+        if (device, direction) not in self._streams:
+            self._streams.setdefault((device, direction), torch.cuda.Stream(device))  # type: ignore[no-untyped-call]
+        return self._streams[device, direction]
