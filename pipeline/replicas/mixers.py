@@ -96,7 +96,9 @@ class Mixer:
             MixOp.HIDE: self._hide,
         }
         for stream in sync.serves:
-            comm_context.wires.serve(stream, lambda peer, payload, stream=stream: self._answer(peer, payload, stream))  # type: ignore[misc]
+            comm_context.communicator.serve(
+                stream, lambda peer, payload, stream=stream: self._answer(peer, payload, stream)
+            )  # type: ignore[misc]
 
     # --- what the program says
 
@@ -168,7 +170,7 @@ class Mixer:
         if grouped:
             self._settle()
         if grouped and self._sync.partners == "partial" and self._x.is_cuda:  # whose host runs ahead of it
-            self._contacts.wires.waiter.wait_stream(torch.cuda.current_stream(self._x.device), "a backward pass")
+            self._contacts.communicator.waiter.wait_stream(torch.cuda.current_stream(self._x.device), "a backward pass")
         self._asked = self._comm_context.groups.ready(self.step + 1, scope or "") if grouped else None
 
     def _meet(self) -> None:

@@ -283,7 +283,9 @@ class SynchroniserReducer:
             return counts
         members, generations, flat = group.members, group.generations, torch.stack(counts)
         try:
-            return tuple(self._comm_context.wires.average(flat, members, group.round, part=1, generations=generations))
+            return tuple(
+                self._comm_context.communicator.average(flat, members, group.round, part=1, generations=generations)
+            )
         except GroupBroken:  # the gradients will not be combined either
             return counts
 

@@ -140,11 +140,11 @@ class CommContext:
     """How a stage reaches its replicas: whoever forms groups, and the wires to their members.
 
     stages: workers of a pipeline. shares: the part of this stage that each server keeps. copies: of everything there.
-    carrier: moves the tensors of a group's rounds in place of `wires`.
+    carrier: moves the tensors of a group's rounds in place of `communicator`.
     """
 
     groups: Groups
-    wires: Communicator
+    communicator: Communicator
     stats: MixStats
     stage: int
     pipeline: int
@@ -172,7 +172,7 @@ class CommContext:
             GroupBroken, Fenced, CoordinatorLost: as their docstrings say.
             PeerLost: a partner did not answer before the deadline.
         """
-        carrier: Carrier = self.carrier or self.wires
+        carrier: Carrier = self.carrier or self.communicator
         match request:
             case Average(group, x, part):
                 self._check_live()
@@ -187,7 +187,7 @@ class CommContext:
                 return self.groups.pushed(wave).result()
             case AskServers(like=Tensor() as like):
                 arriving = arriving or IncomingVector(
-                    self.wires.memory.like(like) if like.is_cpu else torch.empty_like(like)
+                    self.communicator.memory.like(like) if like.is_cpu else torch.empty_like(like)
                 )
                 self._ask_servers(request, arriving)
                 return arriving.x
@@ -221,20 +221,20 @@ class CommContext:
                 arriving.put(numbers)
             return ()
 
-        patience = Backoff("reaching the servers", limit_s=self.wires.timeout_s, began=self.wires.now())
+        patience = Backoff("reaching the servers", limit_s=self.communicator.timeout_s, began=self.communicator.now())
         while True:
             self._check_live()
             questions, first = fan_out(request.questions, self.ring)
             if arriving is not None:
                 arriving.begin()
             try:
-                answers = self.wires.ask(questions, request.stream, keep=keep)
+                answers = self.communicator.ask(questions, request.stream, keep=keep)
                 break
             except GroupBroken as broken:
                 if not is_server(broken.pipeline):
                     raise
                 refusal = f"{named(broken.pipeline)} does not answer"
-            self.wires.pause(patience.pause_s(refusal, self.wires.now()))
+            self.communicator.pause(patience.pause_s(refusal, self.communicator.now()))
         given = [answer for answer in answers if answer is not None]
         if len(given) < len(answers):
             raise Fenced("the servers have heard that this pipeline was lost")

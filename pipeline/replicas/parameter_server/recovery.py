@@ -79,7 +79,7 @@ def _copied(slice: Slice, number: int, comm_context: CommContext) -> bool:
     life = standing.generations.get(standing.pipeline, 0)
     lives = torch.tensor([*standing.generations.items()], dtype=torch.int64)
     heading = torch.tensor(SliceHeading(standing.stage, slice.start, life, 0))
-    (kept,) = comm_context.wires.ask([(server(keeper), (heading,))], "copy")
+    (kept,) = comm_context.communicator.ask([(server(keeper), (heading,))], "copy")
     if kept is None:
         return False
-    return comm_context.wires.ask([(returning(number), (heading, lives, *kept))], "fill") != [None]
+    return comm_context.communicator.ask([(returning(number), (heading, lives, *kept))], "fill") != [None]

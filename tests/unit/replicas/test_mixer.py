@@ -110,8 +110,8 @@ class Weights:
 
 
 def comm_context(room: Room, pipeline: int, error: Exception | None = None) -> CommContext:
-    wires: Any = VirtualNetwork(room, pipeline, error)
-    return CommContext(wires, wires, MixStats(), 0, pipeline)
+    communicator: Any = VirtualNetwork(room, pipeline, error)
+    return CommContext(communicator, communicator, MixStats(), 0, pipeline)
 
 
 def mixer_of(weights: Any, sync: Synchroniser, ways: CommContext) -> Mixer:

@@ -69,7 +69,7 @@ def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
 
     kept.stores[number] = ShardStore()
     standing = ReplicaContext(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
-    comm_context: Any = SimpleNamespace(wires=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
+    comm_context: Any = SimpleNamespace(communicator=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
     assert fill(number, slices, comm_context)
     kept.ring = kept.ring.with_restored(number)
 
