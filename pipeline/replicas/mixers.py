@@ -108,7 +108,7 @@ class Mixer:
             self._carry_out(MixPoint.DRAIN)
             if self._sync.renews(microbatch):  # else what was under way is enough
                 self._at_once(lambda x: self._sync.renew(x, self.step))
-            self._comm_context.stats.spent(waiting_s=self._now() - started)
+            self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def request(self, rate: float) -> None:
         """Before an update at this rate."""
@@ -132,19 +132,19 @@ class Mixer:
         if self._early is not None:
             started = self._now()
             self._early.wait()
-            self._comm_context.stats.spent(mixing_s=self._now() - started)
+            self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
     def mix(self) -> None:
         started = self._now()
         self._carry_out(MixPoint.MIX)
-        self._comm_context.stats.spent(mixing_s=self._now() - started)
+        self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
     def drain(self) -> None:
         """Returns when nothing is under way any more, and the weights have all corrections."""
         started = self._now()
         self._carry_out(MixPoint.DRAIN)
         self._at_once(lambda x: self._sync.wind_up(x, self.step, learning_rate=self._rate))
-        self._comm_context.stats.spent(waiting_s=self._now() - started)
+        self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def close(self) -> None:
         self._background.close()
@@ -177,7 +177,7 @@ class Mixer:
         if self._asked is not None:
             started = self._now()
             self._asked.exception()
-            self._comm_context.stats.spent(waiting_s=self._now() - started)
+            self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def _start(self) -> None:
         step, rate, asked, self._asked = self.step, self._rate, self._asked, None
@@ -201,7 +201,7 @@ class Mixer:
         group = None
         if self._sync.partners != "none":
             try:
-                group = self._comm_context.met(asked or self._comm_context.groups.ready(step, scope))
+                group = self._comm_context.record_group(asked or self._comm_context.groups.ready(step, scope))
             except DEFERRED_ERRORS:
                 return
         result = drive_generator(self._sync.mix(x, step, group, learning_rate=rate), self._comm_context)
@@ -274,7 +274,7 @@ class Mixer:
                 return None
             given, delta = self._sync.answer(self._shown, payload, stream)
             self._add_locked(delta, self.step)
-        self._comm_context.stats.met(2, (self._comm_context.pipeline, peer))
+        self._comm_context.stats.record_group(2, (self._comm_context.pipeline, peer))
         return given
 
 
@@ -293,7 +293,7 @@ class ReceivingMixer(Mixer):
         arriving.wait(1)
         with self._guard:
             self._weights.receive(arriving.x, self._comm_context.stats.counted(arriving.wait, self._now))
-        self._comm_context.stats.spent(mixing_s=self._now() - started)
+        self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
 
 class NullMixer(NoMixer):

@@ -305,7 +305,7 @@ class SynchroniserReducer:
         except DEFERRED_ERRORS:
             return None
         finally:
-            self._comm_context.stats.spent(waiting_s=self._now() - started)
+            self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def finish(self, decay_only: Collection[str] = ()) -> None:
         """Leaves the combined gradients; the parameters in `decay_only` have one, but were not used here."""
@@ -314,7 +314,7 @@ class SynchroniserReducer:
             group = None  # it asks for one when it has said what the others need
         elif group is None:
             group = self._join()
-        met = self._now()
+        record_group = self._now()
         slots, gradients = self._weights.slots, self._weights.gradients
         there = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
         flat = self._vector.joined(there) if self._early is None else self._early.finish()
@@ -325,7 +325,7 @@ class SynchroniserReducer:
             combined, unused = self._combine(flat, group, unused)
             if combined is not None and (combined is not flat or decay_only):
                 self._take(combined, {part.name for part in unused})
-        self._comm_context.stats.spent(mixing_s=self._now() - met)
+        self._comm_context.stats.add_time(mixing_s=self._now() - record_group)
 
     def _take(self, combined: Tensor, unused: Collection[str]) -> None:
         parts, weights = self._vector.parameters(combined), self._weights
@@ -366,8 +366,8 @@ class SynchroniserReducer:
         if scope is None or self._sync.partners == "none":
             return None
         try:
-            group = self._comm_context.met(self._comm_context.groups.ready(step, scope))
+            group = self._comm_context.record_group(self._comm_context.groups.ready(step, scope))
         except DEFERRED_ERRORS as error:  # the other stages of this pipeline count on its going on
             group = Group(-1, (self._comm_context.pipeline,), str(error))
-        self._comm_context.stats.spent(waiting_s=self._now() - started)
+        self._comm_context.stats.add_time(waiting_s=self._now() - started)
         return group

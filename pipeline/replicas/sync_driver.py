@@ -89,7 +89,7 @@ class MixStats:
         with self._lock:
             return MixTotals(self._sizes.copy(), self._staleness.copy(), self._waited_s, self._mixed_s, self._broken)
 
-    def met(self, size: int, participants: Iterable[Peer] = ()) -> None:
+    def record_group(self, size: int, participants: Iterable[Peer] = ()) -> None:
         with self._lock:
             self.participants = tuple(sorted(participants))
             self._sizes[size] += 1
@@ -99,7 +99,7 @@ class MixStats:
         with self._lock:
             self._staleness[updates] += 1
 
-    def broke(self) -> None:
+    def record_broken(self) -> None:
         with self._lock:
             self._broken += 1
 
@@ -109,11 +109,11 @@ class MixStats:
         def counted(count: int) -> None:
             started = now()
             wait(count)
-            self.spent(mixing_s=now() - started)
+            self.add_time(mixing_s=now() - started)
 
         return counted
 
-    def spent(self, *, waiting_s: float = 0.0, mixing_s: float = 0.0) -> None:
+    def add_time(self, *, waiting_s: float = 0.0, mixing_s: float = 0.0) -> None:
         with self._lock:
             self._waited_s += waiting_s
             self._mixed_s += mixing_s
@@ -180,7 +180,7 @@ class CommContext:
             case Locate():
                 return self.standing
             case Join(step):
-                return self.met(self.groups.ready(step))
+                return self.record_group(self.groups.ready(step))
             case ReadClock(at_least):
                 return self.groups.clock(at_least).result()
             case WaveDone(wave):
@@ -203,7 +203,7 @@ class CommContext:
         if generations is None:  # else it is in a group, which was counted when it met
             came = [peer for peer, payload in theirs.items() if payload is not None]
             if came:
-                self.stats.met(1 + len(came), [self.pipeline, *came])
+                self.stats.record_group(1 + len(came), [self.pipeline, *came])
         return theirs
 
     def _check_live(self) -> None:
@@ -240,10 +240,10 @@ class CommContext:
             raise Fenced("the servers have heard that this pipeline was lost")
         return [given[at] for at in first]
 
-    def met(self, asked: Future[Group]) -> Group:
+    def record_group(self, asked: Future[Group]) -> Group:
         """The group that was asked for, when it is known."""
         group = asked.result()
-        self.stats.met(len(group.members), group.members)
+        self.stats.record_group(len(group.members), group.members)
         return group
 
 
@@ -267,7 +267,7 @@ def drive_generator(
             answer = comm_context.answer(request, arriving)
         except (GroupBroken, *DEFERRED_ERRORS) as error:
             if isinstance(error, GroupBroken):
-                comm_context.stats.broke()
+                comm_context.stats.record_broken()
             reply = partial(dialogue.throw, error)
         else:
             reply = partial(dialogue.send, answer)

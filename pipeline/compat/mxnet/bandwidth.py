@@ -109,7 +109,11 @@ class SyncStore:
     def exchange(self, arrays: Arrays) -> Arrays:
         self._step += 1
         scope = None if self._sync.joins else self._sync.scope(self._step)
-        group = None if scope is None else self._comm_context.met(self._comm_context.groups.ready(self._step, scope))
+        group = (
+            None
+            if scope is None
+            else self._comm_context.record_group(self._comm_context.groups.ready(self._step, scope))
+        )
         flat = torch.cat([array.flatten() for array in arrays])
         return self._parted(drive_generator(self._sync.combine(flat, self._step, group), self._comm_context))
 

@@ -236,12 +236,14 @@ def test_asynchronous_swaps_preserve_the_mean_and_bring_replicas_together() -> N
     links = [comm_context(room, n) for n in range(3)]
     mixers = [mixer_of(weights, AdPsgd(seed=1), links[n]) for n, weights in enumerate(models)]
 
-    def met() -> int:
+    def record_group() -> int:
         return sum(one.stats.now().sizes[2] for one in links)
 
     def train(n: int) -> None:
         until = monotonic() + WAIT_S / 2
-        while met() < 12 and monotonic() < until:  # a fast machine has done many steps before a swap comes about
+        while (
+            record_group() < 12 and monotonic() < until
+        ):  # a fast machine has done many steps before a swap comes about
             step(mixers[n], models[n])
 
     together(*(lambda n=n: train(n) for n in range(3)))  # type: ignore[misc]
@@ -251,19 +253,19 @@ def test_asynchronous_swaps_preserve_the_mean_and_bring_replicas_together() -> N
         mixer.close()
     torch.testing.assert_close(mean(models), before, atol=1e-5, rtol=1e-5)
     assert max(float((w.x - before).norm()) for w in models) < apart
-    assert met() >= 12
+    assert record_group() >= 12
 
 
 def test_whoever_reads_the_statistics_is_not_disturbed_by_those_who_count() -> None:
     stats = MixStats()
-    stats.met(2)
+    stats.record_group(2)
     known = stats.now()
     for size in known.sizes:  # a journal adds up while a partner's swap is answered on another thread
-        stats.met(size + 1)
+        stats.record_group(size + 1)
         stats.record_staleness(size)
     assert known.sizes == {2: 1} and not known.staleness
-    stats.spent(waiting_s=0.5, mixing_s=0.25)
-    stats.broke()
+    stats.add_time(waiting_s=0.5, mixing_s=0.25)
+    stats.record_broken()
     assert stats.now() == (Counter({2: 1, 3: 1}), Counter({2: 1}), 0.5, 0.25, 1)
     assert stats.now().mixed == 2 and mean_of(stats.now().sizes) == 2.5
 
