@@ -10,6 +10,7 @@ pause, and around every op that is to be made longer, the host waits for it, or 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import torch
 
@@ -17,6 +18,7 @@ from pipeline.core.actions import Action, Handlers
 from pipeline.hetero.emulator.precise_sleep import Clock, ExactClock
 from pipeline.hetero.slowdowns import SLOWED, Slowdowns
 from pipeline.placement import Place
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 
 class Straggler:
@@ -25,7 +27,6 @@ class Straggler:
     Args:
         seed: of the pauses.
         synchronize: waits for the compute stream, not for transfers beside it; None where the host computes.
-        release: lets go what is ready to be sent, before a pause; for transports that do so only when they are called.
         began: when training began, on `clock`; by default at the first op.
         waited: seconds that the op under way has waited for weights: a slow worker waits no longer.
     """
@@ -38,13 +39,12 @@ class Straggler:
         seed: int,
         clock: Clock | None = None,
         synchronize: Callable[[], object] | None = None,
-        release: Callable[[], object] = lambda: None,
         began: float | None = None,
         waited: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._profile, self._place, self._seed = profile, place, seed
         self._clock: Clock = clock or ExactClock()
-        self._release, self._began, self._waited = release, began, waited
+        self._began, self._waited = began, waited
         self._settle = synchronize or (lambda: None)
         self._stretches = profile.stretches(place)
 
@@ -56,7 +56,6 @@ class Straggler:
         if pause_s > 0 or self._stretches:
             self._settle()
         if pause_s > 0:
-            self._release()
             self._clock.wait(pause_s)
 
     def after(self, action: Action, took_s: float) -> None:
@@ -91,12 +90,14 @@ def make_straggler(
     *,
     seed: int,
     device: torch.device,
-    release: Callable[[], object] = lambda: None,
+    waiter: DeviceWaiter = DEFAULT_WAITER,
     clock: Clock | None = None,
     waited: Callable[[], float] = lambda: 0.0,
 ) -> Straggler | None:
     """The straggler of this worker; None if the profile leaves it alone."""
     if not profile.slows(place):
         return None
-    synchronize = torch.cuda.current_stream(device).synchronize if device.type == "cuda" else None
-    return Straggler(profile, place, seed=seed, clock=clock, synchronize=synchronize, release=release, waited=waited)
+    synchronize = None
+    if device.type == "cuda":
+        synchronize = partial(waiter.wait_stream, torch.cuda.current_stream(device), "a pass that --hetero slows down")
+    return Straggler(profile, place, seed=seed, clock=clock, synchronize=synchronize, waited=waited)

@@ -22,6 +22,7 @@ import torch
 
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.placement import Place
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 from pipeline.transport.protocol import HOST_CHANNELS, Tensors, Transport
 
 HOST = torch.device("cpu")
@@ -109,9 +110,6 @@ class ThrottledTransport:
     def settle(self) -> None:
         self._inner.settle()
 
-    def release(self) -> None:
-        self._inner.release()
-
     @contextmanager
     def unlimited(self) -> Iterator[None]:
         self.limited = False
@@ -131,7 +129,13 @@ class ThrottledTransport:
 
 
 def throttled(
-    inner: Transport, profile: Slowdowns, row: Sequence[Place], *, stage: int, device: torch.device | None = None
+    inner: Transport,
+    profile: Slowdowns,
+    row: Sequence[Place],
+    *,
+    stage: int,
+    device: torch.device | None = None,
+    waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> Transport:
     """`inner` with the limits of `profile` on the links of a pipeline; `inner` itself where there are none.
 
@@ -146,5 +150,6 @@ def throttled(
     if any(link.spells is not None for link in profile.links):
         options["rate"] = lambda to, at_s: profile.bandwidth(row[stage], row[to], at_s)
     if device is not None and device.type == "cuda":
-        options |= {"device": device, "synchronize": torch.cuda.current_stream(device).synchronize}
+        stream = torch.cuda.current_stream(device)
+        options |= {"device": device, "synchronize": lambda: waiter.wait_stream(stream, "a message for a slow link")}
     return ThrottledTransport(inner, stage=stage, limits=limits, **options)

@@ -45,6 +45,7 @@ from pipeline.report.event_log import Diary
 from pipeline.report.training_log import AtWill, Listeners
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import GOSSIPING
+from pipeline.transport import device_waiter
 
 if TYPE_CHECKING:
     from pipeline.settings import Settings
@@ -131,7 +132,14 @@ class ElasticCollectives:
         address, key = self._find_coordinator()
         self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
         diary = Diary.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
-        mesh = TcpCommunicator(world.pipeline, key, address=world.address, timeout_s=world.timeout_s)
+        mesh = TcpCommunicator(
+            world.pipeline,
+            key,
+            address=world.address,
+            timeout_s=world.timeout_s,
+            pin_memory=world.device.type == "cuda",
+            waiter=device_waiter(world),
+        )
         self.elastic_group = ElasticGroup(
             mesh, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary
         )

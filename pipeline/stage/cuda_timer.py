@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import torch
 
 from pipeline.core.actions import Action, Handlers
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 
 class StreamEvent(Protocol):
@@ -113,6 +114,7 @@ def make_cuda_timer(
     *,
     record: Callable[[Action, float, float], object],
     end_step: Callable[[], object],
+    waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> CudaTimer:
     """A clock of the stream that is current now on `device`, where stages compute."""
     make_event: Any = torch.cuda.Event  # typed in some versions of torch only
@@ -123,4 +125,9 @@ def make_cuda_timer(
         event.record(stream)
         return event
 
-    return CudaTimer(stamp=stamp, synchronize=lambda: torch.cuda.synchronize(device), record=record, end_step=end_step)
+    return CudaTimer(
+        stamp=stamp,
+        synchronize=lambda: waiter.wait_stream(stream, "its queued steps"),
+        record=record,
+        end_step=end_step,
+    )

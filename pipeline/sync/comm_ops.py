@@ -203,6 +203,25 @@ def swap(peer: Peer, x: Tensor) -> CommGenerator[Tensor | None]:
 SWAP = "swap"  # the stream of `swap`
 
 
+def run_all(operations: Sequence[CommGenerator[T]]) -> CommGenerator[list[T]]:
+    """Run the operations in order and return their results; a lost peer in one does not skip the later ones.
+
+    A peer that has not noticed the loss goes on to the later operations, and would wait there until its deadline.
+
+    Raises:
+        GroupBroken: the first such error, after all operations have run.
+    """
+    results, errors = [], []
+    for operation in operations:
+        try:
+            results.append((yield from operation))
+        except GroupBroken as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return results
+
+
 def unless_broken(dialogue: CommGenerator[T], otherwise: T) -> CommGenerator[T]:
     """What the dialogue comes to, or `otherwise` when a member of its group was lost meanwhile."""
     try:

@@ -56,7 +56,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.seeded_samples import with_seeded_samples
 from pipeline.train.thread_launcher import run_threads
 from pipeline.train.trainer import Trainer
-from pipeline.transport import choose_transport, needs_launch_order
+from pipeline.transport import choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.protocol import Transport
 
 Say = Callable[[str], None]
@@ -149,7 +149,9 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     transport = transport or choose_transport(
         settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
     )
-    transport = throttled(transport, hetero, world.row, stage=world.stage, device=world.device)
+    transport = throttled(
+        transport, hetero, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
+    )
     trainer = Trainer(plan, task, others, transport, hetero)
     with trainer.archive.open():
         if begun is not None and not others.late:

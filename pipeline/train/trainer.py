@@ -59,6 +59,7 @@ from pipeline.train.stateful import (
     WeightsState,
 )
 from pipeline.train.validation import run_validation, validation_hooks
+from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Transport
 
 TRAFFIC = {"bytes": "mixed_bytes", "payload_bytes": "payload_bytes"}  # as the log, and as replicas call it
@@ -155,7 +156,12 @@ class Trainer:
         """On a GPU its own clock; elsewhere the host's will do."""
         if self.world.device.type != "cuda":
             return None
-        return make_cuda_timer(self.world.device, record=self.recorder.record, end_step=self.recorder.end_step)
+        return make_cuda_timer(
+            self.world.device,
+            record=self.recorder.record,
+            end_step=self.recorder.end_step,
+            waiter=device_waiter(self.world),
+        )
 
     def _make_executor(self) -> Executor:
         pace = self.task.pace
@@ -165,7 +171,7 @@ class Trainer:
             self.world.row[self.position],
             seed=self.settings.seed,
             device=self.world.device,
-            release=self.transport.release,
+            waiter=device_waiter(self.world),
             clock=device,
             waited=lambda: self.stage.waited_s if device is None else 0.0,  # it computes while its host waits
         )

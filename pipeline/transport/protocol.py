@@ -69,9 +69,6 @@ class Transport(Protocol):
     def settle(self) -> None:
         """Waits until the device transfers that exchanges have launched are complete (with the same deadline)."""
 
-    def release(self) -> None:
-        """Lets go of what is ready to leave, for a stage that will not call for a while; waits for nothing."""
-
     def flush(self) -> None:
         """Waits until everything sent has left this process (with the same deadline)."""
 
@@ -89,9 +86,6 @@ class BaseTransport:
         return None
 
     def settle(self) -> None:
-        return None
-
-    def release(self) -> None:
         return None
 
     def unlimited(self) -> AbstractContextManager[object]:

@@ -50,6 +50,7 @@ class PerParameterCodec:
         ]
         trial = [compressor.encode(torch.zeros_like(part_view(x, p)), m)[0] for p, m in self._with_memories()]
         self._shapes = [tuple(tensor.shape for tensor in payload) for payload in trial]
+        self._on_gpu = [not tensor.is_cpu for tensor in trial[0]]
 
     def _with_memories(self) -> list[tuple[Part, Payload]]:
         return list(zip(self.parts, self.memories, strict=True))
@@ -76,6 +77,9 @@ class PerParameterCodec:
 
     def add(self, payload: Payload, x: Tensor) -> Tensor:
         """x + C(...), in x's memory: new memory for a whole vector costs more than all that is done here."""
+        if not x.is_cpu:  # one copy per message, not per parameter; what `encode` leaves on the host stays there
+            moved = zip(payload, self._on_gpu, strict=True)
+            payload = tuple(tensor.to(x.device, non_blocking=True) if on_gpu else tensor for tensor, on_gpu in moved)
         for part, own in zip(self.parts, self.cut(payload), strict=True):
             place = part_view(x, part)
             place += self._compressor.decode(own, place)

@@ -49,7 +49,7 @@ class TwoBit(StatelessCompressor):
         return (words,)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        return decode_signs(payload[0], torch.tensor(self.threshold), like)
+        return decode_signs(payload[0], torch.full((), self.threshold, device=like.device), like)
 
 
 def _no_codes(x: Tensor) -> Tensor:

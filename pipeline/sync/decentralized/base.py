@@ -30,7 +30,7 @@ from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.core.topologies.static import Matrices
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, UserError
-from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate
+from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate, run_all
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
 from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 
@@ -196,14 +196,17 @@ class Gossip(BaseSynchroniser, ABC):
             return x
         near = self._look((yield from locate()).pipeline, group, step)
         weights, rest = x[: self._count], x[x.numel() if self._count is None else self._count :]
+        exchanges = [self.gossip(weights, near, learning_rate)]
+        if rest.numel():
+            exchanges.append(near.mixed(rest, "gossip of the rest"))
         try:
-            mixed = yield from self.gossip(weights, near, learning_rate)
-            if rest.numel():
-                mixed = torch.cat([mixed, (yield from near.mixed(rest, "gossip of the rest"))])
+            parts = yield from run_all(exchanges)
         except (GroupBroken, Fenced, CoordinatorLost):  # it goes on with updates, and knows nothing of this step
             self._whole = False
             return x
-        return mixed if self._whole else x
+        if not self._whole:
+            return x
+        return torch.cat(parts) if rest.numel() else parts[0]
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         said = x.new_tensor([self._fewer or not self._whole])

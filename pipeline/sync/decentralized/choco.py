@@ -18,7 +18,7 @@ from torch import Tensor
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import NamedTopology, Topology
-from pipeline.sync.comm_ops import CommGenerator, broadcast
+from pipeline.sync.comm_ops import CommGenerator, broadcast, run_all
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.decentralized.base import Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import (
@@ -68,10 +68,13 @@ class Choco(EstimatingGossip):
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._copies = NeighbourEstimates(self._compressor, self._parts)
-        theirs = yield from near.tell(self._copies.tell(x, near))
-        self._copies.hear(theirs, near)
+        operations: list[CommGenerator[Any]] = [near.tell(self._copies.tell(x, near))]
         if near.first and self._tries:
-            self._stepsize = yield from self._found(x, near)
+            operations.append(self._found(x, near))
+        theirs, *tuned = yield from run_all(operations)
+        self._copies.hear(theirs, near)
+        if tuned:
+            self._stepsize = tuned[0]
         return (self._copies.heard - self._copies.own).mul_(self._stepsize).add_(x)
 
     def _found(self, x: Tensor, near: Neighbours) -> CommGenerator[float]:

@@ -23,7 +23,7 @@ from torch import Tensor
 from pipeline.core.peers import Peer
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology, read_topology
-from pipeline.sync.comm_ops import CommGenerator
+from pipeline.sync.comm_ops import CommGenerator, run_all
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.registry import DEFAULT_TREE
 
@@ -56,13 +56,13 @@ class RelaySum(Gossip):
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         trees = [replace(near, matrix=matrix) for matrix in self._matrices]
         before = [{} for _ in trees] if near.first else self._came
-        parts, came = [], []
-        for number, (part, tree, last) in enumerate(zip(x.tensor_split(len(trees)), trees, before, strict=True)):
-            theirs = yield from _relay(part, last, tree, f"tree {number}")
+        chunks, parts = x.tensor_split(len(trees)), []
+        relays = enumerate(zip(chunks, before, trees, strict=True))
+        came = yield from run_all([_relay(part, last, tree, f"tree {number}") for number, (part, last, tree) in relays])
+        for part, theirs in zip(chunks, came, strict=True):
             total, count = _sum(part, 1, theirs)
             n = len(near.group.members)
             parts.append(total.add_(part, alpha=n - count).div_(n))
-            came.append(theirs)
         self._came = came
         return torch.cat(parts)
 
