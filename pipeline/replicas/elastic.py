@@ -322,7 +322,7 @@ class ElasticReplicas:
         return (*momenta, *(f"sync.{name}" for name in sorted(self.sync.differs)))
 
     @contextmanager
-    def apart(self) -> Iterator[None]:
+    def local_weights(self) -> Iterator[None]:
         if self._own is None:
             yield
             return

@@ -89,7 +89,7 @@ class Replicas(Protocol):
     def end(self) -> None:
         """There is none, or not for this pipeline."""
 
-    def apart(self) -> AbstractContextManager[None]:
+    def local_weights(self) -> AbstractContextManager[None]:
         """Inside, at a stop, this replica is what it will go on as, and not the mean."""
 
     def shares(self) -> tuple[int, int]:

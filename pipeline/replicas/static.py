@@ -105,7 +105,7 @@ class StaticReplicas:
     def own(self) -> tuple[str, ...]:
         return ()
 
-    def apart(self) -> AbstractContextManager[None]:
+    def local_weights(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def shares(self) -> tuple[int, int]:

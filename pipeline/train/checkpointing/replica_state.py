@@ -30,7 +30,7 @@ def save_own(trainer: Trainer) -> None:
     kinds = trainer.replicas.own
     if not kinds or trainer.settings.checkpoint is None:
         return
-    with trainer.replicas.apart():
+    with trainer.replicas.local_weights():
         trainer.archive.save_own(
             trainer.calendar.updates_after(trainer.batches),
             tensors={name: own for name, own in trainer.states.tensors().items() if kind_of(name).startswith(kinds)},
