@@ -93,7 +93,7 @@ class StageVector:
         for live, part in self._pairs(delta):
             live.add_(part.view_as(live).to(live.dtype))
 
-    def look(self) -> Tensor:
+    def flat_weights(self) -> Tensor:
         """The weights alone, (weights,), to be read at once: no copy where they are of one dtype."""
         flats = list(self._stage.weights.newest.flats.values())
         return flats[0] if len(flats) == 1 else torch.cat([flat.to(self._dtype) for flat in flats] or [self.empty()])

@@ -67,7 +67,7 @@ class QuasiGlobalMomentum:
     def mixed(self, learning_rate: float) -> None:
         if learning_rate == 0 or not self._m:
             return  # nobody has gone anywhere
-        way = self._vector.parameters((self._x - self._vector.look()).div_(learning_rate))
+        way = self._vector.parameters((self._x - self._vector.flat_weights()).div_(learning_rate))
         slots = self._stage.weights.slots
         for slot, state, m in zip(slots, self._stage.optimizer_states, self._m, strict=True):
             if BUFFER in state:

@@ -154,12 +154,14 @@ def _elastic(
         mixer=mixer,
         probe=ConsensusProbe(
             elastic_group.client.gather,
-            StageVector(stage).look,
+            StageVector(stage).flat_weights,
             every=settings.consensus_every,
             stages=world.num_stages,
             tell=tell,
         ),
-        begin=lambda: begin_anew(sync, vector.look().clone(), vector.parts, elastic_group.comm_context.standing),
+        begin=lambda: begin_anew(
+            sync, vector.flat_weights().clone(), vector.parts, elastic_group.comm_context.standing
+        ),
         returned=returned,
         timeout_s=world.timeout_s,
         per_replica_momentum=mixes and state_keys(stage.optimizer) != frozenset(),

@@ -309,7 +309,7 @@ def test_one_that_resumes_keeps_its_memory_and_hears_of_the_parameters() -> None
     stage, sync = stage_of(), EfSgd(named("sign"))
     vector = StageVector(stage)
     sync.load_state({ERROR: vector.read()})
-    begin_anew(sync, vector.look(), vector.parts, ReplicaContext(0, 0, (0, 1)))
+    begin_anew(sync, vector.flat_weights(), vector.parts, ReplicaContext(0, 0, (0, 1)))
     assert torch.equal(sync.state()[ERROR], vector.read())
     talk = sync.combine(vector.read(), 1, Group(0, (0, 1)))
     assert isinstance(next(talk), Locate)
