@@ -59,17 +59,17 @@ class Stateful(Protocol):
     def values(self) -> dict[str, Any]:
         """The rest, as JSON."""
 
-    def takes(self, kind: str) -> bool:
+    def accepts(self, kind: str) -> bool:
         """Whether it goes on from tensors of this kind."""
 
-    def room(self, shapes: Shapes) -> dict[str, Tensor]:
+    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         """Where to put those of these tensors that it takes, and those that it cannot be without."""
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         """Goes on from what now stands in its room, and from these values; {} and {}: from nothing."""
 
 
-class Told(NamedTuple):
+class LoadReport(NamedTuple):
     """What became of the states that were given, in words."""
 
     taken: tuple[str, ...]
@@ -102,39 +102,39 @@ class States:
         found = ((member.name, member.values()) for member in self.members)
         return {name: values for name, values in found if values}
 
-    def room(self, shapes: Shapes) -> dict[str, Tensor]:
-        return {name: memory for member in self.members for name, memory in member.room(shapes).items()}
+    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
+        return {name: memory for member in self.members for name, memory in member.load_targets(shapes).items()}
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Mapping[str, Any]]) -> None:
-        """Goes on from a `room` that was filled, and from the values beside it."""
+        """Goes on from a `load_targets` that was filled, and from the values beside it."""
         for member in self.members:
-            own = {name: tensor for name, tensor in tensors.items() if member.takes(kind_of(name))}
+            own = {name: tensor for name, tensor in tensors.items() if member.accepts(kind_of(name))}
             member.load(own, values.get(member.name, {}))
 
     @torch.no_grad()
-    def adopt(self, tensors: Mapping[str, Tensor], values: Mapping[str, Mapping[str, Any]]) -> None:
+    def copy_from(self, tensors: Mapping[str, Tensor], values: Mapping[str, Mapping[str, Any]]) -> None:
         """Becomes whoever gave this, bit for bit; micro-batches in flight keep the weights that they have.
 
         Raises:
             ValueError: the state of another stage or model.
         """
-        room = self.room({name: tensor.shape for name, tensor in tensors.items()})
-        missing = sorted(room.keys() - tensors.keys())
+        load_targets = self.load_targets({name: tensor.shape for name, tensor in tensors.items()})
+        missing = sorted(load_targets.keys() - tensors.keys())
         if missing:
             raise ValueError(f"the state of another stage was given: it has no {missing[0]}")
-        for name, memory in room.items():
+        for name, memory in load_targets.items():
             memory.copy_(tensors[name])
-        self.load(room, values)
+        self.load(load_targets, values)
 
-    def told(self, names: Iterable[str], values: Iterable[str]) -> Told:
+    def load_report(self, names: Iterable[str], values: Iterable[str]) -> LoadReport:
         """Which of the given states (names of tensors, and of those who have values) are used here."""
         kinds, wanted = {kind_of(name) for name in names}, {kind for member in self.members for kind in member.kinds}
         taken = {kind for kind in kinds if self._takes(kind)} | (wanted & set(values))
         unknown = set(values) - {member.name for member in self.members}
-        return Told(*(_in_words(part) for part in (taken, (kinds | unknown) - taken, wanted - taken)))
+        return LoadReport(*(_in_words(part) for part in (taken, (kinds | unknown) - taken, wanted - taken)))
 
     def _takes(self, kind: str) -> bool:
-        return any(member.takes(kind) for member in self.members)
+        return any(member.accepts(kind) for member in self.members)
 
 
 def _in_words(kinds: Iterable[str]) -> tuple[str, ...]:
@@ -168,10 +168,10 @@ class WeightsState:
     def values(self) -> dict[str, Any]:
         return {}
 
-    def takes(self, kind: str) -> bool:
+    def accepts(self, kind: str) -> bool:
         return kind in self.kinds
 
-    def room(self, shapes: Shapes) -> dict[str, Tensor]:
+    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         """The live tensors themselves, past autograd, which saved running statistics but never reads them.
 
         Borrowed parameters are among them where their owner's is given.
@@ -205,15 +205,15 @@ class OptimizerState:
     def values(self) -> dict[str, Any]:
         return {}
 
-    def takes(self, kind: str) -> bool:
+    def accepts(self, kind: str) -> bool:
         return kind in self.kinds or (self._keys is None and kind.startswith("optim."))
 
-    def room(self, shapes: Shapes) -> dict[str, Tensor]:
+    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         parameters = self._stage.weights.slot_of  # a tied parameter may be stored under any of its names
         memory = {}
         for name, shape in shapes.items():
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
-            if self.takes(kind_of(name)) and parameter in parameters:
+            if self.accepts(kind_of(name)) and parameter in parameters:
                 leaf, group = self._stage.leaf_and_group(parameters[parameter])
                 memory[name] = allocate_state(key, shape, leaf, group)
         return memory
@@ -235,10 +235,10 @@ class _Numbers:
     def tensors(self) -> dict[str, Tensor]:
         return {}
 
-    def takes(self, kind: str) -> bool:
+    def accepts(self, kind: str) -> bool:
         return False
 
-    def room(self, shapes: Shapes) -> dict[str, Tensor]:
+    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         return {}
 
 
@@ -307,12 +307,12 @@ class SynchroniserState:
     def values(self) -> dict[str, Any]:
         return dict(self._sync.values())
 
-    def takes(self, kind: str) -> bool:
+    def accepts(self, kind: str) -> bool:
         return kind in self.kinds
 
-    def room(self, shapes: Shapes) -> dict[str, Tensor]:
+    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         """Parts of new vectors; of a vector that is given at all, every parameter's part is wanted."""
-        keys = sorted({name.rpartition(".")[2] for name in shapes if self.takes(kind_of(name))})
+        keys = sorted({name.rpartition(".")[2] for name in shapes if self.accepts(kind_of(name))})
         return {
             f"sync.{name}.{key}": part
             for key in keys
@@ -359,7 +359,7 @@ class StageReplicaState:
 
     def take(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         with self._guard:
-            self._states.adopt(tensors, values)
+            self._states.copy_from(tensors, values)
         return self._tensors()
 
     def _tensors(self) -> dict[str, Tensor]:

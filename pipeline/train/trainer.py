@@ -449,15 +449,15 @@ class Trainer:
         from pipeline.train.checkpointing import dcp
 
         values, shapes = modern(dcp.read_values(begun.folder)), dcp.read_shapes(begun.folder)
-        room = self.states.room(shapes)
-        dcp.load(begun.folder, room)
-        self.states.load(room, values["states"])
+        load_targets = self.states.load_targets(shapes)
+        dcp.load(begun.folder, load_targets)
+        self.states.load(load_targets, values["states"])
         self.stage.updates = begun.updates - self.stage.skipped_updates
         self._recall = partial(recall, self, Path(begun.folder), pipelines=values.get("pipelines", 0))
         if self.log is not None:
             self.log.restore(values["journal"])
-            told = self.states.told(shapes, values["states"])
-            self.log.log.say(f"resumed from {begun.folder} after {begun.updates} updates, {told}")
+            load_report = self.states.load_report(shapes, values["states"])
+            self.log.log.say(f"resumed from {begun.folder} after {begun.updates} updates, {load_report}")
             if self.world.device.type == "cpu" and values.get("threads", now := torch.get_num_threads()) != now:
                 self.log.log.say(other_threads(values["threads"], now))
 

@@ -55,11 +55,13 @@ def recall(trainer: Trainer, checkpoint: Path, *, pipelines: int) -> bool:
     if found is None:
         return False
     states, shapes = trainer.states, read_shapes(found)
-    room = states.room({name: shape for name, shape in shapes.items() if kind_of(name).startswith(kinds)})
-    own = {name: torch.empty_like(memory) for name, memory in room.items() if name in shapes}
+    load_targets = states.load_targets(
+        {name: shape for name, shape in shapes.items() if kind_of(name).startswith(kinds)}
+    )
+    own = {name: torch.empty_like(memory) for name, memory in load_targets.items() if name in shapes}
     load(found, own)
     with trainer.guard:
-        states.adopt({**trainer.stage.snapshot(states.tensors()), **own}, read_values(found).get("states", {}))
+        states.copy_from({**trainer.stage.snapshot(states.tensors()), **own}, read_values(found).get("states", {}))
     return True
 
 

@@ -133,7 +133,7 @@ def test_a_stage_with_frozen_parameters_is_copied_whole() -> None:
     giver, taker = whole(name="adamw"), whole(name="adamw", seed=1)
     step(giver, 0)
     states = [States([WeightsState(s), OptimizerState(s), UpdatesState(s)]) for s in (giver, taker)]
-    states[1].adopt(states[0].tensors(), states[0].values())
+    states[1].copy_from(states[0].tensors(), states[0].values())
     for stage in giver, taker:
         step(stage, 2)
     one, two = (each.tensors() for each in states)

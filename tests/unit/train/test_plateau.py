@@ -35,7 +35,7 @@ def test_the_rate_falls_when_torchs_does(patience: int) -> None:
 def test_a_joiner_takes_the_plateau_of_its_giver(plateau: Plateau) -> None:
     giver, joiner = PlateauState(), PlateauState()
     giver.plateau, joiner.plateau = plateau, Plateau(seen=1, best=9.0)
-    States([joiner]).adopt({}, json.loads(json.dumps(States([giver]).values(), allow_nan=False)))
+    States([joiner]).copy_from({}, json.loads(json.dumps(States([giver]).values(), allow_nan=False)))
     assert joiner.plateau == plateau
 
 

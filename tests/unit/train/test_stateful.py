@@ -73,7 +73,7 @@ def test_whoever_takes_a_stages_state_goes_on_as_that_stage_with_two_versions_of
         train(stage, 0, batches)
     finish(giver, 5)
     taker_in_flight = 2  # holds the taker's old weights while it takes the giver's
-    states_of(taker).adopt(copies(states_of(giver)), states_of(giver).values())
+    states_of(taker).copy_from(copies(states_of(giver)), states_of(giver).values())
     taker.backward(taker_in_flight, batch(0, 3))
     taker.weights.forget_gradients()
     for stage in giver, taker:
@@ -99,7 +99,7 @@ def test_the_versions_of_a_parameter_share_the_one_state_that_was_loaded() -> No
     start(giver, 0)
     train(giver, 0, 3)
     finish(giver, 3)
-    states_of(taker).adopt(copies(states_of(giver)), states_of(giver).values())
+    states_of(taker).copy_from(copies(states_of(giver)), states_of(giver).values())
     start(taker, 4)
     train(taker, 4, 6)
     for leaves in (taker.weights.newest.leaves,):
@@ -114,7 +114,7 @@ def test_momentum_that_is_reset_is_young_again() -> None:
     finish(used, 3)
     used.reset_momentum()
     start(fresh, 4)
-    states_of(used).members[0].room({})  # the same weights:
+    states_of(used).members[0].load_targets({})  # the same weights:
     for mine, theirs in zip(used.weights.newest.leaves, fresh.weights.newest.leaves, strict=True):
         mine.data.copy_(theirs.data)
     start(used, 4)
@@ -147,7 +147,7 @@ def test_an_outer_optimiser_is_kept_by_parameter_and_read_by_any_number_of_stage
         given |= copies(states_of(stage, *members))
     whole = stage_of()
     sync, members = mixing(whole, SlowMo())
-    states_of(whole, *members).adopt(given, {})
+    states_of(whole, *members).copy_from(given, {})
     named = StageVector(whole).parameters
     for name, value in named(StageVector(whole).read()).items():
         assert torch.equal(given[f"sync.{name}.anchor"], value + 1)
@@ -163,10 +163,13 @@ def test_the_momentum_of_one_outer_rule_means_nothing_to_another() -> None:
     other = stage_of()
     diloco, others = mixing(other, DiLoCo())
     theirs = states_of(other, *others)
-    told = theirs.told(list(states.tensors()), [])
-    assert "the synchroniser's anchor" in told.taken and "the synchroniser's slowmo_momentum" in told.left_out
-    assert "the synchroniser's diloco_momentum" in told.refill_zero_columns
-    theirs.adopt(copies(states), {})
+    load_report = theirs.load_report(list(states.tensors()), [])
+    assert (
+        "the synchroniser's anchor" in load_report.taken
+        and "the synchroniser's slowmo_momentum" in load_report.left_out
+    )
+    assert "the synchroniser's diloco_momentum" in load_report.refill_zero_columns
+    theirs.copy_from(copies(states), {})
     assert not diloco.state()["diloco_momentum"].any() and diloco.state()["anchor"].any()
 
 
@@ -176,16 +179,16 @@ def test_a_loss_scale_is_taken_by_float16_only_and_that_is_said() -> None:
     plain, half = states_of(stage), states_of(stage, LossScaleState(scaler))
     plain.load({}, values)
     assert scaler.scale == 4.0 and (stage.updates, stage.skipped_updates) == (3, 1)
-    assert str(plain.told(["model.a"], values)) == (
+    assert str(plain.load_report(["model.a"], values)) == (
         "with weights; left out: loss scale; begun anew: the optimizer's momentum_buffer"
     )
     half.load({}, values)
     assert (scaler.scale, scaler.good_steps) == (512.0, 7)
-    assert half.told(["model.a"], values).taken == ("loss scale", "weights")
-    assert half.told(["model.a"], {}).refill_zero_columns == ("loss scale", "the optimizer's momentum_buffer")
+    assert half.load_report(["model.a"], values).taken == ("loss scale", "weights")
+    assert half.load_report(["model.a"], {}).refill_zero_columns == ("loss scale", "the optimizer's momentum_buffer")
 
 
 def test_the_state_of_another_stage_is_refused() -> None:
     first, second = (states_of(stage_of((2, 2), position)) for position in range(2))
     with pytest.raises(ValueError, match="the state of another stage was given: it has no model"):
-        first.adopt(copies(second), {})
+        first.copy_from(copies(second), {})
