@@ -110,13 +110,13 @@ class ElasticReplicas:
             copied = elastic_group.gather("copied", refusal is None, scope="all", fold="all")
             if refusal is not None:
                 self._pause(patience.pause_s(refusal, self._now()))
-        recalled = held.recall()
+        recalled = held.load_replica_checkpoint()
         if not elastic_group.gather("recalled", recalled, scope="all", fold="all"):
             self.sync.load_values({})  # not all know what they knew of each other
         if recalled:
             self._begin()
         self.mixer.step = self._steps_before(0)
-        held.replaced(0)
+        held.weights_replaced(0)
 
     def _copy_the_first(self) -> str | None:
         """Takes over the state of the first pipeline that is live, if that is another one; why that was impossible."""
@@ -166,7 +166,7 @@ class ElasticReplicas:
                 self._copy_a_replica(of_segment=welcome.segment)
         self.segment, self.k = welcome.segment, welcome.k
         self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # what comes next is due for all others
-        self._held.replaced(self.k * self._plan.microbatches)
+        self._held.weights_replaced(self.k * self._plan.microbatches)
         self._returned()
         self._elastic_group.diary.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
 
@@ -190,7 +190,7 @@ class ElasticReplicas:
     def _give(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """What a joiner copies."""
         started = self._now()
-        tensors, values = self._held.give()
+        tensors, values = self._held.state_dict()
         paused_s = self._now() - started
         self._elastic_group.diary.note_state("gave", _of_stage(tensors), paused_s=paused_s, segment=self.segment)
         return tensors, {"states": values, "segment": self.segment}
@@ -203,7 +203,7 @@ class ElasticReplicas:
             return f"pipeline {giver} went away"
         except PeerLost as error:
             return str(error)
-        mine = self._held.take(tensors, values["states"])
+        mine = self._held.load_state_dict(tensors, values["states"])
         self._elastic_group.diary.note_state("took", _of_stage(mine), giver=giver)
         segment: int = values["segment"]
         return segment
@@ -251,7 +251,7 @@ class ElasticReplicas:
         mean, members = self._average(mine)
         self._elastic_group.mesh.memory.clear()
         self._held.write(mean)
-        self._held.replaced(self.k * self._plan.microbatches)
+        self._held.weights_replaced(self.k * self._plan.microbatches)
         self.mixer.step = self._steps_before(self.segment + 1)  # though some have made an update more than others
         if self.sync.at_stops == "keep":
             self._own = mine
@@ -303,7 +303,7 @@ class ElasticReplicas:
         if self.segment + 1 < len(self._segments.sync_points):
             if own is not None:
                 self._held.write(own)
-                self._held.replaced(self.k * self._plan.microbatches)
+                self._held.weights_replaced(self.k * self._plan.microbatches)
             if self._segments.calendar.checkpoints(self._segments.sync_points[self.segment]):
                 self._begin()  # as whoever goes on from there will
         self.segment += 1

@@ -27,16 +27,16 @@ class ReplicaState(Protocol):
     def write(self, x: Tensor) -> None:
         """Replaces them."""
 
-    def give(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """A copy of all its state, between two updates and between two forwards: tensors and JSON values."""
 
-    def take(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
+    def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         """Becomes whoever gave this, bit for bit; its own tensors after that."""
 
-    def recall(self) -> bool:
+    def load_replica_checkpoint(self) -> bool:
         """Takes up again what a checkpoint has of this replica alone; whether there was any."""
 
-    def replaced(self, microbatch: int) -> None:
+    def weights_replaced(self, microbatch: int) -> None:
         """Its weights are others now; the next micro-batch is this one. Called by all stages of a pipeline."""
 
 

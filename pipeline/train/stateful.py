@@ -341,10 +341,10 @@ class StageReplicaState:
         states: States,
         executor: Executor,
         guard: AbstractContextManager[Any],
-        recall: Callable[[], bool],
+        load_replica_checkpoint: Callable[[], bool],
     ) -> None:
         self._stage, self._states, self._executor, self._guard = stage, states, executor, guard
-        self.recall = recall
+        self.load_replica_checkpoint = load_replica_checkpoint
 
     def read(self) -> Tensor:
         return StageVector(self._stage, buffers=True).read()
@@ -353,11 +353,11 @@ class StageReplicaState:
         with self._guard:
             StageVector(self._stage, buffers=True).write(x)
 
-    def give(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         with self._guard:
             return self._stage.snapshot(self._tensors()), self._states.values()
 
-    def take(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
+    def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         with self._guard:
             self._states.copy_from(tensors, values)
         return self._tensors()
@@ -365,5 +365,5 @@ class StageReplicaState:
     def _tensors(self) -> dict[str, Tensor]:
         return self._states.tensors() | self._stage.frozen_copies()
 
-    def replaced(self, microbatch: int) -> None:
+    def weights_replaced(self, microbatch: int) -> None:
         self._executor.share_tied_weight(microbatch)

@@ -338,16 +338,16 @@ class VirtualWorker:
     def write(self, x: Tensor) -> None:
         self.numbers.write(x)
 
-    def give(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         return {"x": self.numbers.read(), **self.sync.state()}, {}
 
-    def take(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
+    def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         self.numbers.write(tensors["x"])
         self.sync.load_state({name: tensor for name, tensor in tensors.items() if name != "x"})
         return {"x": self.numbers.x}
 
-    def recall(self) -> bool:
+    def load_replica_checkpoint(self) -> bool:
         return False
 
-    def replaced(self, microbatch: int) -> None:
+    def weights_replaced(self, microbatch: int) -> None:
         return None
