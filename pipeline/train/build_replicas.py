@@ -54,7 +54,7 @@ class SyncComponents:
     stateful: tuple[Stateful, ...] = ()
 
 
-def tickets_of(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
+def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
     """The run cut at its stops, and what each ticket holds: a batch of this pipeline, or of whoever gets it."""
     pipelines, calendar = collectives.world.num_pipelines, plan.calendar
     handed_out = isinstance(collectives, ElasticCollectives)

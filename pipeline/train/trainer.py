@@ -42,10 +42,10 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.stage.stage import Stage, StageOptions
-from pipeline.train.build_replicas import make_sync_components, tickets_of
+from pipeline.train.build_replicas import make_sync_components, plan_segments
 from pipeline.train.checkpointing.manager import CheckpointManager
 from pipeline.train.checkpointing.replica_state import recall, save_own
-from pipeline.train.checkpointing.resume import ResumeState, modern, resume_invariants
+from pipeline.train.checkpointing.resume import ResumeState, migrate_checkpoint_values, resume_invariants
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, EVEN, RunPlan, Task
@@ -103,7 +103,7 @@ class Trainer:
         self.over = False  # whether the job has ended without this rank
         self.archive = CheckpointManager(self.settings, collectives)
         self.guard = RLock()  # held while weights change, and while somebody copies them
-        self.segments, self.batch_indices = tickets_of(plan, task, collectives)
+        self.segments, self.batch_indices = plan_segments(plan, task, collectives)
         companions = make_sync_components(
             plan,
             collectives,
@@ -448,7 +448,7 @@ class Trainer:
         """
         from pipeline.train.checkpointing import dcp
 
-        values, shapes = modern(dcp.read_values(begun.folder)), dcp.read_shapes(begun.folder)
+        values, shapes = migrate_checkpoint_values(dcp.read_values(begun.folder)), dcp.read_shapes(begun.folder)
         load_targets = self.states.load_targets(shapes)
         dcp.load(begun.folder, load_targets)
         self.states.load(load_targets, values["states"])

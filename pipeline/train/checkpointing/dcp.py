@@ -52,7 +52,7 @@ from pipeline.train.checkpointing.directory import (
 )
 from pipeline.train.checkpointing.directory import find_latest as find_latest
 from pipeline.train.checkpointing.googlenet_pooling import export_metadata
-from pipeline.train.checkpointing.manifest import Description, from_text, to_text
+from pipeline.train.checkpointing.manifest import Manifest, from_text, to_text
 
 METADATA_FILE = ".metadata"
 _TOLD: Mapping[str, type[Exception]] = {
@@ -312,7 +312,7 @@ def _describe_all(
         for stage in lists:
             shutil.rmtree(folder / f"stage-{stage}")
         files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
-        described = Description(step, dict(values), files, writer.run, writer.job, next_number(directory))
+        described = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory))
         write_bytes(folder / VALUES_FILE, to_text(described).encode())
     except OSError as error:
         raise UserError(describe_write_error(error, folder)) from error
@@ -325,7 +325,7 @@ def _publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: 
         raise UserError(describe_write_error(error, directory)) from error
 
 
-def _describe(checkpoint: Path) -> Description:
+def _describe(checkpoint: Path) -> Manifest:
     try:
         return from_text((checkpoint / VALUES_FILE).read_bytes())
     except OSError as error:

@@ -23,7 +23,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from pipeline.core.io.atomic_write import atomic_replace, fsync_directory, write_bytes
-from pipeline.train.checkpointing.manifest import HEAD_BYTES, Preamble, head
+from pipeline.train.checkpointing.manifest import HEAD_BYTES, ManifestHeader, head
 
 VALUES_FILE = "checkpoint.json"
 POINTER = "latest"
@@ -120,7 +120,7 @@ def checkpoints(directory: Path) -> list[Path]:
     return [path for *_, path in sorted(found)]
 
 
-def head_of(checkpoint: Path) -> Preamble:
+def head_of(checkpoint: Path) -> ManifestHeader:
     """Run, job, number and step of a checkpoint, without its values."""
     try:
         with open(checkpoint / VALUES_FILE, "rb") as file:

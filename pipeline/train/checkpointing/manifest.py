@@ -28,7 +28,7 @@ _HEAD = re.compile(
 
 
 @dataclass(frozen=True)
-class Description:
+class Manifest:
     """A checkpoint's step and values, the sums of its files, and the run and job that wrote it as their `number`th."""
 
     step: int
@@ -39,7 +39,7 @@ class Description:
     number: int = 0
 
 
-class Preamble(NamedTuple):
+class ManifestHeader(NamedTuple):
     """What stands before the values, which may be long."""
 
     run: str
@@ -48,15 +48,15 @@ class Preamble(NamedTuple):
     step: int
 
 
-def head(text: bytes) -> Preamble:
+def head(text: bytes) -> ManifestHeader:
     """The head of a checkpoint.json from its first `HEAD_BYTES`; of format 1 there is none, which is no run's."""
     match = _HEAD.search(text)
     if match is None:
-        return Preamble("", "", 0, 0)
-    return Preamble(match[1].decode(), match[2].decode(), int(match[3]), int(match[4]))
+        return ManifestHeader("", "", 0, 0)
+    return ManifestHeader(match[1].decode(), match[2].decode(), int(match[3]), int(match[4]))
 
 
-def to_text(described: Description) -> str:
+def to_text(described: Manifest) -> str:
     """The content of checkpoint.json.
 
     Raises:
@@ -75,7 +75,7 @@ def to_text(described: Description) -> str:
     return json.dumps({**written, "sum": _sum(written)}, indent=1)
 
 
-def from_text(text: str | bytes) -> Description:
+def from_text(text: str | bytes) -> Manifest:
     """What checkpoint.json says.
 
     Raises:
@@ -97,7 +97,7 @@ def from_text(text: str | bytes) -> Description:
         raise ValueError("is damaged")
     if not (isinstance(run, str) and isinstance(job, str) and isinstance(number, int)):
         raise ValueError("is damaged")
-    return Description(step, values, {name: _file_sum(pair) for name, pair in files.items()}, run, job, number)
+    return Manifest(step, values, {name: _file_sum(pair) for name, pair in files.items()}, run, job, number)
 
 
 def _file_sum(pair: Any) -> FileChecksum:

@@ -4,7 +4,7 @@
                         position: epoch, samples of it                       the rest of that epoch is cut anew
                         updates                                              counted on; the rate follows the epoch
 
-`SAME` and `NOTABLE` are the table of docs/checkpoints.md: what must stay, and what follows from some of the changes.
+`MUST_MATCH` and `MAY_CHANGE` are the table of docs/checkpoints.md: what must stay, and what follows from some of the changes.
 Options that stand in neither may change, and act from there on.
 """
 
@@ -24,7 +24,7 @@ from pipeline.settings import Settings, default_settings, option
 from pipeline.train.checkpointing.migrations import migrate_settings
 
 WEIGHTS = "its weights"
-SAME: Mapping[str, str] = MappingProxyType(  # field of Settings -> what would mean something else
+MUST_MATCH: Mapping[str, str] = MappingProxyType(  # field of Settings -> what would mean something else
     {
         "task": WEIGHTS,
         "model": WEIGHTS,
@@ -38,7 +38,7 @@ SAME: Mapping[str, str] = MappingProxyType(  # field of Settings -> what would m
         "seed": "its position in the data",
     }
 )
-NOTABLE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> what follows from a change
+MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> what follows from a change
     {
         (
             "placement",
@@ -100,7 +100,7 @@ def find_resume_state(directory: str, settings: Settings, *, samples: int | None
     from pipeline.train.checkpointing import dcp  # slow to import
 
     folder = dcp.latest(directory)
-    values = modern(dcp.read_values(folder))
+    values = migrate_checkpoint_values(dcp.read_values(folder))
     check_same(values, settings, samples=samples, folder=str(folder))
     return ResumeState(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
 
@@ -117,8 +117,8 @@ def checkpoint_settings(directory: str) -> dict[str, Any]:
 
 
 def resume_invariants(settings: Settings) -> dict[str, Any]:
-    """The values of `SAME`, an option that was given like one that was left to its default."""
-    values = {name: getattr(settings, name) for name in SAME}
+    """The values of `MUST_MATCH`, an option that was given like one that was left to its default."""
+    values = {name: getattr(settings, name) for name in MUST_MATCH}
     if settings.task == "bert":
         values["bert_config"] = dataclasses.asdict(shape_of(settings.model, settings.bert_config))
     return values
@@ -127,7 +127,7 @@ def resume_invariants(settings: Settings) -> dict[str, Any]:
 def check_same(values: Mapping[str, Any], settings: Settings, *, samples: int | None, folder: str) -> None:
     """Whether a run with these settings, over so many samples, may go on from a checkpoint with these values."""
     was, now = values["same"], resume_invariants(settings)
-    for name, meaning in SAME.items():
+    for name, meaning in MUST_MATCH.items():
         matters = samples is not None or meaning == WEIGHTS
         if matters and name in was and was[name] != now[name]:
             raise UserError(
@@ -153,13 +153,13 @@ def default_shape() -> dict[str, Any]:
     return dataclasses.asdict(read_shape(default_settings("bert").model))
 
 
-def modern(values: Mapping[str, Any]) -> dict[str, Any]:
+def migrate_checkpoint_values(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of a checkpoint of any release in today's form, with its settings migrated."""
     settings = migrate_settings(values["settings"])
     if "position" not in values:
         values = _from_first_form(values, settings)
     states = {name: state for name, state in values["states"].items() if name != "mixing"}  # follows from the position
-    same = {name: settings[name] for name in SAME if name != "bert_config"} | values["same"]
+    same = {name: settings[name] for name in MUST_MATCH if name != "bert_config"} | values["same"]
     return {**values, "settings": settings, "states": states, "same": same}
 
 
@@ -187,13 +187,13 @@ def table_as_markdown() -> str:
     """The table of docs/checkpoints.md."""
     rows = ["| at a resume | |", "|---|---|"]
     kept: dict[str, list[str]] = {}
-    for name, meaning in SAME.items():
+    for name, meaning in MUST_MATCH.items():
         if name != "task":
             kept.setdefault(meaning, []).append(f"`{option(name)}`")
     rows += [
         f"| {', '.join(names)} | must stay: {meaning} would mean something else |" for meaning, names in kept.items()
     ]
     rows += [
-        f"| {', '.join(f'`{option(n)}`' for n in names)} | may change: {what} |" for names, what in NOTABLE.items()
+        f"| {', '.join(f'`{option(n)}`' for n in names)} | may change: {what} |" for names, what in MAY_CHANGE.items()
     ]
     return "\n".join(rows)

@@ -13,7 +13,13 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings, default_settings
 from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.resume import NOTABLE, SAME, check_same, modern, resume_invariants
+from pipeline.train.checkpointing.resume import (
+    MAY_CHANGE,
+    MUST_MATCH,
+    check_same,
+    migrate_checkpoint_values,
+    resume_invariants,
+)
 from tests.conftest import thorough
 from tests.helpers.tiny_task import losses, run_here
 from tests.integration.test_jobs import final, heturun
@@ -145,8 +151,8 @@ def test_a_run_that_was_over_before_leaves_its_summary_alone(
 
 def test_the_table_of_what_may_change_names_options() -> None:
     fields = {field.name for field in dataclasses.fields(Settings)}
-    changing = [name for names in NOTABLE for name in names]
-    assert {*SAME, *changing} <= fields and not SAME.keys() & set(changing)
+    changing = [name for names in MAY_CHANGE for name in names]
+    assert {*MUST_MATCH, *changing} <= fields and not MUST_MATCH.keys() & set(changing)
 
 
 def test_an_option_given_with_its_default_is_as_if_it_were_not_given() -> None:
@@ -174,8 +180,11 @@ def test_a_checkpoint_of_the_first_form_is_understood() -> None:
     """It counted batches of its own pipelines, and kept a loss scale whatever the precision."""
     settings = dataclasses.replace(Settings(), batch_size=8, amp="fp16", pipeline="gpipe").to_values()
     old = {"settings": settings, "data": {"samples": 44, "pipelines": 2}, "batches": 4, "updates": 4}
-    new = modern({**old, "skipped": 1, "scaler": [512.0, 7]})
+    new = migrate_checkpoint_values({**old, "skipped": 1, "scaler": [512.0, 7]})
     assert new["position"] == {"epoch": 1, "samples": 16} and new["samples"] == 44
     assert new["states"]["updates"] == {"made": 3, "skipped": 1}
     assert new["states"]["loss scale"] == {"scale": 512.0, "good_steps": 7}
-    assert "loss scale" not in modern({**old, "settings": {**settings, "amp": "off"}, "scaler": [1.0, 0]})["states"]
+    assert (
+        "loss scale"
+        not in migrate_checkpoint_values({**old, "settings": {**settings, "amp": "off"}, "scaler": [1.0, 0]})["states"]
+    )
