@@ -81,10 +81,10 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
     room = threads_per_worker(torch.get_num_threads())  # for workers of so many threads
     told = _known_to_all((world.host, device_name(world.device), room), others)
     places, rooms = [(host, device) for host, device, _ in told], {host: room for host, _, room in told}
-    together = [side_by_side(places, [rank], rooms) for ranks in rounds(places) for rank in ranks]
+    together = [concurrent_ranks(places, [rank], rooms) for ranks in rounds(places) for rank in ranks]
     mine: list[DeviceCosts] = []
     for ranks in rounds(places):
-        if world.rank in side_by_side(places, ranks, rooms):
+        if world.rank in concurrent_ranks(places, ranks, rooms):
             mine = device_passes(settings, task, world.device, world.host)
         others.barrier()
     rate = _reduce_rate([ranks for ranks in together if len(ranks) > 1], world)
@@ -95,7 +95,7 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
     if gathered is not None:
         passes = [list(map(device_of, each["passes"])) for each in gathered]
         devices = [
-            of_all([passes[rank] for rank in ranks], reduce_bytes_per_s=gathered[ranks[0]]["rate"])
+            combine_measurements([passes[rank] for rank in ranks], reduce_bytes_per_s=gathered[ranks[0]]["rate"])
             for ranks in sorted(together)
         ]
         profile = profile_of(devices, [link_of(link) for each in gathered for link in each["links"]])
@@ -107,7 +107,7 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
 
 def device_costs(settings: Settings, task: Task, device: torch.device, host: str) -> DeviceCosts:
     """All that a profile says of this device, where one worker measures alone."""
-    return of_all([device_passes(settings, task, device, host)], reduce_bytes_per_s=None)
+    return combine_measurements([device_passes(settings, task, device, host)], reduce_bytes_per_s=None)
 
 
 def device_passes(settings: Settings, task: Task, device: torch.device, host: str) -> list[DeviceCosts]:
@@ -123,7 +123,7 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     return [DeviceCosts(conditions, tuple(costs), host, device_memory(device), data=data) for costs in passes]
 
 
-def of_all(workers: Sequence[Sequence[DeviceCosts]], *, reduce_bytes_per_s: float | None) -> DeviceCosts:
+def combine_measurements(workers: Sequence[Sequence[DeviceCosts]], *, reduce_bytes_per_s: float | None) -> DeviceCosts:
     """One kind of device of a host, from the passes of all who measured it: one core may be busier than another.
 
     reduce_bytes_per_s: among them; None where there is one.
@@ -167,12 +167,12 @@ def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:
     return found
 
 
-def side_by_side(places: Sequence[tuple[str, str]], ranks: Sequence[int], rooms: Mapping[str, int]) -> list[int]:
+def concurrent_ranks(places: Sequence[tuple[str, str]], ranks: Sequence[int], rooms: Mapping[str, int]) -> list[int]:
     """These ranks, and who computes beside them: workers on one host's cores share its caches and its memory.
 
     As many as there is room for: how a core is shared is no cost of a block.
 
-    >>> side_by_side([("w0", "cpu"), ("w0", "cpu"), ("w0", "cpu"), ("w0", "card"), ("w0", "card")], [0], {"w0": 2})
+    >>> concurrent_ranks([("w0", "cpu"), ("w0", "cpu"), ("w0", "cpu"), ("w0", "card"), ("w0", "card")], [0], {"w0": 2})
     [0, 1]
     """
     found = []

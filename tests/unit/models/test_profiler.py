@@ -44,7 +44,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.train.plan import plan_run
 from pipeline.train.profiling import memory_check
-from pipeline.train.profiling.measure import device_costs, link_cost, measure, of_all, rounds
+from pipeline.train.profiling.measure import combine_measurements, device_costs, link_cost, measure, rounds
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.conftest import thorough
@@ -138,9 +138,9 @@ def one_pass(*seconds: float) -> DeviceCosts:
 
 def test_what_held_up_one_core_of_a_host_counts_for_all_blocks_alike() -> None:
     """Medians, and of the first worker alone, foretold trainings on a shared machine to be a fifth faster."""
-    found = of_all([[one_pass(1, 1)], [one_pass(1, 4)], [one_pass(1, 1)]], reduce_bytes_per_s=1e9)
+    found = combine_measurements([[one_pass(1, 1)], [one_pass(1, 4)], [one_pass(1, 1)]], reduce_bytes_per_s=1e9)
     assert found.costs == one_pass(1.5, 1.5).costs
-    assert of_all([[one_pass(5, 5)]], reduce_bytes_per_s=None) == one_pass(5, 5)
+    assert combine_measurements([[one_pass(5, 5)]], reduce_bytes_per_s=None) == one_pass(5, 5)
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,9 @@ def test_what_held_up_one_core_of_a_host_counts_for_all_blocks_alike() -> None:
     ],
 )
 def test_cores_differ_by_what_holds_up_one_of_them_and_not_the_other(first: Any, second: Any, spread: float) -> None:
-    found = of_all([[one_pass(*each) for each in passes] for passes in (first, second)], reduce_bytes_per_s=1e9)
+    found = combine_measurements(
+        [[one_pass(*each) for each in passes] for passes in (first, second)], reduce_bytes_per_s=1e9
+    )
     assert found.cores is not None and found.cores.spread == pytest.approx(spread, abs=1e-4)
 
 
