@@ -47,7 +47,7 @@ from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
 from pipeline.train.data_check import check_same_data
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
-from pipeline.train.lr.schedules import scaled
+from pipeline.train.lr.schedules import with_scaled_lr
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
 from pipeline.train.plan import EVEN, RunPlan, Task, plan_run, with_launch_order
 from pipeline.train.profiling.measure import device_costs, measure, quick_block_costs
@@ -308,7 +308,7 @@ def describe_run(plan: RunPlan, world: World) -> str:
     if said:
         parts.append(said)
     if plan.settings.scale_lr != "none":
-        rate = scaled(plan.settings, pipelines=world.num_pipelines).learning_rate
+        rate = with_scaled_lr(plan.settings, pipelines=world.num_pipelines).learning_rate
         parts.append(f"learning rate {rate:g} (--scale-lr {plan.settings.scale_lr})")
     if plan.settings.optimizer == "lbsgd":
         parts.append(describe_large_batch(plan.settings, plan.calendar))

@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable
 
 from pipeline.train.lr.plateau import PATIENCE, Plateau
-from pipeline.train.lr.schedules import STEP_FACTOR, make_learning_rate, scaled
+from pipeline.train.lr.schedules import STEP_FACTOR, make_learning_rate, with_scaled_lr
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.stateful import PlateauState, Stateful
 
@@ -34,7 +34,7 @@ class LRScheduler:
         self._settings, self._calendar = plan.settings, plan.calendar
         self._means, self._add_up = task.criterion.means, add_up
         self._schedule = make_learning_rate(
-            scaled(plan.settings, pipelines=pipelines),
+            with_scaled_lr(plan.settings, pipelines=pipelines),
             updates_per_epoch=plan.calendar.updates_per_epoch,
             batches_per_epoch=plan.calendar.batches_per_epoch,
             photos=task.photos,

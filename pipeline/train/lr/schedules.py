@@ -54,7 +54,7 @@ SCALES: Mapping[str, Callable[[int], float]] = MappingProxyType(
 )
 
 
-def scaled(settings: Settings, *, pipelines: int) -> Settings:
+def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
     """The settings with the rate that --scale-lr makes of theirs, for so many pipelines.
 
     What they do until all have met once is one update of K P batches: under all-reduce at once, under the other

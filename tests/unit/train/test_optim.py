@@ -18,7 +18,7 @@ from pipeline.train.lr.schedules import (
     default_milestones,
     make_learning_rate,
     make_optimizer_factory,
-    scaled,
+    with_scaled_lr,
 )
 
 PER_EPOCH = 10
@@ -211,6 +211,6 @@ def test_every_rule_that_may_be_chosen_is_there() -> None:
 def test_the_rate_is_scaled_by_the_batches_of_an_update_all_along_its_curve(scale: str, factor: float) -> None:
     settings = Settings(scale_lr=scale, accumulate=3, learning_rate=0.1, lr_schedule="cosine", epochs=4)
     plain = make_learning_rate(settings, updates_per_epoch=10)
-    told = make_learning_rate(scaled(settings, pipelines=4), updates_per_epoch=10)
+    told = make_learning_rate(with_scaled_lr(settings, pipelines=4), updates_per_epoch=10)
     assert [told(update) for update in range(40)] == pytest.approx([factor * plain(update) for update in range(40)])
-    assert scaled(Settings(scale_lr=scale), pipelines=1).learning_rate == pytest.approx(0.1)
+    assert with_scaled_lr(Settings(scale_lr=scale), pipelines=1).learning_rate == pytest.approx(0.1)
