@@ -38,7 +38,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import SERVED
 from pipeline.train.lr.large_batch import with_macrobatch
 from pipeline.train.output_paths import Output, check_outputs_writable
-from pipeline.train.plan import EVEN
+from pipeline.train.plan import NO_SLOWDOWNS
 from pipeline.train.profiling.memory_check import num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
@@ -219,7 +219,7 @@ def build_job(
 
 def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowdowns:
     """What --hetero does to this layout."""
-    hetero = read_profile(settings.hetero) if settings.hetero else EVEN
+    hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
     places = [Place(each.pipeline, each.stage, each.device.host) for each in placement.workers()]
     check_places(hetero, places)
     if hetero.leaving and not elastic:

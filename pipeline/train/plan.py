@@ -38,7 +38,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.sgd_defaults import with_sgd_defaults
 
-EVEN = Slowdowns()  # nobody is slowed down
+NO_SLOWDOWNS = Slowdowns()  # nobody is slowed down
 AMP = {"off": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 

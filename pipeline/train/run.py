@@ -49,7 +49,7 @@ from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.lr.schedules import with_scaled_lr
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
-from pipeline.train.plan import EVEN, RunPlan, Task, plan_run, with_launch_order
+from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_launch_order
 from pipeline.train.profiling.measure import device_costs, measure, quick_block_costs
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
 from pipeline.train.profiling.profile_cache import ProfileCache
@@ -125,7 +125,7 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
     """Trains as one rank, over `transport` or the one that --backend chooses."""
     world = others.world
     say = say_on_rank_zero(world)
-    hetero = read_profile(settings.hetero) if settings.hetero else EVEN
+    hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
     check_places(hetero, world.places)
     hetero = hetero.on(world.places, seed=settings.seed)
     lease = lease_of(hetero, world)

@@ -48,7 +48,7 @@ from pipeline.train.checkpointing.replica_state import recall, save_own
 from pipeline.train.checkpointing.resume import ResumeState, migrate_checkpoint_values, resume_invariants
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.schedules import make_optimizer_factory
-from pipeline.train.plan import AMP, EVEN, RunPlan, Task
+from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Task
 from pipeline.train.stateful import (
     LossScaleState,
     OptimizerState,
@@ -85,7 +85,12 @@ class Trainer:
     """One rank of a training run; `profile` says how it is slowed down, for a simulation."""
 
     def __init__(
-        self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, profile: Slowdowns = EVEN
+        self,
+        plan: RunPlan,
+        task: Task,
+        collectives: Collectives,
+        transport: Transport,
+        profile: Slowdowns = NO_SLOWDOWNS,
     ) -> None:
         self.plan, self.task, self.collectives, self.transport = plan, task, collectives, transport
         self.profile, self.world = profile, collectives.world
