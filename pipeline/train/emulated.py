@@ -18,7 +18,7 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.train.lr.large_batch import batches_per_update
-from pipeline.train.plan import Pace, Task
+from pipeline.train.plan import EmulatedTiming, Task
 
 STEPS = 100  # updates of an epoch unless --max-steps says
 
@@ -68,7 +68,7 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Wai
         criterion=SumOfShares(),
         train=NumberedSamples(inputs=RowSamples(rows), targets=RowSamples(rows[:, 0]), size=size),
         val=None,
-        pace=Pace(pace, clock or SharpClock()),
+        pace=EmulatedTiming(pace, clock or SharpClock()),
     )
 
 

@@ -54,7 +54,7 @@ class Split(Protocol):
 
 
 @dataclass(frozen=True)
-class Pace:
+class EmulatedTiming:
     """How long forwards and backwards last at least, in seconds, by whose clock: an emulation."""
 
     seconds: Mapping[Op, float]
@@ -78,7 +78,7 @@ class Task:
     val: Split | None
     photos: bool = False
     order: EpochOrder | None = None
-    pace: Pace | None = None
+    pace: EmulatedTiming | None = None
     listen: Callable[[int], ScalarWriter] | None = None
     keep: Callable[[int, Mapping[str, Tensor]], None] | None = None
 
