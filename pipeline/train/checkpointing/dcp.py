@@ -151,7 +151,7 @@ def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
     with _reading(checkpoint):
         state_dict_loader.load(
             {name: tensor.detach() for name, tensor in wanted.items()},
-            storage_reader=dcp_metadata.ListReader(checkpoint, stored),
+            storage_reader=dcp_metadata.SafeReader(checkpoint, stored),
             no_dist=True,
         )
 
@@ -306,9 +306,11 @@ def _describe_all(
         path = folder / name
         if not path.is_file() or path.stat().st_size != file_sum.size:
             raise UserError(f"{name} of another host is not here; put --checkpoint on a file system all hosts share")
-    lists = {stage: dcp_metadata.read_list(folder / f"stage-{stage}" / METADATA_FILE) for stage in range(len(sums))}
+    lists = {
+        stage: dcp_metadata.read_metadata_file(folder / f"stage-{stage}" / METADATA_FILE) for stage in range(len(sums))
+    }
     try:
-        write_bytes(folder / METADATA_FILE, dcp_metadata.write_list(dcp_metadata.merge(lists)))
+        write_bytes(folder / METADATA_FILE, dcp_metadata.serialize_metadata(dcp_metadata.merge(lists)))
         for stage in lists:
             shutil.rmtree(folder / f"stage-{stage}")
         files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
@@ -337,7 +339,7 @@ def _describe(checkpoint: Path) -> Manifest:
 def _read_list(checkpoint: Path) -> Metadata:
     _check_files(checkpoint, {METADATA_FILE})
     try:
-        return dcp_metadata.read_list(checkpoint / METADATA_FILE)
+        return dcp_metadata.read_metadata_file(checkpoint / METADATA_FILE)
     except OSError as error:
         raise UserError(f"checkpoint {checkpoint}: {METADATA_FILE} cannot be read ({error.strerror})") from None
     except ValueError as error:

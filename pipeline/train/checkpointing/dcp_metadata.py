@@ -55,7 +55,7 @@ class _Unpickler(pickle.Unpickler):
             raise pickle.UnpicklingError(f"it names {module}.{name}, which no list of tensors needs") from None
 
 
-class ListReader(FileSystemReader):
+class SafeReader(FileSystemReader):
     """torch's reader of tensors, with a list that was read here."""
 
     def __init__(self, folder: Path, tensors: Metadata) -> None:
@@ -66,7 +66,7 @@ class ListReader(FileSystemReader):
         return self._tensors
 
 
-def read_list(path: Path) -> Metadata:
+def read_metadata_file(path: Path) -> Metadata:
     """The list in a file.
 
     Raises:
@@ -88,8 +88,8 @@ def read_list(path: Path) -> Metadata:
     return tensors
 
 
-def write_list(tensors: Metadata) -> bytes:
-    """The bytes of a file that `read_list` and torch read."""
+def serialize_metadata(tensors: Metadata) -> bytes:
+    """The bytes of a file that `read_metadata_file` and torch read."""
     return pickle.dumps(tensors)
 
 

@@ -45,7 +45,7 @@ def listed(**changes: Any) -> metadata.Metadata:
 def refusal(path: Path, found: Any) -> str:
     path.write_bytes(found if isinstance(found, bytes) else pickle.dumps(found))
     with pytest.raises(ValueError, match="it is no list of tensors") as raised:
-        dcp_metadata.read_list(path)
+        dcp_metadata.read_metadata_file(path)
     assert "\n" not in str(raised.value)
     return str(raised.value)
 
@@ -85,8 +85,8 @@ def test_a_list_names_no_file_but_those_beside_it(tmp_path: Path, elsewhere: Any
 
 def test_one_list_of_many_says_where_everything_is(tmp_path: Path) -> None:
     whole = dcp_metadata.merge({1: listed(offset=7), 0: listed(offset=5)})
-    (tmp_path / "list").write_bytes(dcp_metadata.write_list(whole))
-    found = dcp_metadata.read_list(tmp_path / "list")
+    (tmp_path / "list").write_bytes(dcp_metadata.serialize_metadata(whole))
+    found = dcp_metadata.read_metadata_file(tmp_path / "list")
     assert dcp_metadata.shapes(found) == {"model.w": (8,)}
     [(index, info)] = found.storage_data.items()
     assert (index.fqn, info.relative_path, info.offset) == ("model.w", "__0_0.distcp", 5), "the first stage's counts"
