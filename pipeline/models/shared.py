@@ -82,9 +82,10 @@ def _check_declared(model: LayeredModel, parameters: dict[str, nn.Parameter]) ->
             raise UserError(f"{model.name} ties {names[0]} of shape {one} to {names[1]} of {other}; tie equal shapes")
 
 
-def with_all_ties(model: LayeredModel) -> LayeredModel:
+def with_all_ties(model: LayeredModel, shared: Sequence[SharedParameter] | None = None) -> LayeredModel:
     """The model with complete `ties`: every other name of a shared parameter -> its owner's."""
-    ties = {use.name: each.owner.name for each in shared_parameters(model) for use in each.uses if use != each.owner}
+    shared = shared_parameters(model) if shared is None else shared
+    ties = {use.name: each.owner.name for each in shared for use in each.uses if use != each.owner}
     return model if ties == model.ties else replace(model, ties=ties)
 
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Peer
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import FullSynchroniser
 
 
 class Carrier(Protocol):
@@ -61,7 +61,7 @@ class Carrier(Protocol):
         """Give each peer its payload and return theirs, in new memory on the host or on this replica's device."""
 
 
-def mixes_on_device(transport: str, sync: Synchroniser) -> bool:
+def mixes_on_device(transport: str, sync: FullSynchroniser) -> bool:
     """Whether `--replica-transport` gives the rounds of `sync` to NCCL, which serves only those that block the program.
 
     Such a round must not overlap a pipeline transfer. So its group is asked for right before the update

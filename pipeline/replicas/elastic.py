@@ -35,7 +35,7 @@ from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.stage.executor import Reducer
 from pipeline.sync.compression.ops.chunking import pieces
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import FullSynchroniser
 
 
 class ElasticReplicas:
@@ -58,7 +58,7 @@ class ElasticReplicas:
         segments: Segments,
         plan: TrainSampler,
         book: BatchDispatcher,
-        sync: Synchroniser,
+        sync: FullSynchroniser,
         reducer: Reducer,
         mixer: Mixer | NullMixer,
         probe: ConsensusProbe,

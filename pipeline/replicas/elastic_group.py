@@ -19,7 +19,7 @@ from pipeline.core.peers import Peer, returning, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.report.event_log import Diary
-from pipeline.sync.parameter_server.client import Slice
+from pipeline.sync.protocol import Slice
 
 T = TypeVar("T")
 

@@ -26,7 +26,7 @@ from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.stage.executor import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import ParameterMixing, PeerServing, StalenessGating, UsesServers
 from pipeline.sync.timing import TIMINGS, MixOp, MixPoint
 
 
@@ -39,6 +39,10 @@ class FlatWeights(Protocol):
     def read_into(self, x: Tensor) -> None: ...
     def write(self, x: Tensor) -> None: ...
     def add(self, delta: Tensor) -> None: ...
+
+
+class MixingSynchroniser(ParameterMixing, PeerServing, StalenessGating, UsesServers, Protocol):
+    """The protocols that a `Mixer` calls."""
 
 
 class Mixer:
@@ -57,7 +61,7 @@ class Mixer:
     def __init__(
         self,
         weights: FlatWeights,
-        sync: Synchroniser,
+        sync: MixingSynchroniser,
         comm_context: CommContext,
         *,
         guard: AbstractContextManager[Any],

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from time import perf_counter
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -32,7 +32,7 @@ from pipeline.stage.weights import Slot, Weights
 from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.hierarchical import HierarchicalSynchroniser
 from pipeline.sync.parameter_server.dist_sync import DistSync
-from pipeline.sync.protocol import Part, Synchroniser
+from pipeline.sync.protocol import GradientCombining, HasState, Part, Synchroniser, UsesServers
 
 DEFAULT_BUCKET_BYTES = 4 << 20
 
@@ -205,6 +205,10 @@ def _append_flags(bucket: _Bucket, count: int) -> Tensor:
     return bucket.flat[size:]
 
 
+class ReducingSynchroniser(GradientCombining, HasState, UsesServers, Protocol):
+    """The protocols that a reducer calls."""
+
+
 def averages_gradients(sync: Synchroniser) -> bool:
     """Whether every update uses a mean of the replicas' gradients, compressed or not; a vote is none."""
     return sync.acts_on == {"gradients"} and not getattr(sync, "one_vote_each", False)
@@ -233,7 +237,7 @@ class SynchroniserReducer:
         self,
         weights: Weights,
         vector: StageVector,
-        sync: Synchroniser,
+        sync: ReducingSynchroniser,
         comm_context: CommContext,
         mixer: WeightMixer,
         early: EarlyGradientsFactory | None = None,

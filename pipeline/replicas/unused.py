@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Average, CommGenerator, Exchange, Request
-from pipeline.sync.protocol import Part, Synchroniser
+from pipeline.sync.protocol import HasState, Part
 
 T = TypeVar("T")
 
@@ -78,13 +78,13 @@ class UnusedParameters:
             self._unused.intersection_update(answer[-1].tolist())
         return {peer: answer[:-1] for peer, answer in answers.items()}
 
-    def save_state(self, sync: Synchroniser) -> None:
+    def save_state(self, sync: HasState) -> None:
         """Copies what `sync` remembers of the unused parameters (momenta, compression errors), before the update."""
         if self._unused:
             state = sync.state()
             self._saved = {(key, part): _of(state[key], part).clone() for key in state for part in self.parts}
 
-    def restore_state(self, sync: Synchroniser) -> None:
+    def restore_state(self, sync: HasState) -> None:
         """Puts those copies back for the parameters that nobody used, so that `sync` skips them like the optimiser."""
         if not self._unused:
             return

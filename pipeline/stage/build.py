@@ -39,10 +39,16 @@ def ties_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: in
     Raises:
         UserError: the cut parts two uses of a norm layer.
     """
+    return _ties(model, shared_parameters(model), counts, stages_per_worker)
+
+
+def _ties(
+    model: LayeredModel, parameters: Sequence[SharedParameter], counts: Sequence[int], stages_per_worker: int
+) -> tuple[Tie, ...]:
     workers = [worker_with(block, counts, workers=len(counts) // stages_per_worker) for block in range(sum(counts))]
     check_shared_norms(model, workers)
     found = []
-    for shared in shared_parameters(model):
+    for shared in parameters:
         owner = workers[shared.uses[0].block]
         borrowers = {workers[use.block]: use.name for use in reversed(shared.uses) if workers[use.block] != owner}
         found += [Tie(owner, each, shared.owner.name, name, shared.frozen) for each, name in sorted(borrowers.items())]
@@ -75,8 +81,9 @@ def make_stage(
     shape = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker)
     held = {stage: range(*bounds(counts, stage)) for stage in shape.stages_of(worker).values()}
     with GENERATOR_LOCK:
-        model = with_all_ties(model)
-        shared, ties = shared_parameters(model), ties_of(model, counts, stages_per_worker=stages_per_worker)
+        shared = shared_parameters(model)
+        ties = _ties(model, shared, counts, stages_per_worker)
+        model = with_all_ties(model, shared)
         modules = _build(model, [index for blocks in held.values() for index in blocks], shared, seed)
         chunks = [
             Chunk(

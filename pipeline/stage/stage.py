@@ -9,10 +9,10 @@ Where a worker holds several stages of the model, each is a `Chunk`; weights, op
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from threading import RLock
 from typing import Any
 
@@ -25,9 +25,10 @@ from pipeline.models.boundary import caller, from_inputs, is_differentiable, pac
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepared
 from pipeline.stage.chunk import Chunk, InFlight
+from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import fill_missing, momenta, reset
-from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.state_dict import BufferBackup, buffer_names, copied, floating_buffers, model_state
 from pipeline.stage.tied_weights import Tie, borrow
@@ -35,9 +36,6 @@ from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
 __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
-
-ParamGroups = Iterable[Tensor] | Iterable[dict[str, Any]]
-OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
 
 
 @dataclass
@@ -97,7 +95,7 @@ class Stage:
         self._recomputes = any(may_recompute(module) for _, module in self.modules)
         self._groups = _decay_groups(self.weights, self.options.decay_norm_and_bias)
         leaves = self.weights.newest.leaves
-        self.optimizer, self._apply_gradients = bare_optimizer(
+        self.optimizer = build_optimizer(
             optimizer, [group | {"params": [leaves[i] for i in group["slots"]]} for group in self._groups]
         )
         self._states: list[dict[str, Any]] = [{} for _ in leaves]  # one per slot, common to all versions
@@ -299,25 +297,28 @@ class Stage:
         return True
 
     def update(self, learning_rate: float) -> None:
-        """One step of the optimiser on the newest weights; forgets the gradients."""
+        """Step the optimiser on the newest weights, and clear the gradients."""
         weights = self.weights
         self._check_still_frozen()
         self.make_writable()
         leaves, gradients = weights.newest.leaves, tuple(weights.gradients)
         for group in self.optimizer.param_groups:
             group["lr"] = learning_rate
-
-        def move(slots: Collection[int]) -> None:
-            for slot in slots:
-                leaves[slot].grad = gradients[slot]
-            self._apply_gradients()
-            for slot in slots:
-                leaves[slot].grad = None
-
-        weights.change(move)
+        if weights.coming is None:
+            self._step(leaves, gradients, range(len(leaves)))
+        else:  # the gradients are still arriving from servers: the next forward steps each block as it reaches it
+            weights.change(partial(self._step, leaves, gradients))
         weights.forget_gradients()
         self._commit()
         self.updates += 1
+
+    def _step(self, leaves: Sequence[Tensor], gradients: Sequence[Tensor | None], slots: Collection[int]) -> None:
+        """Step the parameters in `slots`; the optimiser skips the others, since their `grad` is None."""
+        for slot in slots:
+            leaves[slot].grad = gradients[slot]
+        self.optimizer.step()
+        for slot in slots:
+            leaves[slot].grad = None
 
     def _check_still_frozen(self) -> None:
         """A parameter that was frozen at the start has no place in the optimiser and in what replicas exchange."""

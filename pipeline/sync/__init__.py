@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from pipeline.core.lazy_import import exports
 from pipeline.core.plugins import is_plugin, load_plugin
 from pipeline.core.registry import did_you_mean, load
-from pipeline.errors import UserError
 from pipeline.sync.registry import SYNCHRONISERS
 
 if TYPE_CHECKING:

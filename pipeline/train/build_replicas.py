@@ -35,7 +35,7 @@ from pipeline.settings import Settings
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optim.state import state_keys
 from pipeline.stage.stage import Stage
-from pipeline.sync import Synchroniser, make_synchroniser
+from pipeline.sync import FullSynchroniser, make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
 from pipeline.sync.protocol import begin_anew, pushes_early
@@ -170,7 +170,7 @@ def _elastic(
     return SyncComponents(replicas, (SynchroniserState(sync, vector),))
 
 
-def _make_vector(settings: Settings, sync: Synchroniser, stage: Stage) -> StageVector:
+def _make_vector(settings: Settings, sync: FullSynchroniser, stage: Stage) -> StageVector:
     vector = StageVector(
         stage,
         gradients=sync.updates_elsewhere,
@@ -184,7 +184,7 @@ def _make_vector(settings: Settings, sync: Synchroniser, stage: Stage) -> StageV
 
 def _make_reducer(
     plan: RunPlan,
-    sync: Synchroniser,
+    sync: FullSynchroniser,
     stage: Stage,
     vector: StageVector,
     collectives: ElasticCollectives,
@@ -222,7 +222,7 @@ def _early(stage: Stage, vector: StageVector, background: BackgroundRunner) -> E
     )
 
 
-def _takes_early(stage: Stage, sync: Synchroniser) -> bool:
+def _takes_early(stage: Stage, sync: FullSynchroniser) -> bool:
     """Whether parameters can be changed one after another, as what the synchroniser gives them comes."""
     known = state_keys(stage.optimizer) is not None  # a rule that looks at each parameter alone
     return sync.gives_early and known and len(stage.weights.newest.flats) == 1
@@ -230,7 +230,7 @@ def _takes_early(stage: Stage, sync: Synchroniser) -> bool:
 
 def _make_mixer(
     plan: RunPlan,
-    sync: Synchroniser,
+    sync: FullSynchroniser,
     stage: Stage,
     vector: StageVector,
     collectives: ElasticCollectives,
@@ -262,7 +262,7 @@ def _make_mixer(
     )
 
 
-def _momentum_policy(settings: Settings, sync: Synchroniser, stage: Stage) -> MomentumPolicy:
+def _momentum_policy(settings: Settings, sync: FullSynchroniser, stage: Stage) -> MomentumPolicy:
     if settings.sync_momentum not in ("reset", "quasi-global"):
         return KeepMomentum()
     if sync.timing == "background" or (sync.every > 1 and settings.sync_momentum == "quasi-global"):

@@ -16,7 +16,7 @@ from pipeline.hetero.emulator.precise_sleep import SharpClock, Waiting
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import EmulatedTiming, Task
 
@@ -75,7 +75,7 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Wai
 def _warm_up(emulation: Emulation) -> None:
     """Torch's first steps take longer than an emulated one lasts."""
     block, inputs = EmulatedBlock(emulation), torch.zeros(1, 2)
-    _, apply_gradients = bare_optimizer(make_optimizer("sgd", learning_rate=0.1), block.parameters())
+    optimizer = build_optimizer(make_optimizer("sgd", learning_rate=0.1), block.parameters())
     for _ in range(2):
         block(inputs)[:, 1].mean().backward()
-        apply_gradients()
+        optimizer.step()

@@ -30,7 +30,7 @@ from pipeline.stage.executor import Executor
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import allocate_state, state_keys
 from pipeline.stage.stage import Stage
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import HasState
 from pipeline.train.lr.plateau import Plateau
 
 Shapes = Mapping[str, torch.Size]
@@ -293,7 +293,7 @@ class SynchroniserState:
 
     name, shared = "synchroniser", True
 
-    def __init__(self, sync: Synchroniser, vector: StageVector) -> None:
+    def __init__(self, sync: HasState, vector: StageVector) -> None:
         self._sync, self._vector = sync, vector
         self.kinds = frozenset(f"sync.{key}" for key in sync.remembers)
 

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from pipeline.core.peers import Peer
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.parameter_server.dist_async import SQUARES
 
@@ -37,9 +37,7 @@ class ShardOptimizer:
         self._kind = rules.get("async", "plain")
         self._keys: Sequence[str] = rules["keys"]
         self._w = nn.Parameter(x.clone())
-        self._optimizer, self._apply_gradients = bare_optimizer(
-            make_optimizer(**rules["optimizer"]), _groups(self._w.data, rules, start)
-        )
+        self._optimizer = build_optimizer(make_optimizer(**rules["optimizer"]), _groups(self._w.data, rules, start))
         # by where it lies in this slice, where each parameter starts in the whole vector: perhaps in an earlier slice
         self._starts = {max(0, begin - start): begin for begin, *shape in rules["parts"] if prod(shape)}
         self._updates = 0
@@ -70,7 +68,7 @@ class ShardOptimizer:
                 at = parameter.storage_offset()
                 skipped = self._starts[at] in unused
                 parameter.grad = None if skipped else gradient[at : at + parameter.numel()].view_as(parameter)
-        self._apply_gradients()
+        self._optimizer.step()
         self._updates += 1
         return self._w.detach().clone()
 

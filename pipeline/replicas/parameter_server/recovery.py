@@ -16,7 +16,8 @@ from pipeline.core.peers import returning, server
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.elastic_group import ElasticGroup
 from pipeline.replicas.sync_driver import CommContext
-from pipeline.sync.parameter_server.client import Slice, SliceHeading
+from pipeline.sync.parameter_server.client import SliceHeading
+from pipeline.sync.protocol import Slice
 
 
 class ServerRecovery:

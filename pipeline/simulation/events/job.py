@@ -38,7 +38,7 @@ from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.simulation.fuzz.invariants import CheckedScheduler
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import FullSynchroniser
 
 Watched = Callable[[Place, Handlers], Handlers]
 
@@ -66,7 +66,7 @@ class VirtualJob:
     do every ticket together. ordered: transfers between stages follow NCCL's rules. replica_transport: "tcp" or "nccl".
     """
 
-    sync: Callable[[], Synchroniser]
+    sync: Callable[[], FullSynchroniser]
     stages: int = 1
     stages_per_worker: int = 1
     pipelines: int = 2

@@ -42,7 +42,7 @@ from pipeline.simulation.events.nccl import VirtualPair
 from pipeline.simulation.events.ordered_transport import CheckedMixer, OrderedPipeEnd
 from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_for
-from pipeline.sync.protocol import Synchroniser, begin_anew, pushes_early
+from pipeline.sync.protocol import FullSynchroniser, begin_anew, pushes_early
 
 if TYPE_CHECKING:
     from pipeline.simulation.events.job import JobRun
@@ -228,7 +228,7 @@ class VirtualWorker:
         )
         self._make_executor(shape)
 
-    def _make_sync(self) -> Synchroniser:
+    def _make_sync(self) -> FullSynchroniser:
         return self.job.sync()
 
     def _make_mixer(self) -> Mixer:

@@ -55,12 +55,12 @@ from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import FullSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
 SERVERS = 3  # where they have copies for each other
 LONGEST_S = 300.0  # virtual; any of these jobs is over long before
-SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
+SYNCS: Mapping[str, Callable[[], FullSynchroniser]] = {
     "preduce": PartialReduce,
     "preduce, overlapped": lambda: PartialReduce(timing="background"),
     "adpsgd": AdPsgd,
@@ -72,7 +72,7 @@ SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
     "hetpipe, D = 0": lambda: HetPipe(ParameterServerClient(), staleness=0),
     "hetpipe, D = 4, overlapped": lambda: HetPipe(ParameterServerClient(), staleness=4, length=3, timing="background"),
 }
-GOSSIPS: Mapping[str, Callable[[], Synchroniser]] = {
+GOSSIPS: Mapping[str, Callable[[], FullSynchroniser]] = {
     "d-psgd": lambda: DPsgd(read_topology("base-k")),
     "choco": lambda: Choco(read_topology("ring"), ScaledSign()),
     "dcd-psgd": lambda: DcdPsgd(read_topology("ring"), Uncompressed()),
@@ -82,7 +82,7 @@ GOSSIPS: Mapping[str, Callable[[], Synchroniser]] = {
     "beer": lambda: Motef(read_topology("ring"), Uncompressed(), follow=1.0),
     "osgp": lambda: Sgp(read_topology("exponential"), overlap=2),
 }
-GRADIENT_SYNCS: Mapping[str, Callable[[], Synchroniser]] = {
+GRADIENT_SYNCS: Mapping[str, Callable[[], FullSynchroniser]] = {
     "ef-sgd": lambda: EfSgd(ScaledSign()),
     "signum": Signum,
     "powersgd": lambda: PowerSgd(LowRank(1)),
@@ -104,7 +104,7 @@ class NamedSync:
     name: str
     team: int
 
-    def __call__(self) -> Synchroniser:
+    def __call__(self) -> FullSynchroniser:
         return make_hierarchical(ALL_SYNCS[self.name](), self.team, name=self.name)
 
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import Average, CommGenerator, Exchange, Join, Locate, Request
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import FullSynchroniser
 
 
 class CollectiveKey(NamedTuple):
@@ -30,7 +30,7 @@ class MemoizedSynchroniser:
     said: talk -> after how many answers it ends, as soon as one member knows.
     """
 
-    def __init__(self, sync: Synchroniser, stage: int, said: MutableMapping[CollectiveKey, int]) -> None:
+    def __init__(self, sync: FullSynchroniser, stage: int, said: MutableMapping[CollectiveKey, int]) -> None:
         self._sync, self._stage, self._said = sync, stage, said
 
     def __getattr__(self, name: str) -> Any:

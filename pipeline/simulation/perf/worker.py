@@ -40,7 +40,7 @@ from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.executor import Executor, look_ahead_for
-from pipeline.sync.protocol import Part, Synchroniser
+from pipeline.sync.protocol import FullSynchroniser, Part
 
 if TYPE_CHECKING:
     from pipeline.simulation.perf.run import TimedRun
@@ -183,7 +183,7 @@ class TimedWorker(VirtualWorker):
         super()._connect()
         self.elastic_group.stats = TimeOnlyStats()
 
-    def _make_sync(self) -> Synchroniser:
+    def _make_sync(self) -> FullSynchroniser:
         sync = super()._make_sync()
         return MemoizedSynchroniser(sync, self.place.stage, self.run.said) if self.job.alike else sync
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 from torch import Tensor
+
+ParamGroups = Iterable[Tensor] | Iterable[dict[str, Any]]
+OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
 
 
 class ForeachOptimizer(torch.optim.Optimizer):

@@ -14,10 +14,10 @@ from typing import Any
 import torch
 
 from pipeline.errors import UserError
+from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.lamb import Lamb
 from pipeline.stage.optim.lars import Lars, lbsgd_rates
 from pipeline.stage.optim.mxnet import Adagrad, SignMomentum
-from pipeline.stage.stage import OptimizerFactory
 
 
 class Sgd(torch.optim.SGD):

@@ -23,7 +23,7 @@ from torch import Size, Tensor
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Matrix
 from pipeline.sync.comm_ops import Average, Exchange, Locate, ReplicaContext, Request
-from pipeline.sync.protocol import Part, Synchroniser
+from pipeline.sync.protocol import ParameterMixing, Part
 
 GRID = (1.0, 0.7, 0.5, 0.35, 0.25, 0.15, 0.1, 0.05, 0.02, 0.01)
 ROUNDS = 100
@@ -34,7 +34,7 @@ R = TypeVar("R")
 
 
 def distances_by_stepsize(
-    make: Callable[[float], Synchroniser], replicas: int, *, stepsizes: Sequence[float] = GRID, rounds: int = ROUNDS
+    make: Callable[[float], ParameterMixing], replicas: int, *, stepsizes: Sequence[float] = GRID, rounds: int = ROUNDS
 ) -> dict[float, list[float]]:
     """For every gamma the distances of `distances`, from the same random numbers.
 
@@ -63,7 +63,7 @@ def best_stepsize(found: Mapping[float, Sequence[float]]) -> float | None:
     return best if found[best][-1] < 1 else None
 
 
-def distances(syncs: Sequence[Synchroniser], x: Tensor, rounds: int) -> list[float]:
+def distances(syncs: Sequence[ParameterMixing], x: Tensor, rounds: int) -> list[float]:
     """|X - mean| / |X - mean at first| after every round; inf from where it is a thousand times as large.
 
     Args:
@@ -87,7 +87,7 @@ def _spread(x: Tensor) -> float:
     return float((x - x.mean(0)).norm())
 
 
-def mix_all(syncs: Sequence[Synchroniser], models: Sequence[Tensor], step: int) -> list[Tensor]:
+def mix_all(syncs: Sequence[ParameterMixing], models: Sequence[Tensor], step: int) -> list[Tensor]:
     """What all replicas make of their weights after an update of rate 0, where nobody is lost or late.
 
     Their dialogues go on side by side: they ask for the same at the same time, or have come to their ends.

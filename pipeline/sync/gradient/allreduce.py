@@ -14,16 +14,12 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, average
-from pipeline.sync.protocol import ActsOn, BaseSynchroniser, Partners
+from pipeline.sync.protocol import GradientSynchroniser
 
 
 @dataclass(frozen=True, kw_only=True)
-class AllReduce(BaseSynchroniser):
-    """The mean over all."""
-
-    acts_on: frozenset[ActsOn] = frozenset({"gradients"})
-    partners: Partners = "all"
-    even: bool = True
+class AllReduce(GradientSynchroniser):
+    """Averages the gradients of all replicas."""
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"

@@ -50,7 +50,7 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
 from pipeline.stage.optim.gradient_stash import GradientStash
-from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.weights import Weights
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.output_paths import Output, check_outputs_writable
@@ -114,7 +114,7 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     """What one pass through the model after another found on this device."""
     once, optimizer = _one_pass(settings, task, device), make_optimizer_factory(settings)
     if optimizer is not GradientStash:  # else servers make the updates
-        once = partial(once, make_step=lambda parameters: bare_optimizer(optimizer, parameters)[1])
+        once = partial(once, make_step=lambda parameters: build_optimizer(optimizer, parameters).step)
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
     dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.sample(1))
