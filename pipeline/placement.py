@@ -108,6 +108,11 @@ class Placement:
         _check_shared(self)
 
     @property
+    def is_shape(self) -> bool:
+        """Whether this is a shape such as 2x2, whose devices `--device` chooses, and not a table from a file."""
+        return _SHAPE.fullmatch(self.name) is not None
+
+    @property
     def stages(self) -> tuple[tuple[Device, ...], ...]:
         """The rows after merging equal adjacent ones."""
         return tuple(row for row, _ in groupby(self.rows))
@@ -214,6 +219,17 @@ def grid(stages: int, pipelines: int, device: Callable[[int], Device] = cpu) -> 
     """The layout "2x3": so many stages and pipelines on this machine, the stages of a pipeline side by side."""
     rows = tuple(tuple(device(stages * pipeline + stage) for pipeline in range(pipelines)) for stage in range(stages))
     return Placement(f"{stages}x{pipelines}", rows)
+
+
+def shape_gpu_index(option: str, local_rank: int, *, workers: int, gpus: int) -> int | None:
+    """Return the GPU that `--device option` gives one of a host's `workers` in a shape, or None for the CPU.
+
+    >>> [shape_gpu_index(option, 3, workers=4, gpus=2) for option in ("cpu", "cuda", "auto")]
+    [None, 1, None]
+    """
+    if option == "cpu" or gpus < (workers if option == "auto" else 1):
+        return None
+    return local_rank % gpus
 
 
 def check(placement: Placement, hosts: Mapping[str, HostLimits]) -> None:

@@ -62,6 +62,14 @@ class Locatable(Protocol):
     def place(self, index: int, /) -> str: ...
 
 
+@runtime_checkable
+class DeviceNormalisable(Protocol):
+    """Images that can be read as uint8 and normalised on a device, which moves a quarter of the bytes."""
+
+    def split_normalisation(self, device: torch.device, /) -> tuple[Samples, Callable[[Tensor], Tensor]] | None:
+        """Return the uint8 samples and a function that normalises a batch of them on `device`; None if it cannot."""
+
+
 class MicrobatchSampler(Protocol):
     """Which samples stand in micro-batch n; `count` is None where their end is not known.
 
@@ -97,9 +105,13 @@ class MicrobatchFeed:
         workers: int = 0,
         pin_memory: bool = False,
         timeout_s: float = 0.0,
+        device: torch.device | None = None,
     ) -> None:
         if workers < 0:
             raise UserError(f"{workers} loader workers; give 0 (read in the training process) or more")
+        self._normalise: Callable[[Tensor], Tensor] | None = None
+        if device is not None and device.type == "cuda" and isinstance(samples, DeviceNormalisable):
+            samples, self._normalise = samples.split_normalisation(device) or (samples, None)
         self._samples = _Guarded(samples, workers)
         self._keys = _KeyLists(plan, start_microbatch, stop_microbatch)
         self._workers = workers
@@ -112,7 +124,7 @@ class MicrobatchFeed:
             if isinstance(loaded, _Unreadable):
                 self.close()  # the traceback keeps this feed alive, and with it the workers
                 raise UserError(loaded.message)
-            yield microbatch, loaded
+            yield microbatch, loaded if self._normalise is None else (self._normalise(loaded[0]),)
 
     def _fetched(self) -> Iterator[Batch | _Unreadable]:
         if self._workers == 0 and not self._pin_memory:  # a DataLoader would do the same, ten times as slowly

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+import torch
 from torch import Tensor
 
 from pipeline.data.loader import Key, Locatable
 from pipeline.datasets.base import epoch_and_index, generator_for
-from pipeline.datasets.transforms import Image, Step
+from pipeline.datasets.transforms import BatchNormaliser, Chain, Image, Step, to_tensor
+from pipeline.errors import UserError
 
 
 @dataclass(frozen=True, eq=False)
@@ -31,6 +33,21 @@ class Images:
     def place(self, index: int) -> str:
         """Where image `index` lies."""
         return self.read.place(index) if isinstance(self.read, Locatable) else f"image {index}"
+
+    def split_normalisation(self, device: torch.device) -> tuple[Images, BatchNormaliser] | None:
+        """Return these images as uint8, and their last transform as a function of batches on `device`.
+
+        None if the last transform has no `for_batches`, or if its input is not uint8.
+        """
+        *steps, last = self.transform.steps if isinstance(self.transform, Chain) else (self.transform,)
+        if type(self) is not Images or not hasattr(last, "for_batches") or not self.size:
+            return None
+        raw = replace(self, transform=Chain((*steps, to_tensor)))
+        try:
+            is_uint8 = raw[0][0].dtype == torch.uint8
+        except UserError:  # the loader reports a damaged file when training reaches it
+            return None
+        return (raw, last.for_batches(device)) if is_uint8 else None
 
 
 @dataclass(frozen=True, eq=False)

@@ -8,7 +8,7 @@ or tensors (channels, height, width) until `Normalise` makes them float32 tensor
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -120,6 +120,29 @@ class Normalise:
         scaled = F.to_dtype(pixels, torch.float32, scale=True).expand(3, -1, -1)
         normal: Tensor = F.normalize(scaled, list(self.mean), list(self.std))
         return normal
+
+    def for_batches(self, device: torch.device) -> BatchNormaliser:
+        """Return the same normalisation for uint8 batches on `device`."""
+        return BatchNormaliser(self.mean, self.std, scale=1 / 255, device=device)
+
+
+class BatchNormaliser:
+    """Moves a uint8 batch (samples, 3, height, width) to a device and returns (x * scale - mean) / std in float32."""
+
+    def __init__(self, mean: Sequence[float], std: Sequence[float], *, scale: float, device: torch.device) -> None:
+        self._mean, self._std = (
+            torch.tensor(each, dtype=torch.float32).view(3, 1, 1).to(device) for each in (mean, std)
+        )
+        self._scale, self._device = scale, device
+
+    def __call__(self, pixels: Tensor) -> Tensor:
+        return pixels.to(self._device, non_blocking=True).float().mul_(self._scale).sub_(self._mean).div_(self._std)
+
+
+def to_tensor(image: Image, generator: torch.Generator) -> Tensor:
+    """Return the pixels unscaled as (3, height, width); a single channel is repeated."""
+    pixels: Tensor = image if isinstance(image, Tensor) else F.pil_to_tensor(image)
+    return pixels.expand(3, -1, -1)
 
 
 def imagenet_train_transforms(size: int) -> tuple[Step, ...]:

@@ -20,7 +20,7 @@ from PIL import ImageEnhance, ImageOps
 from torch import Tensor
 from torchvision.transforms.v2 import functional as F
 
-from pipeline.datasets.transforms import Chain, RandomFlip, Step
+from pipeline.datasets.transforms import BatchNormaliser, Chain, RandomFlip, Step, to_tensor
 from pipeline.errors import UserError
 
 Generator = torch.Generator
@@ -88,7 +88,7 @@ class Augmentation:
             (self.pad > 0, Border(self.pad, self.fill_value)),
             (True, self._crop()),
             (any(jitter), Jitter(*jitter)),
-            (True, to_floats),
+            (True, to_floats if any(hls) or self.pca_noise > 0 else to_tensor),  # uint8 can be normalised on a GPU
             (any(hls), ShiftHls(*hls)),
             (self.pca_noise > 0, Lighting(self.pca_noise)),
             (self.rand_mirror, RandomFlip()),
@@ -332,6 +332,10 @@ class Standardise:
 
     def __call__(self, pixels: Tensor, generator: Generator) -> Tensor:
         return (pixels - torch.tensor(self.mean)[:, None, None]) / torch.tensor(self.std)[:, None, None]
+
+    def for_batches(self, device: torch.device) -> BatchNormaliser:
+        """Return the same normalisation for uint8 batches on `device`."""
+        return BatchNormaliser(self.mean, self.std, scale=1.0, device=device)
 
 
 def middle(image: Pillow.Image, size: tuple[int, int]) -> Box:
