@@ -10,22 +10,22 @@ from pipeline.core.registry import did_you_mean, load
 from pipeline.sync.registry import SYNCHRONISERS
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import OUTER_RULES, SyncSettings
+    from pipeline.sync.factory import OUTER_RULES, SyncConfig
     from pipeline.sync.protocol import FullSynchroniser, Synchroniser
 
-__all__ = ["OUTER_RULES", "SYNCHRONISERS", "FullSynchroniser", "SyncSettings", "Synchroniser", "make_synchroniser"]
+__all__ = ["OUTER_RULES", "SYNCHRONISERS", "FullSynchroniser", "SyncConfig", "Synchroniser", "make_synchroniser"]
 __getattr__ = exports(
     __name__,
     {
         "OUTER_RULES": "pipeline.sync.factory",
-        "SyncSettings": "pipeline.sync.factory",
+        "SyncConfig": "pipeline.sync.factory",
         "FullSynchroniser": "pipeline.sync.protocol",
         "Synchroniser": "pipeline.sync.protocol",
     },
 )
 
 
-def make_synchroniser(settings: SyncSettings) -> FullSynchroniser:
+def make_synchroniser(settings: SyncConfig) -> FullSynchroniser:
     """Build the configured synchroniser for one stage, from the registry or from a `FILE.py:NAME` plug-in.
 
     Raises:
@@ -40,7 +40,7 @@ def make_synchroniser(settings: SyncSettings) -> FullSynchroniser:
     return make_hierarchical(sync, settings.team, name=settings.synchroniser)
 
 
-def _build(name: str, settings: SyncSettings) -> FullSynchroniser:
+def _build(name: str, settings: SyncConfig) -> FullSynchroniser:
     if is_plugin(name):
         from pipeline.sync.plugin import complete_plugin
 

@@ -38,7 +38,7 @@ OPTIMIZER_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(  # what each r
 )
 
 
-class SyncSettings(Protocol):
+class SyncConfig(Protocol):
     """The part of `pipeline.settings.Settings` that is read here."""
 
     @property
@@ -131,19 +131,19 @@ class SyncSettings(Protocol):
     def warmup_strategy(self) -> str: ...
 
 
-def allreduce(settings: SyncSettings) -> Synchroniser:
+def allreduce(settings: SyncConfig) -> Synchroniser:
     return AllReduce()
 
 
-def partial_reduce(settings: SyncSettings) -> Synchroniser:
+def partial_reduce(settings: SyncConfig) -> Synchroniser:
     return PartialReduce(timing="background" if settings.overlap_sync else "blocking")
 
 
-def adpsgd(settings: SyncSettings) -> Synchroniser:
+def adpsgd(settings: SyncConfig) -> Synchroniser:
     return MatchedAdPsgd() if settings.adpsgd_matching == "sync" else AdPsgd(seed=settings.seed)
 
 
-def local_sgd(settings: SyncSettings) -> Synchroniser:
+def local_sgd(settings: SyncConfig) -> Synchroniser:
     plan = LocalSteps(
         local_steps=resolve_local_steps("local_sgd", settings.local_steps),
         initial_steps=settings.initial_steps,
@@ -154,7 +154,7 @@ def local_sgd(settings: SyncSettings) -> Synchroniser:
     return LocalSgd(plan, None if rule is None else OuterOptimiser(rule))
 
 
-def ef_sgd(settings: SyncSettings) -> Synchroniser:
+def ef_sgd(settings: SyncConfig) -> Synchroniser:
     compressor = make_compressor(_compressor(settings) or "sign", settings)
     momentum = settings.momentum if momentum_before_compression(settings) else 0.0
     return EfSgd(
@@ -162,12 +162,12 @@ def ef_sgd(settings: SyncSettings) -> Synchroniser:
     )
 
 
-def momentum_before_compression(settings: SyncSettings) -> bool:
+def momentum_before_compression(settings: SyncConfig) -> bool:
     """Whether weight decay and momentum are applied before compression, and so not by the optimiser."""
     return momentum_order(lambda field: getattr(settings, field)) == "before"
 
 
-def hetpipe(settings: SyncSettings) -> Synchroniser:
+def hetpipe(settings: SyncConfig) -> Synchroniser:
     """With `--wave reference` as SDPipe has it: D is infinite for ResNets and 0 for BERT."""
     reference = settings.wave == "reference"
     usual = (0.0 if settings.task == "bert" else inf) if reference else 1.0
@@ -183,11 +183,11 @@ def hetpipe(settings: SyncSettings) -> Synchroniser:
     )
 
 
-def dist_sync(settings: SyncSettings) -> Synchroniser:
+def dist_sync(settings: SyncConfig) -> Synchroniser:
     return DistSync(_served(settings), batch_size=_of_sums(settings))
 
 
-def dist_async(settings: SyncSettings) -> Synchroniser:
+def dist_async(settings: SyncConfig) -> Synchroniser:
     """The servers' optimiser is the one that the settings ask for."""
     optimizer = {
         "name": settings.optimizer,
@@ -212,7 +212,7 @@ def dist_async(settings: SyncSettings) -> Synchroniser:
 
 
 def _served(
-    settings: SyncSettings, rules: Mapping[str, Any] = NO_RULES, keys: tuple[str, ...] = (), *, whole: bool = False
+    settings: SyncConfig, rules: Mapping[str, Any] = NO_RULES, keys: tuple[str, ...] = (), *, whole: bool = False
 ) -> ParameterServerClient:
     small = _compressor(settings)
     return ParameterServerClient(
@@ -225,12 +225,12 @@ def _served(
     )
 
 
-def _compressor(settings: SyncSettings) -> str | None:
+def _compressor(settings: SyncConfig) -> str | None:
     """As given, or what MXNet's options for it mean."""
     return settings.compressor if settings.gc_type == "none" else f"{settings.gc_type}:{settings.gc_threshold!r}"
 
 
-def _of_sums(settings: SyncSettings) -> int:
+def _of_sums(settings: SyncConfig) -> int:
     """By what a mean gradient is multiplied before it is compressed: a threshold is one for sums over a batch."""
     return settings.batch_size if (_compressor(settings) or "").startswith("2bit") else 1
 

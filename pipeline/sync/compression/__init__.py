@@ -11,12 +11,12 @@ from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 
 if TYPE_CHECKING:
     from pipeline.sync.compression.protocol import Compressor
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 __all__ = ["COMPRESSORS", "make_compressor"]
 
 
-def make_compressor(given: str, settings: SyncSettings) -> Compressor:
+def make_compressor(given: str, settings: SyncConfig) -> Compressor:
     """The compressor of that name: one of the table, as "sign" or "top-k:0.01", or FILE.py:NAME.
 
     The user's own is a function or class that makes one.

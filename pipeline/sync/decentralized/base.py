@@ -35,7 +35,7 @@ from pipeline.sync.model_averaging.local_sgd import LocalSteps
 from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 NEEDED: Mapping[Trait, str] = {
     "balanced": "a graph in which all take as much as they give",
@@ -258,7 +258,7 @@ class Gossip(BaseSynchroniser, ABC):
         return Neighbours(group, matrix, members.index(pipeline), age, step)
 
 
-def topology_of(settings: SyncSettings) -> Topology:
+def topology_of(settings: SyncConfig) -> Topology:
     """Raises `UserError`, as `read_topology`."""
     return read_topology(settings.topology or "ring")
 

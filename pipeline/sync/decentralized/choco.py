@@ -31,7 +31,7 @@ from pipeline.sync.decentralized.stepsize_tuning import best_stepsize, distances
 from pipeline.sync.timing import Timing
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 TRIED = 400  # rounds times replicas, with each step size: a few seconds
 
@@ -89,6 +89,6 @@ class Choco(EstimatingGossip):
         return float((yield from broadcast(near.group, near.group.members[0], x.new_tensor([best]))))
 
 
-def parallel_choco(settings: SyncSettings) -> Choco:
+def parallel_choco(settings: SyncConfig) -> Choco:
     topology = topology_of(settings)
     return Choco(topology, contractive_compressor(settings), stepsize=settings.consensus_stepsize)

@@ -27,7 +27,7 @@ from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 CORRECTION = "gossip_correction"
 
@@ -59,5 +59,5 @@ class D2(Gossip):
         return x + self._correction
 
 
-def d2(settings: SyncSettings) -> D2:
+def d2(settings: SyncConfig) -> D2:
     return D2(topology_of(settings))

@@ -19,7 +19,7 @@ from pipeline.sync.comm_ops import CommGenerator, average
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 
 class DPsgd(Gossip):
@@ -31,5 +31,5 @@ class DPsgd(Gossip):
         return average(near.group, x) if is_uniform(near.matrix) else near.mixed(x)
 
 
-def d_psgd(settings: SyncSettings) -> DPsgd:
+def d_psgd(settings: SyncConfig) -> DPsgd:
     return DPsgd(topology_of(settings))

@@ -20,7 +20,7 @@ from pipeline.sync.decentralized.base import Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import EstimatingGossip, NeighbourEstimates
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 
 class DcdPsgd(EstimatingGossip):
@@ -39,6 +39,6 @@ class DcdPsgd(EstimatingGossip):
         return self._copies.own.clone()
 
 
-def dcd_psgd(settings: SyncSettings) -> DcdPsgd:
+def dcd_psgd(settings: SyncConfig) -> DcdPsgd:
     compressor = make_compressor(settings.compressor or "sign", settings)
     return DcdPsgd(topology_of(settings), compressor)

@@ -27,7 +27,7 @@ from pipeline.sync.decentralized.neighbor_estimates import default_stepsize, fix
 from pipeline.sync.protocol import ERROR
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 SWAY = 1 / 64  # of their size, by which errors may move weights
 
@@ -85,6 +85,6 @@ def cautious_stepsize(compressor: Compressor) -> float:
     return min(1.0, float(f"{SWAY * (1 - r) / r:.2g}")) if r else 1.0
 
 
-def deep_squeeze(settings: SyncSettings) -> DeepSqueeze:
+def deep_squeeze(settings: SyncConfig) -> DeepSqueeze:
     compressor = make_compressor(settings.compressor or "sign", settings)
     return DeepSqueeze(topology_of(settings), compressor, stepsize=fixed_stepsize(settings))

@@ -29,7 +29,7 @@ from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, HEARD
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 BEFORE = "weights_before"
 
@@ -71,6 +71,6 @@ class EcdPsgd(Gossip):
         return x.clone()
 
 
-def ecd_psgd(settings: SyncSettings) -> EcdPsgd:
+def ecd_psgd(settings: SyncConfig) -> EcdPsgd:
     compressor = make_compressor(settings.compressor or "bf16", settings)
     return EcdPsgd(topology_of(settings), compressor)

@@ -35,7 +35,7 @@ from pipeline.sync.decentralized.neighbor_estimates import (
 from pipeline.sync.protocol import ActsOn, Part
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 
 GRADIENT, COMMON = "followed_gradient", "common_gradient"  # m and v
@@ -124,7 +124,7 @@ class Motef(Gossip):
         return x
 
 
-def motef(settings: SyncSettings, *, follow: float | None = None) -> Motef:
+def motef(settings: SyncConfig, *, follow: float | None = None) -> Motef:
     """Raises `UserError` for a lambda above 1."""
     if settings.motef_lambda > 1:
         raise UserError(f"--motef-lambda {settings.motef_lambda:g}: expected a number above 0 and up to 1, as 0.1")
@@ -137,5 +137,5 @@ def motef(settings: SyncSettings, *, follow: float | None = None) -> Motef:
     )
 
 
-def beer(settings: SyncSettings) -> Motef:
+def beer(settings: SyncConfig) -> Motef:
     return motef(settings, follow=1.0)

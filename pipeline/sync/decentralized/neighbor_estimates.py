@@ -26,7 +26,7 @@ from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.protocol import Part
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 FULL_EVERY = 1000  # steps
 OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints
@@ -124,7 +124,7 @@ def contraction_factor(compressor: Compressor) -> float:
     return max(0.0, 1 - lost)
 
 
-def contractive_compressor(settings: SyncSettings) -> Compressor:
+def contractive_compressor(settings: SyncConfig) -> Compressor:
     """The one that was chosen, or the sign.
 
     Raises:
@@ -140,7 +140,7 @@ def contractive_compressor(settings: SyncSettings) -> Compressor:
     return compressor
 
 
-def fixed_stepsize(settings: SyncSettings) -> float | None:
+def fixed_stepsize(settings: SyncConfig) -> float | None:
     """The one that was given, for algorithms for which none can be tried; None: none was given."""
     given = settings.consensus_stepsize
     if isinstance(given, str):

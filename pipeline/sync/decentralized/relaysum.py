@@ -28,7 +28,7 @@ from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.registry import DEFAULT_TREE
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 
 RELAYED = "relayed_sums"  # in checkpoints, with the number of the neighbour behind it
@@ -117,5 +117,5 @@ def _sum(x: Tensor, count: int, came: Mapping[Peer, Relayed]) -> tuple[Tensor, i
     return total, count
 
 
-def relaysum(settings: SyncSettings) -> RelaySum:
+def relaysum(settings: SyncConfig) -> RelaySum:
     return RelaySum(read_topology(settings.topology or DEFAULT_TREE))

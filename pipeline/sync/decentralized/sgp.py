@@ -37,7 +37,7 @@ from pipeline.sync.protocol import Part
 from pipeline.sync.timing import Timing
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 PUSHED = "pushed_weights"  # z
 
@@ -115,9 +115,9 @@ class Sgp(Gossip):
             self._start_afresh()
 
 
-def sgp(settings: SyncSettings) -> Sgp:
+def sgp(settings: SyncConfig) -> Sgp:
     return Sgp(topology_of(settings))
 
 
-def osgp(settings: SyncSettings) -> Sgp:
+def osgp(settings: SyncConfig) -> Sgp:
     return Sgp(topology_of(settings), overlap=settings.overlap_steps)

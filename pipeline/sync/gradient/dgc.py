@@ -37,7 +37,7 @@ from pipeline.sync.compression.sparsification import RandomK, TopK
 from pipeline.sync.protocol import GradientSynchroniser, Part
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 STREAM = "largest momenta"
 MOMENTUM, COLLECTED, LAST = "dgc_momentum", "dgc_collected", "dgc_last"  # u, v, b
@@ -143,7 +143,7 @@ def clipped(g: Tensor, longest: float) -> Tensor:
     return g * (longest / length) if length > longest else g
 
 
-def dgc(settings: SyncSettings) -> Dgc:
+def dgc(settings: SyncConfig) -> Dgc:
     chosen = make_compressor(settings.compressor or "top-k", settings)
     if not (isinstance(chosen, TopK | RandomK) and chosen.biased):
         raise UserError(

@@ -31,7 +31,7 @@ from pipeline.sync.decentralized.neighbor_estimates import contractive_compresso
 from pipeline.sync.protocol import GradientSynchroniser, Part
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 STREAM = "changes of gradients"
 
@@ -104,6 +104,6 @@ class Ef21(GradientSynchroniser):
         self._v, self._known = None if v is None else v.clone(), None
 
 
-def ef21(settings: SyncSettings) -> Ef21:
+def ef21(settings: SyncConfig) -> Ef21:
     afterwards = settings.momentum if settings.optimizer == "sgd" else 0.0
     return Ef21(contractive_compressor(settings), afterwards=afterwards, seed=settings.seed)

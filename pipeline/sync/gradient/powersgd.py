@@ -34,7 +34,7 @@ from pipeline.sync.compression.per_parameter import check_finite, part_view
 from pipeline.sync.protocol import ERROR, GradientSynchroniser, Part
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 START = "powersgd_q"  # each Q, column after column, from where its parameter begins
 NOTHING = 1e-10  # what is left of a column, as a part of it, when it was a sum of others
@@ -177,7 +177,7 @@ def _apart(x: Tensor, like: Mapping[Part, Tensor]) -> dict[Part, Tensor]:
     return {part: piece.view(tensor.shape) for (part, tensor), piece in zip(like.items(), pieces, strict=True)}
 
 
-def powersgd(settings: SyncSettings) -> PowerSgd:
+def powersgd(settings: SyncConfig) -> PowerSgd:
     factors = make_compressor(settings.compressor or "low-rank", settings)
     if not isinstance(factors, LowRank):
         raise UserError(

@@ -33,7 +33,7 @@ from pipeline.sync.compression.per_parameter import check_finite
 from pipeline.sync.protocol import GradientSynchroniser, Part
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 Count = Callable[[Sequence[Tensor], Tensor], Tensor]
 MOMENTUM = "vote_momentum"
@@ -130,13 +130,13 @@ def _balance(votes: Sequence[Tensor], like: Tensor) -> Tensor:
     return total.mul_(2).sub_(len(votes))
 
 
-def signum(settings: SyncSettings) -> Signum:
+def signum(settings: SyncConfig) -> Signum:
     return Signum(afterwards=_afterwards(settings))
 
 
-def sign_sgd(settings: SyncSettings) -> Signum:
+def sign_sgd(settings: SyncConfig) -> Signum:
     return Signum(afterwards=_afterwards(settings), count=mean)
 
 
-def _afterwards(settings: SyncSettings) -> float:
+def _afterwards(settings: SyncConfig) -> float:
     return settings.momentum if settings.optimizer == "sgd" else 0.0

@@ -27,7 +27,7 @@ from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 from pipeline.sync.registry import resolve_local_steps
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +57,7 @@ class LocalSteps:
         return gcd(regular, self.initial_steps) if self.single_process else 1
 
 
-def exchanges(settings: SyncSettings, *, of: str) -> LocalSteps:
+def exchanges(settings: SyncConfig, *, of: str) -> LocalSteps:
     """After which updates others than local SGD exchange: after each of the initial ones."""
     steps = resolve_local_steps(of, settings.local_steps)
     return LocalSteps(local_steps=steps, initial_steps=settings.initial_steps, single_process=False)

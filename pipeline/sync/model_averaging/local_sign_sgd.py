@@ -30,7 +30,7 @@ from pipeline.sync.model_averaging.outer_optimizers import ANCHOR
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, Part, Partners
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncSettings
+    from pipeline.sync.factory import SyncConfig
 
 STREAM = "directions"
 WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by the bytes of a number
@@ -127,9 +127,9 @@ def fingerprint(x: Tensor) -> Tensor:
     return x.view(WORDS[x.dtype.itemsize]).sum(dtype=torch.int64)
 
 
-def local_sign_sgd(settings: SyncSettings) -> LocalSign:
+def local_sign_sgd(settings: SyncConfig) -> LocalSign:
     return LocalSign(SignWithoutFeedback(), steps=exchanges(settings, of="local_sign_sgd"))
 
 
-def local_ef_sign_sgd(settings: SyncSettings) -> LocalSign:
+def local_ef_sign_sgd(settings: SyncConfig) -> LocalSign:
     return LocalSign(ScaledSign(), steps=exchanges(settings, of="local_ef_sign_sgd"))
