@@ -56,7 +56,7 @@ MODEL_BYTES = 312_192
     "flags, most_waits, most_bytes",
     [
         ("", 2, 1024),  # each last stage checks the labels of a user's data set
-        ("--local-sgd --local-steps 1", 2 + 4 * 2, 1024 + 2 * 2 * MODEL_BYTES),  # two models go out and come back
+        ("--local-sgd --local-steps 1", 2 + 4, 1024 + 2 * 2 * MODEL_BYTES),  # two models go out and come back
     ],
 )
 def test_an_update_stays_within_its_budget_of_host_waits_and_pcie_bytes(tmp_path, flags, most_waits, most_bytes):
@@ -74,7 +74,7 @@ def cpu_losses(tmp_path_factory):
 def test_other_launchers_carry_device_tensors_between_stages(tmp_path, launcher, flags, cpu_losses):
     job = simulated_gpu.train_with_heturun(tmp_path, "2x1", *CUT, *flags, launcher=("--launcher", launcher)).check()
     assert job.pcie and difference(job.losses, cpu_losses) <= 1e-5
-    assert any("staged.py" in key for key in job.pcie) == (launcher == "mpi")
+    assert any("host_staging.py" in key for key in job.pcie) == (launcher == "mpi")
 
 
 @thorough

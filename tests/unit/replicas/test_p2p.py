@@ -13,6 +13,7 @@ from itertools import count
 from queue import Queue
 from time import monotonic
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -376,6 +377,38 @@ def wait_until_sending(mesh: TcpCommunicator) -> None:
     while not any(link.in_use for link in mesh._links.values()):
         assert monotonic() < deadline
         threading.Event().wait(0.001)
+
+
+def test_a_frozen_receiver_does_not_delay_the_payloads_of_other_peers() -> None:
+    with meshes(3) as made, frozen_peer() as address:
+        made[0].set_peers({0: made[0].address, 1: address, 2: made[2].address}, {}, 0)
+
+        def receive_then_declare_lost() -> Any:
+            try:
+                return made[2].exchange({0: ()}, "large", 0)[0]
+            finally:
+                made[0].lost(1, 1)
+
+        payloads = dict.fromkeys((1, 2), (torch.ones(5_000_000),))
+        got = at_once({0: lambda: made[0].exchange(payloads, "large", 0), 2: receive_then_declare_lost})
+        assert isinstance(got[0], GroupBroken) and torch.equal(got[2][0], payloads[2][0])
+
+
+def test_chunks_that_are_sent_in_parallel_give_the_same_mean() -> None:
+    with meshes(3) as made:
+        xs = random_models((0, 1, 2), 1_000_000)
+        expected = mean_of(list(xs.values()), torch.empty_like(xs[0]))
+        assert all(torch.equal(mean, expected) for mean in averages(made, xs, 0).values())
+        assert all(replica._senders for replica in made)
+
+
+@pytest.mark.parametrize(("ip", "fixed"), [("127.0.0.1", True), ("::1", True), ("192.0.2.1", False)])
+def test_socket_buffers_are_fixed_on_loopback_and_autotuned_elsewhere(ip: str, fixed: bool) -> None:
+    sock = Mock()
+    frames.tune(sock, ip)
+    options = {call.args[:2] for call in sock.setsockopt.call_args_list}
+    assert (socket.IPPROTO_TCP, socket.TCP_NODELAY) in options
+    assert [(socket.SOL_SOCKET, name) in options for name in (socket.SO_SNDBUF, socket.SO_RCVBUF)] == [fixed] * 2
 
 
 def test_sends_have_the_deadline() -> None:

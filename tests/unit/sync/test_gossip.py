@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -11,10 +12,12 @@ import numpy as np
 import pytest
 import torch
 
+from pipeline.core.peers import Group
 from pipeline.core.topologies.topology import read_topology
-from pipeline.errors import UserError
+from pipeline.errors import GroupBroken, UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
+from pipeline.sync.comm_ops import Exchange, ReplicaContext
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.base import quality
 from pipeline.sync.decentralized.d_psgd import DPsgd
@@ -188,6 +191,36 @@ def test_those_who_are_left_go_on_as_if_they_had_just_begun(name: str) -> None:
         left.mix(fresh, step, RATE)
     for ours, theirs in zip(trained.replicas.models.values(), left.models.values(), strict=True):
         assert torch.equal(ours, theirs)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"sync": "d_psgd", "topology": "ring"},
+        {"sync": "relaysum", "topology": "binary-trees"},
+        {"sync": "parallel_choco", "topology": "ring", "consensus_stepsize": "auto"},
+    ],
+    ids=lambda options: options["sync"],
+)
+def test_a_replica_that_loses_a_neighbour_still_makes_the_later_exchanges_of_the_step(options: dict[str, Any]) -> None:
+    """Its other neighbours have not noticed the loss, and wait for it there."""
+
+    def requests(*, broken: bool) -> list[Any]:
+        sync, x = make_synchroniser(Settings(**options)), torch.ones(6)
+        sync.begin(x[:4])
+        mixing, found = sync.mix(x, 1, Group(1, (0, 1, 2, 3), "test")), []
+        next(mixing)
+        with contextlib.suppress(StopIteration):
+            request = mixing.send(ReplicaContext(0, 1, (0, 1, 2, 3)))
+            while True:
+                found.append(getattr(request, "stream", "broadcast"))
+                if broken:
+                    request = mixing.throw(GroupBroken(2))
+                else:
+                    request = mixing.send(request.payloads if isinstance(request, Exchange) else request.x)
+        return found
+
+    assert requests(broken=True) == requests(broken=False) and len(requests(broken=True)) >= 2
 
 
 def test_what_goes_with_the_weights_is_mixed_as_it_is() -> None:

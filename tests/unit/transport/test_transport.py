@@ -278,23 +278,23 @@ def test_staged_sends_leave_in_order_once_copied_and_at_the_latest_before_a_wait
     for microbatch in range(3):
         staged.send(1, "A", microbatch, (torch.tensor([float(microbatch)]),))
     assert staged.bytes_sent == 0
-    staged.events[1].copied = True
+    staged.events[1].copied = staged.events[2].copied = True
     staged.post(1, "G", 0)
     assert staged.bytes_sent == 0, "message 1 left before message 0"
     there.send(0, "G", 0, (torch.ones(2),))
+    threading.Timer(0.05, staged.events[0].synchronize).start()
     staged.recv(1, "G", 0)
+    assert staged.bytes_sent == 12
     assert [float(there.recv(0, "A", microbatch)[0]) for microbatch in range(3)] == [0.0, 1.0, 2.0]
 
 
-def test_a_pause_lets_finished_sends_go_also_through_a_wrapper() -> None:
+def test_a_staged_send_leaves_when_its_copy_is_done_without_another_call() -> None:
     here, there = local_transports(2, timeout_s=5.0)
     staged = Slow(here)
     limited = ThrottledTransport(staged, stage=0, limits={(1, 0): 1e9})
     limited.send(1, "A", 0, (torch.ones(2),))
-    limited.release()
     assert limited.bytes_sent == 0, "it is still being copied"
     staged.events[0].copied = True
-    limited.release()
     assert torch.equal(there.recv(0, "A", 0)[0], torch.ones(2))
 
 

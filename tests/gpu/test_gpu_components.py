@@ -1,0 +1,140 @@
+"""Single components on the simulated GPU: RNN training, host copies for TCP, decoding, and waits with a deadline."""
+
+import threading
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from pipeline.core.actions import Action, Op
+from pipeline.errors import Overdue
+from pipeline.hetero.parse import parse_profile
+from pipeline.hetero.straggler import make_straggler
+from pipeline.hetero.throttled_transport import throttled
+from pipeline.models.layered import Block, LayeredModel
+from pipeline.placement import Place
+from pipeline.replicas.p2p.host_copies import HostCopier
+from pipeline.replicas.p2p.tcp import TcpCommunicator
+from pipeline.stage.cuda_timer import make_cuda_timer
+from pipeline.stage.stage import StageOptions
+from pipeline.sync.compression import make_compressor
+from pipeline.sync.compression.per_parameter import PerParameterCodec
+from pipeline.sync.compression.registry import COMPRESSORS
+from pipeline.sync.protocol import Part
+from pipeline.transport.device_wait import DeviceWaiter
+from pipeline.transport.host_staging import StagedTransport
+from pipeline.transport.local import local_transports
+from tests import simulated_gpu
+from tests.helpers.pipeline_harness import Job, run_threads
+from tests.simulated_gpu import counters, streams
+
+pytestmark = pytest.mark.xdist_group("simulated_gpu")
+GPU = torch.device("cuda", 0)
+
+
+class Recurrent(nn.Module):
+    """Reads (batch, 12) as 3 steps of 4 features, and flattens its weights in every forward, as many models do."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.rnn = kind(4, 8, num_layers=2, batch_first=True)
+
+    def forward(self, x):
+        self.rnn.flatten_parameters()
+        return self.rnn(x.view(-1, 3, 4))[0][:, -1]
+
+
+def _train_rnn(kind, device, batches):
+    blocks = (Block("rnn", "rnn.", partial(Recurrent, kind)), Block("head", "head.", partial(nn.Linear, 8, 5)))
+    model = LayeredModel(name="rnn", blocks=blocks, stem=0, head=0, sample=lambda size: (torch.zeros(size, 12),))
+    job = Job(model=model, counts=(1, 1), schedule="pipedream", batches=batches, options=StageOptions(device=device))
+    _, state = run_threads(job, local_transports(2, devices=[device] * 2))
+    assert all(tensor.device == device for name, tensor in state.items() if "weight" in name)
+    return {name: tensor.cpu() for name, tensor in state.items()}
+
+
+@pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
+def test_an_rnn_gets_the_updates_of_the_cpu_across_weight_versions(kind):
+    early, expected = (_train_rnn(kind, torch.device("cpu"), batches) for batches in (2, 6))
+    torch.testing.assert_close(simulated_gpu.run(_train_rnn, kind, GPU, 6), expected, rtol=0, atol=1e-6)
+    assert all((early[name] - expected[name]).abs().max() > 1e-4 for name in expected if "weight" in name)
+
+
+def _copies_per_message(num_parameters):
+    found = {}
+    x = torch.randn(num_parameters * 64, generator=torch.Generator().manual_seed(0)).to(GPU)
+    parts = [Part(f"p{index}", torch.Size((8, 8)), index * 64) for index in range(num_parameters)]
+    for name in COMPRESSORS:
+        codec = PerParameterCodec(make_compressor(name, SimpleNamespace()), x, parts)
+        payload = codec.encode(x)
+        expected, received = codec.decode(payload, x), tuple(tensor.cpu() for tensor in payload)
+        before = counters.copies.total(), counters.waits.total()
+        decoded = codec.decode(received, x)
+        found[name] = (counters.copies.total() - before[0], counters.waits.total() - before[1], len(payload))
+        assert torch.equal(decoded, expected)
+    return found
+
+
+def test_a_compressed_payload_crosses_pcie_once_however_many_parameters_it_has():
+    found = simulated_gpu.run(_copies_per_message, 7)
+    assert found == {name: (tensors, 0, tensors) for name, (_, _, tensors) in found.items()}
+
+
+def _round_over_tcp(operation):
+    """The PCIe bytes of a round of three replicas, of which the first is on the GPU, and its host waits."""
+    replicas = [TcpCommunicator(rank, b"0123456789abcdef", timeout_s=30, pin_memory=rank == 0) for rank in range(3)]
+    for replica in replicas:
+        replica.set_peers({each.pipeline: each.address for each in replicas}, {}, 0)
+
+    def take_part(rank, x):
+        if operation == "average":
+            return replicas[rank].average(x, (0, 1, 2), 1)
+        theirs = replicas[rank].exchange({peer: (x,) for peer in range(3) if peer != rank}, "test", 1)
+        assert rank or all(payload[0].is_pinned() for payload in theirs.values())
+        return sum(payload[0] for payload in theirs.values()) / 3
+
+    for rank in (1, 2):
+        threading.Thread(target=take_part, args=(rank, torch.full((50_000,), 3.0 * rank)), daemon=True).start()
+    result = take_part(0, torch.zeros(50_000, device=GPU))
+    found = {key.split(" ", 1)[1]: nbytes for key, nbytes in counters.pcie.items()}, counters.waits.total()
+    assert (result == 3).all()
+    return found
+
+
+@pytest.mark.parametrize("operation, directions", [("average", ("D2H", "H2D")), ("exchange", ("D2H",))])
+def test_tcp_copies_a_tensor_once_with_pinned_memory_on_a_side_stream(operation, directions):
+    pcie, waits = simulated_gpu.run(_round_over_tcp, operation)
+    assert pcie == {f"{direction} pinned side": 200_000 for direction in directions} and waits == 1
+
+
+def _errors_behind_a_hanging_kernel():
+    waiter, x = DeviceWaiter("stage 0 of pipeline 3", timeout_s=0.05), torch.ones(4, device=GPU)
+    row, here = [Place(0, 0, "a"), Place(0, 1, "b")], local_transports(2)[0]
+    link = throttled(here, parse_profile("link:bandwidth=1Gbit"), row, stage=0, device=GPU, waiter=waiter)
+    straggler = make_straggler(parse_profile("slow:factor=2"), row[0], seed=0, device=GPU, waiter=waiter)
+    timer = make_cuda_timer(GPU, record=print, end_step=print, waiter=waiter)
+    staged = StagedTransport(here, GPU, waiter)
+    stream = torch.cuda.current_stream(GPU)
+    stream.launch()
+    streams.Task(stream, "a kernel that never ends")
+    waits = {
+        "replicas": lambda: HostCopier(waiter).to_host([x]),
+        "staged": lambda: (staged.send(1, "A", 7, (x,)), staged.flush()),
+        "link": lambda: link.send(1, "A", 0, (x,)),
+        "straggler": lambda: straggler.before(Action(Op.FORWARD, 0)),
+        "timer": timer.begin,
+    }
+    errors = {}
+    for name, wait in waits.items():
+        with pytest.raises(Overdue) as error:
+            wait()
+        errors[name] = str(error.value)
+    return errors
+
+
+def test_waits_for_a_hanging_gpu_end_and_say_who_waited():
+    errors = simulated_gpu.run(_errors_behind_a_hanging_kernel)
+    assert all(error.startswith("stage 0 of pipeline 3 waited 0.05 s for its GPU") for error in errors.values())
+    assert "activation 7 for worker 1" in errors["staged"]
