@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import mean
 from time import perf_counter
 
-from pipeline.analysis.simulate import build_job, link_speed, settings_of, worker_memories
+from pipeline.analysis.simulate import build_job, link_speed, may_use_nccl, settings_of, worker_memories
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
 from pipeline.errors import UserError
 from pipeline.models.partition import stage_ranges
@@ -111,6 +111,7 @@ def build_problem(
         tied=tied_size(model),
         recompute=settings.recompute,
         message_s=message_s,
+        ordered=may_use_nccl(settings) and any(device.kind == "gpu" for device, _ in devices),
     )
 
 
@@ -196,7 +197,7 @@ def simulate_proposal(
         input_bytes=question.input_bytes // way.microbatches,
     )
     job = build_job(settings, placement, costs, pace=pace)
-    estimate_memory = worker_memories(settings, job, costs)
+    estimate_memory = worker_memories(settings, job, costs, placement)
     memory_bytes = tuple(each.total for each in estimate_memory)
     timed = replace(job, seconds_by_worker=_seconds(question, proposal))
     seen = predict_job(timed, placement, memory_bytes=memory_bytes)

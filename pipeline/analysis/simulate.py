@@ -11,6 +11,7 @@ import json
 import math
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -124,7 +125,7 @@ def predict(
     measured = _profile_of(settings, profile)
     costs = emulated_costs(settings, placement) if measured is None else profiled_costs(settings, placement, measured)
     job = build_job(settings, placement, costs, servers=servers, pace=partial(link_speed, settings, measured))
-    needed = [memory.total for memory in worker_memories(settings, job, costs)]
+    needed = [memory.total for memory in worker_memories(settings, job, costs, placement)]
     if trace is None:
         return predict_job(job, placement, memory_bytes=needed)
 
@@ -235,13 +236,26 @@ def _of_workers(of_stages: Sequence[int], workers: int) -> tuple[int, ...]:
     return tuple(sum(of_stages[worker::workers]) for worker in range(workers))
 
 
-def worker_memories(settings: Settings, job: TimedJob, costs: StageCosts) -> tuple[WorkerMemory, ...]:
+def may_use_nccl(settings: Settings) -> bool:
+    """Whether stages on GPUs of their own would send over NCCL, and so receive messages ahead of their use."""
+    return settings.backend in ("auto", "nccl") and settings.emulate is None and settings.device != "cpu"
+
+
+def _on_own_gpus(placement: Placement) -> bool:
+    devices = [device for row in placement.stages for device in row]
+    return all(device.kind == "gpu" for device in devices) and len(set(devices)) == len(devices)
+
+
+def worker_memories(
+    settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement
+) -> tuple[WorkerMemory, ...]:
     """What each worker of a pipeline needs, above what an idle process does."""
     moments = num_moments(settings)
     footprint = sync_footprint(settings, job.pipelines, moments=moments)
+    spec = replace(job.shape(), ordered=job.stages > 1 and may_use_nccl(settings) and _on_own_gpus(placement))
     return tuple(
         estimate_memory(
-            costs.blocks, costs.counts, schedule_of(job.schedule), job.shape(), worker,
+            costs.blocks, costs.counts, schedule_of(job.schedule), spec, worker,
             moments=moments, footprint=footprint, tied=costs.tied,
             input_bytes=costs.input_bytes, recompute=settings.recompute,
         )

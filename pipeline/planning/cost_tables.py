@@ -47,6 +47,7 @@ class WayTables:
         self._workspace = _largest([block.workspace_bytes or 0 for block in blocks])
         lent = [each for each in question.tied if not each.frozen]
         self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
+        self._borrowed = _spans([sum(each.nbytes for each in lent if each.borrower == block.name) for block in blocks])
         self.room = np.array([kind.memory_bytes for kind in question.kinds])
         self._lines: dict[tuple[str, str], tuple[float, float]] = {}
         self._needs: dict[tuple[int, bool], Floats] = {}
@@ -60,6 +61,8 @@ class WayTables:
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
             messages = messages + (stages > 1) * (versions + 1) * self._lent
+            if self.question.ordered:  # at most this many tied gradients or weights are received ahead of their use
+                messages = messages + max(0, versions.max() - 2) * (self._lent + self._borrowed)
             waiting = (flying - 1) * (entering if self.question.recompute else entering + self.kept)
             backward = (1 + sync.kept) * weights + waiting + entering + self.kept + self._workspace
             update = (1 + sync.exchange) * weights + waiting

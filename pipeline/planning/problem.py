@@ -84,6 +84,7 @@ class Question:
     tied: tuple[TiedSize, ...] = ()
     recompute: bool = False
     message_s: MessageTime = at_once
+    ordered: bool = False  # stages may send over NCCL, whose launch order receives messages ahead of their use
 
     @property
     def num_blocks(self) -> int:

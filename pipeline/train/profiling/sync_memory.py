@@ -8,11 +8,14 @@ from __future__ import annotations
 from pipeline.core.memory_footprint import ALONE, Footprint
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.errors import UserError, attempt
+from pipeline.replicas.carrier import mixes_on_device
 from pipeline.settings import Settings
+from pipeline.sync import make_synchroniser
 from pipeline.sync.decentralized.base import topology_of
 from pipeline.sync.registry import AVERAGING, GOSSIPING, SERVED, SYNCHRONISERS
 
 ON_A_RING = 2  # neighbours
+NCCL_SCRATCH = Footprint(0, 1, 0)  # what the peers send in a round lies on the GPU, beside the result
 OUTER = Footprint(2, 7, 6)
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
@@ -29,9 +32,18 @@ def sync_footprint(settings: Settings, pipelines: int, *, moments: int) -> Footp
     found = AVERAGING if known is None else known.footprint.plus(known.varying, pipelines > 2)
     if name in GOSSIPING:
         found = found.plus(SYNCHRONISERS[name].neighbour, _num_neighbours(settings, pipelines) - ON_A_RING)
+    averaged = 1 + moments * (settings.sync_momentum == "average")
+    found = found.plus(NCCL_SCRATCH, averaged * _mixes_over_nccl(settings))
     found = found.plus(OUTER, settings.outer != "none")
     found = found.plus(QUASI_GLOBAL, settings.sync_momentum == "quasi-global")
     return found.plus(Footprint(3, 3, 3), moments * (settings.sync_momentum == "average"))  # sent, received, mixed
+
+
+def _mixes_over_nccl(settings: Settings) -> bool:
+    if settings.replica_transport != "nccl":
+        return False
+    sync = attempt(lambda: make_synchroniser(settings))  # a plan also tries combinations that a run would refuse
+    return not isinstance(sync, UserError) and mixes_on_device(settings.replica_transport, sync)
 
 
 def _num_neighbours(settings: Settings, pipelines: int) -> float:
