@@ -18,7 +18,6 @@ from pipeline.placement import Place
 from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.stage.cuda_timer import make_cuda_timer
-from pipeline.stage.stage import StageOptions
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.registry import COMPRESSORS
@@ -49,7 +48,7 @@ class Recurrent(nn.Module):
 def _train_rnn(kind, device, batches):
     blocks = (Block("rnn", "rnn.", partial(Recurrent, kind)), Block("head", "head.", partial(nn.Linear, 8, 5)))
     model = LayeredModel(name="rnn", blocks=blocks, stem=0, head=0, sample=lambda size: (torch.zeros(size, 12),))
-    job = Job(model=model, counts=(1, 1), schedule="pipedream", batches=batches, options=StageOptions(device=device))
+    job = Job(model=model, counts=(1, 1), schedule="pipedream", batches=batches, device=device)
     _, state = run_threads(job, local_transports(2, devices=[device] * 2))
     assert all(tensor.device == device for name, tensor in state.items() if "weight" in name)
     return {name: tensor.cpu() for name, tensor in state.items()}

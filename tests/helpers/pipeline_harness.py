@@ -65,6 +65,7 @@ class Job:
     batch: Callable[[int], tuple[Tensors, Tensors]] = classification_batch
     options: StageOptions = field(default_factory=StageOptions)
     ordered: bool = False
+    device: torch.device | None = None
     reducer: Callable[[Weights], Reducer] | None = None  # of every stage; None: there is one pipeline alone
 
     @property
@@ -104,7 +105,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
     stage = make_stage(
         job.model, job.counts, position, OPTIMIZERS[job.optimizer],
         seed=job.seed, criterion=job.criterion, options=job.options, stages_per_worker=job.stages_per_worker,
-        in_flight=max_in_flight(schedule, shape, position),
+        in_flight=max_in_flight(schedule, shape, position), device=job.device,
     )  # fmt: skip
     hooks = Hooks(
         inputs=lambda m: job.batch(m)[0],
