@@ -174,7 +174,9 @@ class Mixer:
         if grouped:
             self._settle()
         if grouped and self._sync.partners == "partial" and self._x.is_cuda:  # whose host runs ahead of it
-            self._contacts.communicator.waiter.wait_stream(torch.cuda.current_stream(self._x.device), "a backward pass")
+            self._comm_context.communicator.waiter.wait_stream(
+                torch.cuda.current_stream(self._x.device), "a backward pass"
+            )
         self._asked = self._comm_context.groups.ready(self.step + 1, scope or "") if grouped else None
 
     def _meet(self) -> None:
