@@ -29,10 +29,12 @@ dependencies:
       - "tensorboard>=2.14"
       - "matplotlib>=3.8"
       # to test and check
+      - "datasets>=3.0"
       - "hypothesis>=6.100"
       - "mypy==2.5.*"
       - "pytest>=8.0"
       - "pytest-timeout>=2.3"
       - "pytest-xdist>=3.6"
       - "ruff==0.17.*"
+      - "setuptools>=70.1"
       - "types-PyYAML"

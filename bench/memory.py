@@ -20,7 +20,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from bench.simulate import BERT_OF_4, HETURUN, carry_out, placement_of, training
+from bench.simulate import BERT_OF_4, HETURUN, ROOT, carry_out, placement_of, training
 from pipeline.analysis.simulate import settings_of
 from pipeline.cluster.malloc_tuning import SMALLEST
 from pipeline.sync.compression.ops.dispatch import LEAST
@@ -89,7 +89,7 @@ def main() -> None:
             continue
         words, idle = (shlex.split(f"{command} {SHORT} {way}") for command in MODELS[model])
         words += more.split()
-        idle += WITH_NUMBA if settings_of(idle[0], idle[1:]).synchroniser in BUCKETING else []
+        idle += WITH_NUMBA if settings_of(ROOT / idle[0], idle[1:]).synchroniser in BUCKETING else []
         with tempfile.TemporaryDirectory() as folder:
             told = foretold(words, Path(folder), profile=options.profile)
             peaks = [peaks_of(each, Path(folder), roomy=options.roomy) for each in (words, idle)]

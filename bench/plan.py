@@ -116,7 +116,9 @@ def mistakes(speeds: Sequence[tuple[float, float]]) -> list[str]:
 
 def best_three(question: Question) -> list[Judged]:
     """As heturun plan finds them."""
-    settings = settings_of("train_resnet.py", ["--emulate", "1,2", "--batch-size", str(BATCH), "--momentum", "0"])
+    settings = settings_of(
+        ROOT / "train_resnet.py", ["--emulate", "1,2", "--batch-size", str(BATCH), "--momentum", "0"]
+    )
 
     def pace(source: str, to: str) -> LinkSpeed:
         return LinkSpeed(1e-4, 2e9)

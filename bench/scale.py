@@ -41,7 +41,7 @@ WAYS = tuple(
 def simulated(sync: str, pipelines: int) -> float:
     """Simulates the large job; its seconds."""
     words = f"--emulate 5,10 --batch-size 8 --max-steps {UPDATES} --sync {sync}"
-    settings = settings_of("train_resnet.py", words.split())
+    settings = settings_of(ROOT / "train_resnet.py", words.split())
     return timed(lambda: predict(settings, grid(STAGES, pipelines), profile=None))
 
 

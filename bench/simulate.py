@@ -128,7 +128,7 @@ def profile_to(path: Path, words: Sequence[str]) -> None:
 
 def predicted(words: Sequence[str], profile: Path | None = None) -> float:
     """Samples per second, as simulate says."""
-    return predict(settings_of(words[0], words[1:]), placement_of(words), profile=profile).samples_per_s
+    return predict(settings_of(ROOT / words[0], words[1:]), placement_of(words), profile=profile).samples_per_s
 
 
 def training(words: Sequence[str]) -> list[str]:
@@ -236,7 +236,7 @@ def computing(turns: Sequence[str], steps: int) -> str:
         profile = Path(folder, "profile.json")
         for setting in turns:
             words = words_of(setting, steps)
-            wanted = words[0], microbatch_size(settings_of(words[0], words[1:]))
+            wanted = words[0], microbatch_size(settings_of(ROOT / words[0], words[1:]))
             if wanted != profiled or setting in served:
                 profile_to(profile, words)
                 profiled, served = wanted, set()

@@ -9,14 +9,11 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))  # where datasets/ lies
-
 from pipeline.cli import flags_as_markdown
-from pipeline.compat.chocosgd.architectures import networks_as_markdown
+from pipeline.compat.chocosgd.architectures import DATA, NETWORKS
 from pipeline.core.options.hetero_presets import profiles_as_markdown
 from pipeline.core.topologies.registry import topologies_as_markdown
 from pipeline.datasets.registry import DATASETS, datasets_as_markdown
@@ -24,6 +21,17 @@ from pipeline.models.registry import models_as_markdown
 from pipeline.sync.compression.registry import compressors_as_markdown
 from pipeline.sync.registry import synchronisers_as_markdown
 from pipeline.train.checkpointing.resume import table_as_markdown
+
+
+def networks_as_markdown() -> str:
+    """Return the table of ChocoSGD's architectures and data sets with their heturun equivalents."""
+    rows = [f"| `--arch` {name} | {network.doc} |" for name, network in NETWORKS.items()]
+    names_by_doc: dict[str, list[str]] = {}
+    for name, data in DATA.items():
+        names_by_doc.setdefault(data.doc, []).append(name)
+    rows += [f"| `--data` {', '.join(names)} | {doc} |" for doc, names in names_by_doc.items()]
+    return "\n".join(["| ChocoSGD | heturun |", "|---|---|", *rows])
+
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "chocosgd": networks_as_markdown,

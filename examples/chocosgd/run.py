@@ -83,7 +83,6 @@ def data_folder(args: ParsedArgs) -> Path:
 
 
 def load(args: ParsedArgs, folder: Path) -> Splits:
-    sys.path.append(str(ROOT))
     from pipeline import datasets
 
     options: dict[str, Any] = {}

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import multiprocessing
 
+from pipeline import datasets
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, report_failures
@@ -29,19 +30,15 @@ from pipeline.compat.sgd_for_vision.flags import CIFAR, parse
 from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
 from pipeline.compat.sgd_for_vision.translate import translate, translate_error
 from pipeline.data.sampler import TrainSampler
+from pipeline.datasets.base import Options, Splits
+from pipeline.datasets.transforms import Normalise
+from pipeline.datasets.vision.cifar import CIFAR10, load_variant
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, print_line, train, use_threads
-
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lies
-
-from pipeline import datasets
-from pipeline.datasets.base import Options, Splits
-from pipeline.datasets.transforms import Normalise
-from pipeline.datasets.vision.cifar import CIFAR10, load_variant
 
 NETWORKS = Path(__file__).resolve().with_name("networks.py")
 HALVES = Normalise((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))

@@ -14,8 +14,6 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-
 from pipeline.core.io.text_files import open_text
 from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.index_files import list_line, read_list

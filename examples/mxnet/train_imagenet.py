@@ -20,6 +20,7 @@ from time import perf_counter
 import torch
 from torch import Tensor
 
+from pipeline import datasets
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, control_channel, report_failures
@@ -39,6 +40,12 @@ from pipeline.compat.mxnet.translate import (
 )
 from pipeline.data.loader import MicrobatchFeed
 from pipeline.data.sampler import TrainSampler
+from pipeline.datasets.base import Labels, Split, Splits
+from pipeline.datasets.images import Images, TensorImages
+from pipeline.datasets.recordio.augment import Augmentation
+from pipeline.datasets.recordio.files import find_files, open_records
+from pipeline.datasets.recordio.images import record_split
+from pipeline.datasets.vision.fashion_mnist import read_idx
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, make_model
 from pipeline.models.criterion import NO_LOG_LINES, Classification
@@ -47,18 +54,7 @@ from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, print_line, train, use_threads
 
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lies
-
-from pipeline import datasets
-from pipeline.datasets.base import Labels, Split, Splits
-from pipeline.datasets.images import Images, TensorImages
-from pipeline.datasets.recordio.augment import Augmentation
-from pipeline.datasets.recordio.files import find_files, open_records
-from pipeline.datasets.recordio.images import record_split
-from pipeline.datasets.vision.fashion_mnist import read_idx
-
 Say = Callable[[str], None]
-ROOT = Path(__file__).resolve().parents[2]
 BENCHMARK_BATCHES = 500
 
 
@@ -95,7 +91,6 @@ def complaining_as_mxnet() -> Iterator[None]:
 
 def start_for_each(gpus: int, argv: Sequence[str]) -> None:
     """Begins anew under heturun, with a process for each GPU, and servers where --kv-store wants them."""
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     launcher = [sys.executable, "-m", "heturun", "-w", str(gpus)]
     os.execv(sys.executable, [*launcher, sys.executable, os.path.abspath(sys.argv[0]), *argv])
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import pickle
 import shutil
-import sys
 from importlib.resources import files
 from io import BytesIO
 from pathlib import Path
@@ -21,8 +20,6 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 from sklearn.datasets import load_digits, load_sample_images
-
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # where datasets/ lies
 
 from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.record import ImageRecord, pack

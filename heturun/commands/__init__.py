@@ -11,6 +11,9 @@ COMMANDS: dict[str, RegistryEntry] = {
     "run": RegistryEntry(
         home="heturun.commands.run:main", help="start a command on every device of a layout; may be left out"
     ),
+    "init": RegistryEntry(
+        home="heturun.commands.init:main", help="write the training scripts, device_list.py and config/ here"
+    ),
     "compare": RegistryEntry(
         home="heturun.commands.compare:main", help="train in several ways, and say how they differ"
     ),
@@ -36,5 +39,8 @@ COMMANDS: dict[str, RegistryEntry] = {
     ),
     "tune-consensus": RegistryEntry(
         home="heturun.commands.tune_consensus:main", help="the step size with which replicas that gossip agree soonest"
+    ),
+    "prepare-wiki": RegistryEntry(
+        home="pipeline.datasets.nlp.prepare_wiki:main", help="convert plain Wikipedia text to HDF5 shards for BERT"
     ),
 }

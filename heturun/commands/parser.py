@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from argparse import Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.options.argparser import Parser
+from pipeline.core.training_script import TrainingScript, explain_unrecognised, find_training_script
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -27,19 +29,22 @@ def without_dashes(command: Sequence[str]) -> Sequence[str]:
     return command[1:] if command[:1] == ["--"] else command
 
 
-def script_index(command: Sequence[str], *, to: str) -> int:
-    """Where the training script stands in a command.
+def require_training_script(command: Sequence[str], *, to: str) -> TrainingScript:
+    """Return the training script of a command.
 
     Args:
-        to: what would be done with it, for the error.
+        to: the action to name in the error, such as "simulate".
 
     Raises:
-        UserError: there is none.
+        UserError: the command has no training script.
     """
-    at = next((number for number, word in enumerate(command) if word.endswith(".py")), None)
-    if at is None:
+    script = find_training_script(command, Path())
+    if script is not None:
+        return script
+    candidate = next((word for word in command if word.endswith(".py")), None)
+    if candidate is None:
         raise UserError(f"nothing to {to}; put the command after the options, e.g. -- python3 train_resnet.py")
-    return at
+    raise UserError(f"cannot {to}: {explain_unrecognised(Path(candidate))}")
 
 
 def cluster_from_options(options: Namespace, *, most_workers: int = MAX_PROCESSES_PER_HOST) -> Cluster | None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from heturun.commands.parser import cluster_from_options, script_index, subcommand_parser, without_dashes
+from heturun.commands.parser import cluster_from_options, require_training_script, subcommand_parser, without_dashes
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
 
@@ -51,8 +51,9 @@ def planned_command(
     cluster: Cluster, command: Sequence[str], *, profiles: Sequence[Path] = (), out: Path = OUT
 ) -> tuple[str, list[str]]:
     """What is to be said of the best plans for this training, and the command that does as the first one says."""
-    at = script_index(command, to="plan")
-    said, words = load(PLANNER)(command[at], command[at + 1 :], available_devices(cluster), profiles=profiles, out=out)
+    script = require_training_script(command, to="plan")
+    at = script.position
+    said, words = load(PLANNER)(script.path, command[at + 1 :], available_devices(cluster), profiles=profiles, out=out)
     return said, [*command[: at + 1], *words]
 
 

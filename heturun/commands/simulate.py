@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.commands.parser import cluster_from_options, script_index, subcommand_parser, without_dashes
+from heturun.commands.parser import cluster_from_options, require_training_script, subcommand_parser, without_dashes
 from heturun.commands.run import local_hosts, resolve_layout
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.registry import RegistryEntry, load
@@ -41,11 +41,8 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from heturun.launch.process_plan import layout_of
     from pipeline.placement import check
 
-    at, cluster, servers = (
-        script_index(command, to="simulate"),
-        cluster_from_options(options, most_workers=MAX_WORKERS),
-        list[str](),
-    )
+    cluster, servers = cluster_from_options(options, most_workers=MAX_WORKERS), list[str]()
+    script = require_training_script(command, to="simulate")
     if cluster is None:
         placement = layout_of(command, directory=Path())
     else:
@@ -58,7 +55,7 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
         check(placement, cluster.limits)
         servers = [node.host for node in cluster.nodes for _ in range(node.servers)]
     predicted: str = load(SIMULATOR)(
-        command[at], command[at + 1 :], placement, servers=servers, profile=options.profile, plain=options.json,
-        plot=options.plot,
+        script.path, command[script.position + 1 :], placement, servers=servers, profile=options.profile,
+        as_json=options.json, plot=options.plot,
     )  # fmt: skip
     return predicted

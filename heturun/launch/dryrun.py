@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Sequence
 
 from heturun.agent.main import explain_spawn_error
@@ -33,7 +34,15 @@ def table(plan: ProcessPlan) -> str:
 
 def memory(plan: ProcessPlan) -> int:
     """Has the training say what its stages need, below the table; its exit status: not 0 if it will not fit."""
-    if plan.placement is None or not plan.is_training:  # any other program might begin to work
+    if plan.placement is None:
+        return 0
+    script = plan.training_script
+    if script is None or not script.calls_train:  # any other program might ignore --dry-run and start working
+        print(
+            "heturun: memory was not checked: that needs a script that passes sys.argv to parse_resnet or parse_bert "
+            "and calls train",
+            file=sys.stderr,
+        )
         return 0
     first = plan.processes[0]
     changes = {**plan.env, **first.env, "MASTER_ADDR": "127.0.0.1", "HETURUN_CONTROL": None}

@@ -21,6 +21,7 @@ from heturun.launch.roles import Helper, helpers_of
 from pipeline.cluster.channel import LOST_S, OUTAGE_S
 from pipeline.core.options.flags import option
 from pipeline.core.server_ring import check_server_replicas
+from pipeline.core.training_script import TrainingScript, find_training_script
 from pipeline.errors import UserError
 from pipeline.placement import (
     DEFAULT_FILE,
@@ -42,7 +43,6 @@ FORWARDED = re.compile(
     r"|UCX_.*|FI_.*|OMPI_MCA_(?!orte|ess|pmix|initial).*|TORCH.*|PYTORCH_.*|CUDA_(?!VISIBLE_DEVICES).*|HF_.*"
     r"|TRANSFORMERS_.*|TOKENIZERS_.*|IMAGENET_.*|HETURUN_.*"
 )
-TRAINING = ("train_resnet.py", "train_bert.py")
 OF_ANOTHER_JOB = re.compile(
     r"PMIX_.*|PMI_.*|PRTE_(?!MCA).*|OMPI_(COMM_WORLD|UNIVERSE|FILE|FIRST|NUM|APP)_.*|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)"
     r"|HETURUN_(HOST|PIPELINE|STAGE|PLACEMENT|ADDRESS|INTERFACE|CONTROL|KEY|HELPER|SERVERS|INCARNATION|THREADS|LOST_AFTER)"
@@ -124,14 +124,14 @@ class ProcessPlan:
         return OUTAGE_S if self.default_min_replicas is not None else LOST_S
 
     @property
-    def is_training(self) -> bool:
-        """Whether the command runs a training script of heturun's own."""
-        return any(Path(word).name in TRAINING for word in self.command)
+    def training_script(self) -> TrainingScript | None:
+        """The heturun training script that the command runs, if any."""
+        return find_training_script(self.command, Path(self.directory))
 
     @property
     def complete_command(self) -> tuple[str, ...]:
         """The command with the layout that heturun has found for it, for those whom heturun does not start."""
-        if self.placement is None or not self.is_training or value_of(self.command, "--placement") is not None:
+        if self.placement is None or self.training_script is None or value_of(self.command, "--placement") is not None:
             return self.command
         return (*self.command, "--placement", self.placement.name)
 
@@ -323,7 +323,10 @@ def shown(command: Sequence[str]) -> str:
 
 
 def _script(command: Sequence[str], directory: Path) -> Path | None:
-    """The Python script that a command runs."""
+    """Return the Python script that a command runs: its training script, else the first .py file that it names."""
+    script = find_training_script(command, directory)
+    if script is not None:
+        return script.path
     return next((directory / word for word in command if word.endswith(".py") and (directory / word).is_file()), None)
 
 

@@ -40,7 +40,7 @@ REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--pro
 
 
 def propose(
-    script: str, words: Sequence[str], offers: Sequence[AvailableDevice], *, profiles: Sequence[Path], out: Path
+    script: str | Path, words: Sequence[str], offers: Sequence[AvailableDevice], *, profiles: Sequence[Path], out: Path
 ) -> tuple[str, list[str]]:
     """What is to be said, and the options of the fastest run; its layout and the next ones are written to `out`.
 

@@ -20,6 +20,7 @@ from pipeline.analysis.stage_costs import StageCosts, emulated_costs, kind_of, p
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.plugins import is_plugin
+from pipeline.core.training_script import script_task
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
@@ -49,13 +50,13 @@ BETWEEN = LinkSpeed(2e-4, 1.25e9)  # hosts: 10 Gbit/s
 
 
 def simulate(
-    script: str,
+    script: str | Path,
     words: Sequence[str],
     placement: Placement,
     *,
     servers: Sequence[str],
     profile: Path | None,
-    plain: bool,
+    as_json: bool,
     plot: Path | None = None,
 ) -> str:
     """What is predicted of `script` with these options on this layout: a table, or as JSON if `plain`.
@@ -70,7 +71,7 @@ def simulate(
     if plot is not None:
         return _draw(settings, placement, plot, lambda *given: predict(*given, servers=servers, profile=profile))
     found = predict(settings, placement, servers=servers, profile=profile, trace=settings.trace)
-    if plain:
+    if as_json:
         return json.dumps(found.to_values())
     title = (
         f"{settings.pipeline}, {placement.num_stages} stage(s) x {placement.num_pipelines} pipeline(s), "
@@ -102,13 +103,9 @@ def _progress(text: str) -> None:
         print(f"\r{text:60}\r", end="", file=sys.stderr, flush=True)
 
 
-def settings_of(script: str, words: Sequence[str]) -> Settings:
-    """Those that a training script would read off its command line."""
-    parsers = {"train_resnet.py": parse_resnet, "train_bert.py": parse_bert}
-    name = Path(script).name
-    if name not in parsers:
-        raise UserError(f"simulate knows the options of {' and '.join(parsers)}, not of {name or 'no script'}")
-    return parsers[name](words)
+def settings_of(script: str | Path, argv: Sequence[str]) -> Settings:
+    """Return the settings that a training script would parse from `argv`; the script is read but not run."""
+    return {"resnet": parse_resnet, "bert": parse_bert}[script_task(script)](argv)
 
 
 def predict(

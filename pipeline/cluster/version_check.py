@@ -11,6 +11,7 @@ import socket
 from pathlib import Path
 
 from pipeline.cluster.channel import ControlMessage
+from pipeline.core.project_files import TEMPLATES
 from pipeline.core.version import VERSION
 
 PACKAGES = ("heturun", "pipeline")
@@ -22,6 +23,8 @@ def edition(root: Path | None = None) -> str:
     root = Path(__file__).resolve().parents[2] if root is None else root
     found = hashlib.sha256()
     for path in sorted(path for package in PACKAGES for path in (root / package).rglob("*.py")):
+        if path.is_relative_to(root / TEMPLATES):  # only a wheel has these, and it must match its checkout
+            continue
         data = path.read_bytes()
         found.update(f"{path.relative_to(root).as_posix()} {len(data)}\n".encode() + data)
     return f"{VERSION} (sources {found.hexdigest()[:DIGITS]})"

@@ -7,6 +7,7 @@ from pathlib import Path
 from pipeline.core.io.text_files import UnreadableFile, read_text
 from pipeline.core.limits import MAX_CONFIG_BYTES, MAX_YAML_BYTES
 from pipeline.core.options.hetero_presets import FOLDER
+from pipeline.core.project_files import project_root
 from pipeline.errors import UserError
 from pipeline.hetero.parse import is_yaml, parse_profile
 from pipeline.hetero.slowdowns import Slowdowns
@@ -21,13 +22,10 @@ def read_profile(text: str) -> Slowdowns:
     return parse_profile(text, read=_read_file)
 
 
-PROJECT = Path(__file__).resolve().parents[2]
-
-
 def _read_file(name: str) -> str:
     path = Path(name).expanduser()
-    if name.startswith(FOLDER) and not path.exists():  # one that comes with heturun, and this is not its folder
-        path = PROJECT / name
+    if name.startswith(FOLDER) and not path.exists():  # a preset, and the working directory has no copy
+        path = project_root() / name
     try:
         return read_text(path, option="--hetero", limit=MAX_YAML_BYTES if is_yaml(name) else MAX_CONFIG_BYTES)
     except UnreadableFile as error:

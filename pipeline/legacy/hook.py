@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -22,12 +23,29 @@ class LegacyFinder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname in MOVED_MODULES:
+        if fullname in MOVED_MODULES and not _belongs_to_other_datasets(fullname):
             return ModuleSpec(fullname, _MovedModuleLoader(MOVED_MODULES[fullname].split()))  # type: ignore[arg-type]
         spec = PathFinder.find_spec(fullname, path) if fullname in OLD_NAMES else None
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _OldNamesLoader(spec.loader.name, spec.loader.path)
         return spec
+
+
+def _belongs_to_other_datasets(fullname: str) -> bool:
+    """Return whether an old `datasets.*` path must be left to the `datasets` package that has been imported.
+
+    That package may be our forwarder, Hugging Face's, a released checkout's or the user's own. A module that it really
+    has always wins, and an unrelated package gets no modules from us.
+    """
+    package, *submodules = fullname.split(".")
+    if package != "datasets":
+        return False
+    directories = list(getattr(sys.modules.get(package), "__path__", ()))
+    markers = ("prepare_wiki.py", "arrow_dataset.py")  # of heturun's directory and of Hugging Face's
+    if not any(Path(directory, marker).is_file() for directory in directories for marker in markers):
+        return True
+    spec = PathFinder.find_spec(f"{package}.{submodules[0]}", directories)
+    return spec is not None and spec.origin is not None  # no origin: a leftover directory with only __pycache__
 
 
 class _MovedModuleLoader:

@@ -23,7 +23,7 @@ class Architecture(NamedTuple):
 
     pattern: str
     model: str
-    says: str
+    doc: str
     flags: tuple[str, ...] = ()
     of: str = "small pictures"
 
@@ -32,7 +32,7 @@ class Data(NamedTuple):
     """A data set: our --dataset, "" = it is not here; `of` as of a network; `in_lmdb`: with --use_lmdb_data."""
 
     dataset: str
-    says: str
+    doc: str
     of: str = "small pictures"
     in_lmdb: str = ""
 
@@ -140,13 +140,3 @@ def model_argv(args: ParsedArgs) -> Iterator[str]:
         yield from ("--norm", args["norm"])
     if "drop_rate" in network.flags and args["drop_rate"]:
         yield from ("--dropout", f"{args['drop_rate']:g}")
-
-
-def networks_as_markdown() -> str:
-    """The table of docs/coming-from.md."""
-    rows = [f"| `--arch` {name} | {network.says} |" for name, network in NETWORKS.items()]
-    told: dict[str, list[str]] = {}
-    for name, data in DATA.items():
-        told.setdefault(data.says, []).append(name)
-    rows += [f"| `--data` {', '.join(names)} | {says} |" for says, names in told.items()]
-    return "\n".join(["| ChocoSGD's | here |", "|---|---|", *rows])

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from datasets.prepare_wiki import Job, prepare
 from pipeline.datasets.nlp.bert_samples import SampleConfig
+from pipeline.datasets.nlp.prepare_wiki import Job, prepare
 from tests.conftest import shared_data, thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import TwoHosts, two_hosts

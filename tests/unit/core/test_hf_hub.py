@@ -9,10 +9,10 @@ import pytest
 import torch
 from torchvision.models import resnet18
 
-from datasets.prepare_wiki import Job, prepare
 from pipeline import datasets
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id
 from pipeline.datasets.nlp.bert_samples import SampleConfig
+from pipeline.datasets.nlp.prepare_wiki import Job, prepare
 from pipeline.datasets.nlp.wordpiece import read_vocabulary
 from pipeline.errors import UserError
 from pipeline.models import make_model

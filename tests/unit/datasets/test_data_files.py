@@ -11,9 +11,9 @@ from PIL import Image
 from rich.progress import Progress
 from transformers import BertConfig
 
-from datasets.prepare_wiki import _divide
 from pipeline import datasets
 from pipeline.datasets.nlp.language_modeling import words
+from pipeline.datasets.nlp.prepare_wiki import _divide
 from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary
 from pipeline.datasets.recordio.files import RecordWriter, open_records
 from pipeline.datasets.recordio.record import ImageRecord, pack

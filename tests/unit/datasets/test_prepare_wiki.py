@@ -22,10 +22,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from datasets.prepare_wiki import Job, losses, main, prepare, special_tokens
 from pipeline import datasets
 from pipeline.datasets.nlp.bert_samples import SampleConfig, SpecialTokens, make_samples, mask, sentence_pairs, truncate
 from pipeline.datasets.nlp.bert_shards import IGNORE
+from pipeline.datasets.nlp.prepare_wiki import Job, losses, main, prepare, special_tokens
 from pipeline.datasets.nlp.sentence_splitter import articles, sentences
 from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
 from pipeline.errors import UserError

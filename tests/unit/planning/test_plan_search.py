@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import combinations, permutations
@@ -36,6 +37,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.stage.memory_estimate import estimate_memory
+from tests.conftest import ROOT
 
 FAIR = Manner("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
 FREE = Manner("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
@@ -232,6 +234,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     costs = tuple(BlockCost(block.name, 0.01, 0.02, 1000, 4000, 5000, 100) for block in model.blocks)
     save_profile(tmp_path / "p.json", Profile(Conditions(model.name, 32, "3x32x32", "cpu", "float32"), costs))
     (tmp_path / "c.yml").write_text(CLUSTER)
+    shutil.copy(ROOT / "train_resnet.py", tmp_path)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 

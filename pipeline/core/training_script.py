@@ -1,0 +1,142 @@
+"""Recognise a training script by the calls in its source, whatever the file is called.
+
+A training script passes its command line to `parse_resnet` or `parse_bert`, and usually calls `train`. The source is
+parsed and never run: an unknown program could start real work. Calls into modules beside the script are followed, so
+`from train_resnet import main; main()` is a training script too.
+"""
+
+from __future__ import annotations
+
+import ast
+import warnings
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from pipeline.errors import UserError
+
+TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
+MAX_SOURCE_BYTES = 1_000_000  # larger files on a command line are data
+
+
+class TrainingScript(NamedTuple):
+    """A training script in a command.
+
+    Attributes:
+        position: index of the script in the command; its options follow it.
+        path: its source file.
+        tasks: the tasks whose options it parses, "resnet" or "bert".
+        calls_train: whether it calls `train`, which only estimates memory under --dry-run.
+    """
+
+    position: int
+    path: Path
+    tasks: frozenset[str]
+    calls_train: bool
+
+
+def find_training_script(command: Sequence[str], directory: Path) -> TrainingScript | None:
+    """Return the first training script that a command names, as a file or after `-m`; None if there is none."""
+    for position, word in enumerate(command):
+        is_module = position > 0 and command[position - 1] == "-m"
+        path = _module_file(directory, word) if is_module else directory / word
+        used = set(_used_names(path, None, set()))
+        last_parts = {name.rpartition(".")[2] for name in used}
+        tasks = frozenset(task for parser, task in TASK_OF_PARSER.items() if parser in last_parts)
+        if tasks and last_parts & {"argv", "parse_known_args"}:
+            calls_train = any(name.startswith("pipeline.") and name.endswith(".train") for name in used)
+            return TrainingScript(position, path, tasks, calls_train)
+    return None
+
+
+def script_task(path: str | Path) -> str:
+    """Return the task whose options a training script takes, "resnet" or "bert".
+
+    Raises:
+        UserError: the file is missing, is not a training script, or parses the options of both tasks.
+    """
+    script = find_training_script([str(path)], Path())
+    if script is None:
+        raise UserError(explain_unrecognised(Path(path)))
+    if len(script.tasks) > 1:
+        raise UserError(f"{path} calls both parse_resnet and parse_bert; give a script that takes one set of options")
+    return next(iter(script.tasks))
+
+
+def explain_unrecognised(path: Path) -> str:
+    """Return a one-line explanation of why a file is not a training script."""
+    if not _is_source_file(path):
+        return f"there is no script {path}; check the path, or run heturun init to write the training scripts here"
+    if _parse(path) is None:
+        return f"{path} cannot be read as Python; run it to see the error"
+    return (
+        f"{path} is not a heturun training script: it must pass sys.argv to parse_resnet or parse_bert, "
+        "as train_resnet.py does"
+    )
+
+
+def _used_names(path: Path, function: str | None, visited: set[tuple[Path, str | None]]) -> Iterator[str]:
+    """Yield the dotted names that a file, or one function of it, uses; imports are resolved and calls followed."""
+    tree = None if (path, function) in visited else _parse(path)
+    visited.add((path, function))
+    if tree is None:
+        return
+    functions = {node.name: node for node in tree.body if isinstance(node, ast.FunctionDef)}
+    scope = tree if function is None else functions.get(function)
+    if scope is None:
+        return
+    imports = _imports(tree)
+    fixed_calls = {node.func for node in ast.walk(scope) if isinstance(node, ast.Call) and _has_fixed_options(node)}
+    for node in ast.walk(scope):
+        if not isinstance(node, ast.Name | ast.Attribute) or node in fixed_calls:
+            continue
+        first, dot, rest = ast.unparse(node).partition(".")
+        name = imports.get(first, first) + dot + rest
+        yield name
+        module, _, member = name.rpartition(".")
+        if first in imports and module:
+            yield from _used_names(_module_file(path.parent, module), member, visited)
+        elif function is not None and name in functions:
+            yield from _used_names(path, name, visited)
+
+
+def _has_fixed_options(call: ast.Call) -> bool:
+    """Return whether a call's first argument is a literal list, as in `parse_resnet(["--epochs", "1"])`."""
+    options = call.args[0] if call.args else None
+    return isinstance(options, ast.List) and all(isinstance(item, ast.Constant) for item in options.elts)
+
+
+def _imports(tree: ast.Module) -> dict[str, str]:
+    """Map each name that an import statement binds to the dotted name it stands for."""
+    names = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom):
+            names |= {alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names}
+        elif isinstance(node, ast.Import):
+            for alias in node.names:
+                package = alias.name.partition(".")[0]
+                names[alias.asname or package] = alias.name if alias.asname else package
+    return names
+
+
+def _module_file(directory: Path, module: str) -> Path:
+    return directory / f"{module.replace('.', '/')}.py"
+
+
+def _is_source_file(path: Path) -> bool:
+    try:
+        return path.is_file() and path.stat().st_size <= MAX_SOURCE_BYTES
+    except OSError:  # for example an argument that is too long to be a file name
+        return False
+
+
+def _parse(path: Path) -> ast.Module | None:
+    """Return the syntax tree of a file, or None if it is missing, unreadable or not Python."""
+    if not _is_source_file(path):
+        return None
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # Python reports them when the script runs
+            return ast.parse(path.read_bytes())
+    except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
+        return None

@@ -1,0 +1,184 @@
+"""The built package works without the checkout: wheel, sdist, git URL and editable install.
+
+Nothing is downloaded. Each installation is a new virtual environment that sees the dependencies of the running one.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from heturun.commands.init import FIRST_RUN
+from pipeline.cluster import version_check
+from pipeline.core.options.hetero_presets import PROFILES
+from pipeline.core.project_files import TEMPLATES, project_files
+from tests.conftest import ROOT, thorough
+
+pytestmark = pytest.mark.xdist_group("installed_package")
+
+OFFLINE = ("--no-deps", "--no-build-isolation", "--no-index", "--no-cache-dir", "--disable-pip-version-check", "-q")
+SMALL = "--model resnet20 --image-size 8 --batch-size 8"
+
+
+def run(*command: str | Path, cwd: Path, first_on_path: Path | None = None) -> str:
+    """Run a command with nothing of the checkout on its Python path, and return its output."""
+    env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH" and not name.startswith("GIT_")}
+    env["PATH"] = os.pathsep.join(map(str, filter(None, (first_on_path, Path(sys.executable).parent, env["PATH"]))))
+    done = subprocess.run(list(map(str, command)), cwd=cwd, env=env, capture_output=True, text=True, timeout=240)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout
+
+
+class Installation:
+    """A new virtual environment into which pip installs `requirement`."""
+
+    def __init__(self, directory: Path, *requirement: str | Path) -> None:
+        venv.create(directory, symlinks=True)
+        self.bin = directory / "bin"
+        (self.site_packages,) = directory.glob("lib/python*/site-packages")
+        # Python does not read the .pth files of a directory added like this, so an editable heturun stays hidden.
+        (self.site_packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+        run(self.bin / "python3", "-m", "pip", "install", "--ignore-installed", *OFFLINE, *requirement, cwd=directory)
+
+    def run(self, command: str, cwd: Path) -> str:
+        program, *arguments = shlex.split(command)
+        return run(self.bin / program, *arguments, cwd=cwd, first_on_path=self.bin)
+
+
+def build_wheel(source: str | Path, directory: Path) -> Path:
+    run(sys.executable, "-m", "pip", "wheel", *OFFLINE, "--wheel-dir", directory, source, cwd=directory)
+    (wheel,) = directory.glob("*.whl")
+    return wheel
+
+
+def wheel_contents(wheel: Path) -> dict[str, bytes]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name}
+
+
+def assert_project_files_in(directory: Path) -> None:
+    assert project_files(directory) == project_files(ROOT)
+    assert all((directory / path).read_bytes() == (ROOT / path).read_bytes() for path in project_files(ROOT))
+
+
+@pytest.fixture(scope="module")
+def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A git repository with the working tree's sources and without a .gitignore."""
+    directory = tmp_path_factory.mktemp("checkout")
+    for name in ("heturun", "pipeline", "config", "datasets"):
+        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for path in (*ROOT.glob("*.py"), ROOT / "pyproject.toml", ROOT / "MANIFEST.in", ROOT / "README.md"):
+        shutil.copy(path, directory)
+    run("git", "init", "-q", cwd=directory)
+    run("git", "add", ".", cwd=directory)
+    author = ("-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
+    run("git", *author, "commit", "-qm", "Sources", cwd=directory)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def wheel(checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_wheel(checkout, tmp_path_factory.mktemp("wheel"))
+
+
+@pytest.fixture(scope="module")
+def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installation:
+    return Installation(tmp_path_factory.mktemp("venv"), "--no-compile", wheel)
+
+
+@pytest.fixture
+def project(installed: Installation, tmp_path: Path) -> Path:
+    installed.run("heturun init", tmp_path)
+    return tmp_path
+
+
+def test_the_wheel_has_the_packages_and_the_project_files_and_nothing_else(wheel: Path, checkout: Path) -> None:
+    modules = {str(path.relative_to(ROOT)) for top in ("heturun", "pipeline") for path in (ROOT / top).rglob("*.py")}
+    templates = {f"{TEMPLATES}/{path}" for path in project_files(ROOT)}
+    assert set(wheel_contents(wheel)) == modules | templates | {"heturun/py.typed", "pipeline/py.typed"}
+    assert run("git", "status", "--porcelain", cwd=checkout) == "", "the build left files in the checkout"
+
+
+def test_an_sdist_builds_the_same_wheel(wheel: Path, checkout: Path, tmp_path: Path) -> None:
+    run("git", "clone", "-q", checkout, "clone", cwd=tmp_path)
+    build = f"from setuptools import build_meta; build_meta.build_sdist({str(tmp_path)!r})"
+    run(sys.executable, "-c", build, cwd=tmp_path / "clone")
+    (sdist,) = tmp_path.glob("*.tar.gz")
+    assert wheel_contents(build_wheel(sdist, tmp_path)) == wheel_contents(wheel)
+
+
+def test_a_git_url_builds_the_same_wheel(wheel: Path, checkout: Path, tmp_path: Path) -> None:
+    assert wheel_contents(build_wheel(f"git+{checkout.as_uri()}", tmp_path)) == wheel_contents(wheel)
+
+
+def test_init_works_from_an_editable_install(checkout: Path, tmp_path: Path) -> None:
+    run("git", "clone", "-q", checkout, "clone", cwd=tmp_path)
+    Installation(tmp_path / "venv", "-e", tmp_path / "clone").run("heturun init project", tmp_path)
+    assert_project_files_in(tmp_path / "project")
+    assert not (tmp_path / "clone" / TEMPLATES).exists()
+
+
+def test_a_wheel_and_its_checkout_count_as_the_same_version(installed: Installation) -> None:
+    assert version_check.edition(installed.site_packages) == version_check.edition(ROOT)
+
+
+def test_presets_work_in_an_empty_directory(installed: Installation, tmp_path: Path) -> None:
+    code = (
+        "import pipeline; from pipeline.hetero.load import read_profile; "
+        f"[read_profile(name) for name in {list(PROFILES)}]; print(pipeline.__file__)"
+    )
+    assert Path(installed.run(f'python3 -c "{code}"', tmp_path).strip()).is_relative_to(installed.site_packages)
+
+
+def test_the_command_that_init_suggests_trains(installed: Installation, project: Path) -> None:
+    assert_project_files_in(project)
+    output = installed.run(f"{FIRST_RUN} {SMALL} --max-steps 3 --validate-every 0", project)
+    assert re.search(r"TRAIN loss \d+\.\d+", output) and "2 stage(s)" in output
+
+
+def test_prepare_wiki_writes_shards(installed: Installation, tmp_path: Path) -> None:
+    article = "The cat sat on the mat. The dog ran to the park. A bird sang in the tree.\n\n"
+    (tmp_path / "wiki.txt").write_text(article * 8)
+    options = "--input wiki.txt --output shards --train-vocab 200 --shards 2 --processes 2"
+    assert "in 2 shards in shards" in installed.run(f"heturun prepare-wiki {options}", tmp_path)
+    assert len(list((tmp_path / "shards").glob("*.hdf5"))) == 2
+
+
+@thorough
+def test_profile_simulate_and_plan_work_after_init(installed: Installation, project: Path) -> None:
+    train = f"python3 train_resnet.py --dataset synthetic {SMALL}"
+    installed.run(f"heturun profile --out p.json -- {train}", project)
+    speeds = [
+        json.loads(installed.run(f"heturun simulate --json --profile p.json -- {train} {options}", project))
+        for options in ("--placement local_2x2", "--placement local_2x2 --hetero one_slow")
+    ]
+    assert speeds[0]["samples_per_s"] > speeds[1]["samples_per_s"] > 0
+    assert "--placement out/plan.py:plan_1" in installed.run(f"heturun plan -w 2 --profile p.json -- {train}", project)
+
+
+@thorough
+def test_compare_works_after_init(installed: Installation, project: Path) -> None:
+    variants = "--run allreduce --run preduce --hetero one_slow --warmup 2 --steps 5 --out page"
+    train = "python3 train_resnet.py --placement 1x2 --pipeline dp --emulate 2,4 --batch-size 8"
+    installed.run(f"heturun compare -w 2 --launcher threads {variants} -- {train}", project)
+    assert "preduce" in (project / "page" / "index.html").read_text()
+
+
+@thorough
+def test_the_two_host_dry_run_and_bert_work_after_init(installed: Installation, project: Path) -> None:
+    dry_run = f"heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --dataset synthetic {SMALL}"
+    assert installed.run(dry_run, project).count(" worker ") == 16
+    config = json.dumps({"num_hidden_layers": 1, "hidden_size": 8, "num_attention_heads": 2, "intermediate_size": 8})
+    options = "--dataset synthetic --placement 1x1 --batch-size 2 --epochs 1 --max-steps 2 --validate-every 0"
+    assert "TRAIN loss" in installed.run(f"python3 train_bert.py --bert-config '{config}' {options}", project)
