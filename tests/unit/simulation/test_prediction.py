@@ -257,7 +257,7 @@ def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[st
             "8 samples in a micro-batch, and this run has 16",
         ),
         ("train_resnet.py --placement 2x2 --batch-size 8 --model resnet50 --profile FILE", "is of resnet18"),
-        ("other.py --placement 2x2", "knows the options of train_resnet.py"),
+        ("other.py --placement 2x2", "there is no script other.py"),
         ("true", "nothing to simulate"),
     ],
 )
