@@ -74,14 +74,14 @@ class LoadReport(NamedTuple):
 
     taken: tuple[str, ...]
     left_out: tuple[str, ...]
-    refill_zero_columns: tuple[str, ...]
+    reinitialised: tuple[str, ...]
 
     def __str__(self) -> str:
         """
         >>> str(Told(("weights",), ("loss scale",), ()))
         'with weights; left out: loss scale'
         """
-        rest = {"left out": self.left_out, "begun anew": self.refill_zero_columns}
+        rest = {"left out": self.left_out, "begun anew": self.reinitialised}
         parts = [
             f"with {', '.join(self.taken)}",
             *(f"{what}: {', '.join(names)}" for what, names in rest.items() if names),

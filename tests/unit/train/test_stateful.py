@@ -168,7 +168,7 @@ def test_the_momentum_of_one_outer_rule_means_nothing_to_another() -> None:
         "the synchroniser's anchor" in load_report.taken
         and "the synchroniser's slowmo_momentum" in load_report.left_out
     )
-    assert "the synchroniser's diloco_momentum" in load_report.refill_zero_columns
+    assert "the synchroniser's diloco_momentum" in load_report.reinitialised
     theirs.copy_from(copies(states), {})
     assert not diloco.state()["diloco_momentum"].any() and diloco.state()["anchor"].any()
 
@@ -185,7 +185,7 @@ def test_a_loss_scale_is_taken_by_float16_only_and_that_is_said() -> None:
     half.load({}, values)
     assert (scaler.scale, scaler.good_steps) == (512.0, 7)
     assert half.load_report(["model.a"], values).taken == ("loss scale", "weights")
-    assert half.load_report(["model.a"], {}).refill_zero_columns == ("loss scale", "the optimizer's momentum_buffer")
+    assert half.load_report(["model.a"], {}).reinitialised == ("loss scale", "the optimizer's momentum_buffer")
 
 
 def test_the_state_of_another_stage_is_refused() -> None:
