@@ -178,19 +178,19 @@ def work(part: Part, servers: Sequence[str], raw: str, rounds: int, sizes_mb: Se
     from pipeline.replicas.p2p.tcp import TcpCommunicator
 
     torch.set_num_threads(1)
-    mesh = TcpCommunicator(0, bytes.fromhex(os.environ["HETURUN_KEY"]), timeout_s=TIMEOUT_S)
-    mesh.set_peers({server(number): address for number, address in enumerate(servers)}, {}, 0)
+    p2p = TcpCommunicator(0, bytes.fromhex(os.environ["HETURUN_KEY"]), timeout_s=TIMEOUT_S)
+    p2p.set_peers({server(number): address for number, address in enumerate(servers)}, {}, 0)
     found = []
     for number, size_mb in enumerate(sizes_mb):
         x = torch.randn(int(size_mb * 1e6) // 4, generator=torch.Generator().manual_seed(number)) * 0.4
         places = range(2 * number, 2 * number + 2)  # a stage each, so that servers keep them apart
         make = training if part.ways[0].trains else served
-        goes = [make(way, x, mesh, at) if way.servers else plain(x, raw) for way, at in zip(part.ways, places)]  # noqa: B905
+        goes = [make(way, x, p2p, at) if way.servers else plain(x, raw) for way, at in zip(part.ways, places)]  # noqa: B905
         for go in goes:  # connections, and memory that is used again
             go(), go()
         times = [[timed(go) for go in goes] for _ in range(rounds)]
         found.append([size_mb, *map(list, zip(*times, strict=True))])
-    mesh.close()
+    p2p.close()
     return found
 
 
@@ -200,14 +200,14 @@ def timed(go: Callable[[], object]) -> float:
     return time.perf_counter() - begin
 
 
-def served(way: Way, x: Any, mesh: Any, stage: int) -> Callable[[], object]:
+def served(way: Way, x: Any, p2p: Any, stage: int) -> Callable[[], object]:
     """Pushes x, which the servers add to what they have, and may pull the sum."""
     from pipeline.replicas.parameter_server import sharding
     from pipeline.replicas.sync_driver import CommContext, MixStats, drive_generator
     from pipeline.sync.compression import make_compressor
     from pipeline.sync.parameter_server.client import ParameterServerClient
 
-    comm_context = CommContext(Alone(), mesh, MixStats(), stage, 0, shares=sharding.even(way.servers))
+    comm_context = CommContext(Alone(), p2p, MixStats(), stage, 0, shares=sharding.even(way.servers))
     compressor = None if way.compressor is None else make_compressor(way.compressor, None)
     weights = ParameterServerClient(compressor=compressor, rules={"compressor": way.compressor})
     weights.begin(())
@@ -219,7 +219,7 @@ def served(way: Way, x: Any, mesh: Any, stage: int) -> Callable[[], object]:
     return go
 
 
-def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], object]:
+def training(way: Way, x: Any, p2p: Any, stage_number: int) -> Callable[[], object]:
     """Iterations of a model with about as many weights as x."""
     import torch
 
@@ -244,7 +244,7 @@ def training(way: Way, x: Any, mesh: Any, stage_number: int) -> Callable[[], obj
     )
     vector = StageVector(stage, gradients=sync.updates_elsewhere)
     sync.begin(vector.read(), vector.parts)
-    comm_context = CommContext(Alone(), mesh, MixStats(), stage_number, 0, shares=(1.0,))
+    comm_context = CommContext(Alone(), p2p, MixStats(), stage_number, 0, shares=(1.0,))
     beside = ThreadRunner("exchanging gradients", longest_s=TIMEOUT_S)
     watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=beside)
     early = (lambda send: watching(send=send)) if way.overlaps else None

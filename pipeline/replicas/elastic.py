@@ -97,7 +97,7 @@ class ElasticReplicas:
         When the first pipeline is lost meanwhile, everybody takes those of the next one.
         """
         self._held, elastic_group = held, self._elastic_group
-        elastic_group.mesh.serve_state(self._give)
+        elastic_group.p2p.serve_state(self._give)
         self._begin()
         if self._late:
             self._rejoin()
@@ -106,7 +106,7 @@ class ElasticReplicas:
         patience, copied = self._patience(), False
         while not copied:
             refusal = self._copy_the_first()
-            elastic_group.mesh.connect()
+            elastic_group.p2p.connect()
             copied = elastic_group.gather("copied", refusal is None, scope="all", fold="all")
             if refusal is not None:
                 self._pause(patience.pause_s(refusal, self._now()))
@@ -198,7 +198,7 @@ class ElasticReplicas:
     def _adopt(self, giver: int, address: str) -> int | str:
         """Takes over a replica's state, bit for bit; the segment it was in, or why it cannot be had from there."""
         try:
-            tensors, values = self._elastic_group.mesh.pull_state(giver, address)
+            tensors, values = self._elastic_group.p2p.pull_state(giver, address)
         except GroupBroken:
             return f"pipeline {giver} went away"
         except PeerLost as error:
@@ -246,10 +246,10 @@ class ElasticReplicas:
             self._probe.updated(self._segments.update(stop - 1) + 1)
         if self._book.abandoned:
             raise self._elastic_group.client.failure or CoordinatorLost("the coordinator is gone")
-        self._elastic_group.mesh.memory.clear()  # buffers of updates do not fit a vector with statistics, nor the other way
+        self._elastic_group.p2p.memory.clear()  # buffers of updates do not fit a vector with statistics, nor the other way
         mine = self._held.read()
         mean, members = self._average(mine)
-        self._elastic_group.mesh.memory.clear()
+        self._elastic_group.p2p.memory.clear()
         self._held.write(mean)
         self._held.weights_replaced(self.k * self._plan.microbatches)
         self.mixer.step = self._steps_before(self.segment + 1)  # though some have made an update more than others
@@ -379,8 +379,8 @@ class ElasticReplicas:
             "replicas_s": stats.blocked_s,
             "staleness": mean_of(stats.staleness),
             "distance": self.distance,
-            "mixed_bytes": self._elastic_group.mesh.sent.frames,
-            "payload_bytes": self._elastic_group.mesh.sent.payload,
+            "mixed_bytes": self._elastic_group.p2p.sent.frames,
+            "payload_bytes": self._elastic_group.p2p.sent.payload,
             "broken": stats.broken,
             "lost": len(self.lost),
             **{name: number for name, number in self.sync.notes().items() if name in ("lacked", "allowed")},

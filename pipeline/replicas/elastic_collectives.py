@@ -132,7 +132,7 @@ class ElasticCollectives:
         address, key = self._find_coordinator()
         self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
         diary = Diary.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
-        mesh = TcpCommunicator(
+        p2p = TcpCommunicator(
             world.pipeline,
             key,
             address=world.address,
@@ -141,7 +141,7 @@ class ElasticCollectives:
             waiter=device_waiter(world),
         )
         self.elastic_group = ElasticGroup(
-            mesh, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary
+            p2p, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary
         )
         self.elastic_group.client = client = self._client = Client(
             address,
@@ -150,14 +150,14 @@ class ElasticCollectives:
             stage=world.stage,
             pipeline=world.pipeline,
             incarnation=world.incarnation,
-            mesh_address=mesh.address,
+            mesh_address=p2p.address,
             timeout_s=world.timeout_s,
             on_lost=self.elastic_group.on_lost,
             on_joined=self.elastic_group.on_joined,
             on_server=self.elastic_group.on_server,
             max_silence_s=OUTAGE_S,
         )
-        mesh.on_broken = client.suspect
+        p2p.on_broken = client.suspect
         diary.note("hello")
         self.welcome = client.hello()
         diary.note("welcome", late=self.welcome.late)
@@ -207,7 +207,7 @@ class ElasticCollectives:
         )
         self.elastic_group.restore_servers = returns.fill
         for number in range(len(self.elastic_group.servers)):
-            values = (self.elastic_group.mesh, returns, number)
+            values = (self.elastic_group.p2p, returns, number)
             more = {"limit_s": limit_s, "pause": self._closing.wait}
             threading.Thread(target=watch, args=values, kwargs=more, name=f"watch-{number}", daemon=True).start()
 
@@ -243,7 +243,7 @@ class ElasticCollectives:
         world = self.world
         if self._nccl is None:
             self._nccl = NcclCarrier(
-                self.elastic_group.mesh,
+                self.elastic_group.p2p,
                 world.device,
                 lambda rank: TorchPair(nccl_backend, rank, world.device, world.timeout_s),
                 report=self.report_tcp_fallback,
@@ -377,6 +377,6 @@ class ElasticCollectives:
         self._client.close()
         if self._nccl is not None:
             self._nccl.close()
-        self.elastic_group.mesh.close()
+        self.elastic_group.p2p.close()
         self.world.close()
         self._joined = False

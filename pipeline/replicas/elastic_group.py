@@ -37,8 +37,8 @@ class ElasticGroup:
 
     client: ClientApi
 
-    def __init__(self, mesh: TcpCommunicator, *, stage: int, pipeline: int, stages: int, diary: Diary) -> None:
-        self.mesh, self.stage, self.pipeline, self.diary = mesh, stage, pipeline, diary
+    def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, diary: Diary) -> None:
+        self.p2p, self.stage, self.pipeline, self.diary = p2p, stage, pipeline, diary
         self.servers: Mapping[Peer, str] = {}
         self.shares: tuple[float, ...] = ()
         self.copies = 1
@@ -55,7 +55,7 @@ class ElasticGroup:
     def comm_context(self) -> CommContext:
         return CommContext(
             self.client,
-            self.mesh,
+            self.p2p,
             self.stats,
             self.stage,
             self.pipeline,
@@ -70,7 +70,7 @@ class ElasticGroup:
         """The coordinator's word."""
         self.lost.append(pipeline)
         self.update_peers()
-        self.mesh.lost(pipeline, generation)
+        self.p2p.lost(pipeline, generation)
 
     def on_joined(self, pipeline: int, generation: int) -> None:
         self.update_peers()
@@ -81,14 +81,14 @@ class ElasticGroup:
         self.diary.note("server lost" if lost else "server returned", server=number)
         self.update_peers()
         if lost:
-            self.mesh.lost(server(number))
+            self.p2p.lost(server(number))
 
     def seek_server(self, number: int, address: str | None) -> None:
         """Makes known where one that was lost may be again; None: it is not there, and nobody waits for it."""
         with self._telling:
             if address is None:
                 self.sought.pop(number, None)
-                self.mesh.lost(returning(number))
+                self.p2p.lost(returning(number))
             elif self.sought.get(number) != address:
                 self.sought[number] = address
                 self.update_peers()
@@ -107,7 +107,7 @@ class ElasticGroup:
                 returning(number): there for number, there in self.sought.items() if number in client.lost_servers
             }
             peers = {**client.peers, **servers, **sought} if servers else client.peers
-            self.mesh.set_peers(peers, client.generations, client.generation)
+            self.p2p.set_peers(peers, client.generations, client.generation)
 
     # --- values from and to others
 

@@ -19,18 +19,18 @@ from pipeline.replicas.p2p.tcp import TcpCommunicator
 def main() -> None:
     torch.set_num_threads(1)
     job = json.loads(sys.stdin.readline())
-    mesh = TcpCommunicator(job["pipeline"], bytes.fromhex(job["key"]), timeout_s=60)
-    print(mesh.address, flush=True)
+    p2p = TcpCommunicator(job["pipeline"], bytes.fromhex(job["key"]), timeout_s=60)
+    print(p2p.address, flush=True)
     peers = {int(pipeline): address for pipeline, address in json.loads(sys.stdin.readline()).items()}
-    mesh.set_peers(peers, dict.fromkeys(peers, 0), 0)
+    p2p.set_peers(peers, dict.fromkeys(peers, 0), 0)
     x = torch.full((job["size"],), float(job["pipeline"]))
     try:
         for round in count():
-            mesh.average(x, job["members"], round)
+            p2p.average(x, job["members"], round)
             if round == 0:
                 print("averaging", flush=True)
     except GroupBroken:
-        mesh.close()
+        p2p.close()
 
 
 if __name__ == "__main__":

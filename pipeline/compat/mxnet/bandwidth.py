@@ -104,7 +104,7 @@ class SyncStore:
         ]
         self._sync.begin(self._weights, parts, self._comm_context.standing)
         others.barrier()  # from here on everybody knows where all are
-        others.elastic_group.mesh.connect()
+        others.elastic_group.p2p.connect()
 
     def exchange(self, arrays: Arrays) -> Arrays:
         self._step += 1

@@ -24,21 +24,21 @@ class NcclCarrier:
     """A `Carrier` for tensors on `device`.
 
     Args:
-        mesh: carries the control messages, and the rounds that fall back.
+        p2p: carries the control messages, and the rounds that fall back.
         report: is called with the reason for the first fallback.
         unusable: why this replica cannot use NCCL; its peers fall back with it.
     """
 
     def __init__(
         self,
-        mesh: Communicator,
+        p2p: Communicator,
         device: torch.device,
         make_pair: MakePair,
         *,
         report: Callable[[str], object],
         unusable: str = "",
     ) -> None:
-        self._mesh, self._device, self._table = mesh, device, PairTable(make_pair, unusable)
+        self._p2p, self._device, self._table = p2p, device, PairTable(make_pair, unusable)
         self._report, self._reported = report, False
 
     def average(
@@ -51,7 +51,7 @@ class NcclCarrier:
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
         """All members use NCCL, or all use TCP."""
-        peers = [member for member in members if member != self._mesh.pipeline]
+        peers = [member for member in members if member != self._p2p.pipeline]
         if peers and generations is not None:
             content = [x.nbytes, str(x.dtype)] if x.device == self._device and x.dim() == 1 else None
             with self._round(round, peers, generations, part=part) as nccl:
@@ -64,14 +64,14 @@ class NcclCarrier:
                     if len(good) == len(peers):
                         return mean
             self._note(problem)
-        return self._mesh.average(x, members, round, part=part, generations=generations)
+        return self._p2p.average(x, members, round, part=part, generations=generations)
 
     def _mean(self, nccl: NcclRound, x: Tensor, members: Sequence[int]) -> Tensor:
         """The mean in a scratch buffer, which holds garbage unless the verdicts are good.
 
         Two members swap everything. More do a reduce-scatter and an all-gather, in which each sums one chunk.
         """
-        me, mean = self._mesh.pipeline, torch.empty_like(x)
+        me, mean = self._p2p.pipeline, torch.empty_like(x)
         whole = len(members) == 2
         chunks = dict(zip(members, [x, x] if whole else x.tensor_split(len(members)), strict=True))
         means = dict(zip(members, [mean, mean] if whole else mean.tensor_split(len(members)), strict=True))
@@ -93,7 +93,7 @@ class NcclCarrier:
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
         """Over TCP: it happens once in a run, and the loss of one receiver must not affect the others."""
-        return self._mesh.broadcast_from(x, members, round, root, part=part, generations=generations)
+        return self._p2p.broadcast_from(x, members, round, root, part=part, generations=generations)
 
     def exchange(
         self,
@@ -105,7 +105,7 @@ class NcclCarrier:
     ) -> Mapping[Peer, Payload | None]:
         """Each pair chooses for itself. Host tensors in a payload go over TCP, and arrive on the host."""
         if number is None or generations is None:
-            return self._mesh.exchange(payloads, stream, number, generations=generations)
+            return self._p2p.exchange(payloads, stream, number, generations=generations)
         here = {peer: [tensor.device == self._device for tensor in payload] for peer, payload in payloads.items()}
         outgoing = {peer: [dense(t) for t in payload if t.device == self._device] for peer, payload in payloads.items()}
         contents = {peer: [here[peer], encode_layouts(tuple(map(layout_of, outgoing[peer])))] for peer in payloads}
@@ -122,7 +122,7 @@ class NcclCarrier:
             for peer, payload in payloads.items()
             if peer not in good or not all(here[peer]) or not all(theirs[peer][0])
         }
-        answers = dict(self._mesh.exchange(rest, stream, number, generations=generations)) if rest else {}
+        answers = dict(self._p2p.exchange(rest, stream, number, generations=generations)) if rest else {}
         for peer in good:
             on_device, on_host = iter(incoming[peer][1]), iter(answers.get(peer) or ())
             answers[peer] = tuple(next(on_device if flag else on_host) for flag in theirs[peer][0])
@@ -137,12 +137,12 @@ class NcclCarrier:
         self, number: int, peers: Sequence[int], generations: Mapping[int, int], *, part: int = 0, stream: int = 0
     ) -> Iterator[NcclRound]:
         """A round that aborts the communicators with all its peers if it breaks; the next round rebuilds them."""
-        me = self._mesh.pipeline
+        me = self._p2p.pipeline
         keys = {peer: PairKey(peer, generations.get(peer, 0), generations.get(me, 0)) for peer in peers}
         nccl = None
         try:
-            with self._mesh.open_round(number, sorted((me, *peers)), generations, stream) as talk:
-                yield (nccl := NcclRound(self._mesh, talk, self._table, keys, part))
+            with self._p2p.open_round(number, sorted((me, *peers)), generations, stream) as talk:
+                yield (nccl := NcclRound(self._p2p, talk, self._table, keys, part))
         except BaseException:
             if nccl is not None and nccl.launched:
                 self._table.abort(peers)

@@ -75,9 +75,9 @@ class NcclRound:
     """
 
     def __init__(
-        self, mesh: Communicator, talk: Round, table: PairTable, keys: Mapping[int, PairKey], part: int
+        self, p2p: Communicator, talk: Round, table: PairTable, keys: Mapping[int, PairKey], part: int
     ) -> None:
-        self._mesh, self._talk, self._table, self._keys = mesh, talk, table, keys
+        self._p2p, self._talk, self._table, self._keys = p2p, talk, table, keys
         self._first_part = FIRST_PART + PARTS * part
         self._hellos: Mapping[int, Any] = {}
         self._errors: dict[int, str] = {}
@@ -103,7 +103,7 @@ class NcclRound:
         self.launched = True
         missing = [peer for peer in peers if self._keys[peer] not in self._table.held or not self._hellos[peer]["held"]]
         self._table.abort(missing)
-        deadline = self._mesh.now() + CONNECT_SHARE * self._mesh.timeout_s
+        deadline = self._p2p.now() + CONNECT_SHARE * self._p2p.timeout_s
         for peer in sorted(missing):
             if error := self._connect(peer, deadline):
                 self._fail(peer, error)
@@ -116,17 +116,17 @@ class NcclRound:
             mine: dict[str, Any] = {"connected": False, "entries": {}, "error": ""}
             try:
                 if key not in held:
-                    held[key] = self._table.make_pair(int(self._mesh.pipeline > peer))
+                    held[key] = self._table.make_pair(int(self._p2p.pipeline > peer))
                 mine.update(connected=held[key].is_connected(), entries=held[key].new_entries())
             except RuntimeError as error:
                 mine["error"] = self._describe(peer, _first_line(error))
-            if not mine["error"] and not mine["connected"] and self._mesh.now() > deadline:
-                mine["error"] = self._describe(peer, f"no connection after {CONNECT_SHARE * self._mesh.timeout_s:g} s")
+            if not mine["error"] and not mine["connected"] and self._p2p.now() > deadline:
+                mine["error"] = self._describe(peer, f"no connection after {CONNECT_SHARE * self._p2p.timeout_s:g} s")
             theirs = self._swap_messages({peer: mine}, CONNECT + step % 2)[peer]
             if mine["error"] or theirs["error"] or (mine["connected"] and theirs["connected"]):
                 return str(mine["error"] or theirs["error"])
             held[key].add_entries(theirs["entries"])
-            self._mesh.pause(MOST_POLL_S)
+            self._p2p.pause(MOST_POLL_S)
         raise AssertionError("count() has no end")
 
     def transfer(self, buffers: Mapping[int, tuple[Tensor, Tensor]]) -> bool:
@@ -139,22 +139,22 @@ class NcclRound:
             if self.completed and (outgoing.numel() or incoming.numel()):
                 try:
                     pending[peer] = self._table.held[self._keys[peer]].swap(outgoing, incoming)
-                    self._mesh.count_sent(outgoing.numel())
+                    self._p2p.count_sent(outgoing.numel())
                 except RuntimeError as error:
                     self._fail(peer, self._describe(peer, _first_line(error)))
-        began, limit_s = self._mesh.now(), TRANSFER_SHARE * self._mesh.timeout_s
+        began, limit_s = self._p2p.now(), TRANSFER_SHARE * self._p2p.timeout_s
         while self.completed:
             pending = {peer: work for peer, work in pending.items() if not self._has_ended(peer, work)}
             if not pending:
                 break
             self._talk.check(pending)
-            waited_s = self._mesh.now() - began
+            waited_s = self._p2p.now() - began
             if any(self._has_stopped(peer) for peer in pending):
                 self.completed = False
             elif waited_s > limit_s:
                 self._fail(min(pending), self._describe(min(pending), f"a transfer took over {limit_s:g} s"))
             else:
-                self._mesh.pause(min(MOST_POLL_S, max(LEAST_POLL_S, waited_s / 16)))
+                self._p2p.pause(min(MOST_POLL_S, max(LEAST_POLL_S, waited_s / 16)))
         return self.completed
 
     def _has_ended(self, peer: int, work: PairTransfer) -> bool:
@@ -187,7 +187,7 @@ class NcclRound:
         self.completed, self._errors[peer] = False, error
 
     def _describe(self, peer: int, error: str) -> str:
-        return f"NCCL failed between pipelines {self._mesh.pipeline} and {peer} ({error})"
+        return f"NCCL failed between pipelines {self._p2p.pipeline} and {peer} ({error})"
 
     def _swap_messages(self, messages: Mapping[int, Any], kind: int) -> dict[int, Any]:
         peers, part = list(messages), self._first_part + kind

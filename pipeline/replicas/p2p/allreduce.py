@@ -40,7 +40,7 @@ class Round:
 
     def __init__(
         self,
-        mesh: RoundSender,
+        p2p: RoundSender,
         mailbox: Mailbox,
         number: int,
         members: Mapping[int, int],
@@ -48,11 +48,11 @@ class Round:
         *,
         stream: int = 0,
     ) -> None:
-        self._mesh, self._mailbox, self._number, self._deadline = mesh, mailbox, number, deadline
+        self._p2p, self._mailbox, self._number, self._deadline = p2p, mailbox, number, deadline
         self._stream = stream
         self._generations = members
         self._members = tuple(members)
-        self._place = self._members.index(mesh.pipeline)
+        self._place = self._members.index(p2p.pipeline)
         self._others = self._members[self._place + 1 :] + self._members[: self._place]  # not all at the same one first
 
     def mean(self, x: Tensor, part: int) -> Tensor:
@@ -64,11 +64,11 @@ class Round:
         """Everybody sends everything to everybody."""
         self.send_to_others(x, 2 * part)
         theirs = dict(zip(self._others, self.collect(self._others, 2 * part, x), strict=True))
-        return mean_of([theirs.get(member, x) for member in self._members], self._mesh.memory.like(x))
+        return mean_of([theirs.get(member, x) for member in self._members], self._p2p.memory.like(x))
 
     def scatter_gather(self, x: Tensor, part: int) -> Tensor:
         """Every member adds up its chunk and sends the mean to the others."""
-        result = self._mesh.memory.like(x)
+        result = self._p2p.memory.like(x)
         chunks = dict(
             zip(self._members, zip(_split(x, self._members), _split(result, self._members), strict=True), strict=True)
         )
@@ -76,7 +76,7 @@ class Round:
             key = PartKey(member, self._number, 2 * part + 1, self._stream)
             self._mailbox.post(key, bytes_of(chunks[member][1]))
         self.send_pieces({member: [view_of(chunks[member][0])] for member in self._others}, 2 * part)
-        mine, mean = chunks[self._mesh.pipeline]
+        mine, mean = chunks[self._p2p.pipeline]
         theirs = dict(zip(self._others, self.collect(self._others, 2 * part, mine), strict=True))
         mean_of([theirs.get(member, mine) for member in self._members], mean)
         self.send_to_others(mean, 2 * part + 1)
@@ -91,11 +91,11 @@ class Round:
 
     def send_pieces(self, payloads: Mapping[int, Sequence[View | bytes]], part: int) -> None:
         """Send each of these members its payload as part `part` of the round."""
-        self._mesh.send_all(self._header(FrameKind.PART, part), payloads)
+        self._p2p.send_all(self._header(FrameKind.PART, part), payloads)
 
     def _header(self, kind: FrameKind, part: int) -> Header:
         generation = self._mailbox.generation
-        return Header(kind, self._mesh.pipeline, generation, self._number, part, stream=self._stream)
+        return Header(kind, self._p2p.pipeline, generation, self._number, part, stream=self._stream)
 
     def collect(self, senders: Sequence[int], part: int, *like: Tensor) -> list[Tensor]:
         """The parts of these members, shaped like `like`: one for each, or one for all."""
@@ -107,7 +107,7 @@ class Round:
     def collect_bytes(self, senders: Sequence[int], part: int) -> list[Tensor]:
         """The parts of these members as they came, (bytes,) uint8 each."""
         keys = [PartKey(sender, self._number, part, self._stream) for sender in senders]
-        return self._mailbox.collect(keys, self._generations, deadline=self._deadline, probe=self._mesh.is_cut)
+        return self._mailbox.collect(keys, self._generations, deadline=self._deadline, probe=self._p2p.is_cut)
 
     def peek(self, sender: int, part: int) -> Tensor | None:
         """A member's part if it has come, (bytes,) uint8; it stays for `collect_bytes`."""
@@ -117,13 +117,13 @@ class Round:
         """Raise `GroupBroken` if one of these members is lost, or if a member has given the round up."""
         self._mailbox.check([PartKey(sender, self._number, 0, self._stream) for sender in senders], self._generations)
 
-    def give_up(self, lost: int) -> None:
+    def abort_round(self, lost: int) -> None:
         """Tells the others, who may wait for parts that will not come."""
         header = self._header(FrameKind.GAVE_UP, lost)
         for member in self._others:
             if member != lost:
                 with contextlib.suppress(PeerLost):
-                    self._mesh.send(member, header)
+                    self._p2p.send(member, header)
 
 
 def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:

@@ -1,7 +1,7 @@
 """What replicas say to each other, whatever carries it: averages, exchanges, and their state for those who join.
 
 average, exchange  --- parts ---->  mailbox -> the same        `TcpCommunicator` carries it over TCP,
-exchange, served   -- question -->  `_reply_to`                `simulation.mesh.VirtualCommunicator` on a virtual clock
+exchange, served   -- question -->  `_reply_to`                `simulation.p2p.VirtualCommunicator` on a virtual clock
                    <--- answer ---
 """
 
@@ -105,7 +105,7 @@ class Communicator(ABC):
         self._count(SentBytes(nbytes, nbytes))
 
     def _count(self, sent: SentBytes) -> None:
-        self.sent = self.sent.and_then(sent)
+        self.sent = self.sent.plus(sent)
 
     def pause(self, seconds: float) -> None:
         """Waits a while before something is tried again."""
@@ -183,7 +183,7 @@ class Communicator(ABC):
             try:
                 yield talk
             except GroupBroken as broken:
-                talk.give_up(broken.pipeline)
+                talk.abort_round(broken.pipeline)
                 raise
 
     # payloads of any kind

@@ -119,7 +119,7 @@ class OutgoingConnection:
             return
         try:
             if self._ready:
-                frames.say_bye(self._sock)
+                frames.send_bye(self._sock)
             frames.shutdown(self._sock)
             self._sock.close()
         finally:

@@ -30,13 +30,13 @@ class Credit:
         self._closed = False
 
     @property
-    def used_up(self) -> bool:
+    def exhausted(self) -> bool:
         return len(self._unanswered) >= QUESTIONS and self._left <= 0
 
     def take(self, nbytes: int) -> bool:
         """Returns when a question of this size may leave; False if the reader, who has the deadline, has given up."""
         with self._changed:
-            while self.used_up and not self._closed:
+            while self.exhausted and not self._closed:
                 self._changed.wait()
             self._unanswered.append(nbytes)
             self._left -= nbytes

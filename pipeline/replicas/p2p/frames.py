@@ -85,7 +85,7 @@ class SentBytes(NamedTuple):
     frames: int = 0
     payload: int = 0
 
-    def and_then(self, other: SentBytes) -> SentBytes:
+    def plus(self, other: SentBytes) -> SentBytes:
         return SentBytes(self.frames + other.frames, self.payload + other.payload)
 
 
@@ -233,7 +233,7 @@ def round_trip_s(sock: socket.socket) -> float:
     return inf
 
 
-def say_bye(sock: socket.socket) -> None:
+def send_bye(sock: socket.socket) -> None:
     """Says that the end of this connection is in good order, if that costs no waiting; nobody may be sending."""
     with contextlib.suppress(OSError):
         sock.send(_HEADER.pack(*Header(FrameKind.BYE, 0, 0)), socket.MSG_DONTWAIT)

@@ -160,7 +160,7 @@ class Mailbox:
                 if not all(self._missing):  # somebody has everything now
                     self._changed.notify_all()
 
-    def put_gave_up(self, sender: int, round: int, lost: int, stream: int = 0) -> None:
+    def put_abort(self, sender: int, round: int, lost: int, stream: int = 0) -> None:
         with self._changed:
             if self._is_open(stream, round):
                 self._gave_up[sender, stream, round] = lost

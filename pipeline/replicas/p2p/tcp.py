@@ -224,7 +224,7 @@ class TcpCommunicator(Communicator):
 
     def _count(self, sent: SentBytes) -> None:
         with self._lock:
-            self.sent = self.sent.and_then(sent)
+            self.sent = self.sent.plus(sent)
 
     # incoming connections
 
@@ -287,7 +287,7 @@ class TcpCommunicator(Communicator):
             frames.receive_into(caller.sock, frames.view_of(memory))
             self._mailbox.put(key, memory, header.generation)
         elif header.kind == FrameKind.GAVE_UP:
-            self._mailbox.put_gave_up(header.sender, header.round, header.part, header.stream)
+            self._mailbox.put_abort(header.sender, header.round, header.part, header.stream)
         elif header.kind == FrameKind.ASK:
             memory = self.memory.take(header.nbytes)
             frames.receive_into(caller.sock, frames.view_of(memory))
@@ -303,7 +303,7 @@ class TcpCommunicator(Communicator):
         """Whether anybody is connected to this end."""
         return bool(self._callers)
 
-    def outlast(self) -> None:
+    def wait_until_unused(self) -> None:
         """Returns when nobody is connected to this end any more."""
         while self._callers:
             with self._lock:

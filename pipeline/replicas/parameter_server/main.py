@@ -40,38 +40,38 @@ def main() -> None:
     number = re.search(r"\d*$", name)
     assert number is not None
     timeout_s = float(os.environ.get("HETURUN_TIMEOUT") or TIMEOUT_S)
-    mesh = TcpCommunicator(
+    p2p = TcpCommunicator(
         server(int(number[0] or 0)),
         bytes.fromhex(os.environ["HETURUN_KEY"]),
         address=options.address,
         timeout_s=timeout_s,
     )
     store, diary = ShardStore(), Diary.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
-    serve(mesh, store)
+    serve(p2p, store)
     ended = threading.Event()
-    _end_on_signals(mesh, ended)
+    _end_on_signals(p2p, ended)
     control = LauncherClient.from_environment()
     if control is not None:
-        control.publish(name, mesh.address)
+        control.publish(name, p2p.address)
     else:
-        print(f"{name} {mesh.address}", flush=True)
+        print(f"{name} {p2p.address}", flush=True)
     if options.until_eof:
         sys.stdin.buffer.read()
-        mesh.outlast()
+        p2p.wait_until_unused()
     else:
         ended.wait()
-    mesh.close()
+    p2p.close()
     if diary.open:
         diary.note("ledger", rows=store.ledger())
     if control is not None:
         control.close()
 
 
-def _end_on_signals(mesh: TcpCommunicator, ended: threading.Event) -> None:
+def _end_on_signals(p2p: TcpCommunicator, ended: threading.Event) -> None:
     """Ended from outside while workers still need it, it has failed them."""
 
     def end(number: int, frame: FrameType | None) -> None:
-        if mesh.is_used:
+        if p2p.is_used:
             os._exit(128 + number)  # threads may be in the middle of anything
         ended.set()
 

@@ -256,8 +256,8 @@ class ShardStore:
         return ()
 
 
-def serve(mesh: Communicator, store: ShardStore) -> None:
+def serve(p2p: Communicator, store: ShardStore) -> None:
     """Lets the store answer whoever asks over the mesh."""
     for stream in store.streams:
-        mesh.serve(stream, partial(store.answer, stream))
-    mesh.serve(PING, lambda peer, nothing: ())
+        p2p.serve(stream, partial(store.answer, stream))
+    p2p.serve(PING, lambda peer, nothing: ())

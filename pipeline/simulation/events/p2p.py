@@ -59,7 +59,7 @@ class VirtualCommunicator(Communicator):
 
     Args:
         address: where the others reach it; used once.
-        on_broken: as for `replicas.mesh.mesh.TcpCommunicator`.
+        on_broken: as for `replicas.p2p.p2p.TcpCommunicator`.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class VirtualCommunicator(Communicator):
         if address is None or self._mailbox.is_gone(peer):
             return
         data = b"".join(payload)
-        self.sent = self.sent.and_then(SentBytes(len(data), frames.tensor_bytes(payload)))
+        self.sent = self.sent.plus(SentBytes(len(data), frames.tensor_bytes(payload)))
         self._links.carry(self.address, address, len(data), lambda: self._arrive(address, header, data))
 
     def _arrive(self, address: str, header: Header, data: bytes) -> None:
@@ -141,7 +141,7 @@ class VirtualCommunicator(Communicator):
         """Sends a question; the answer that will come, if it does within so long."""
         future: Future[Frame] = self._links.engine.future()
         data = b"".join(payload)
-        self.sent = self.sent.and_then(SentBytes(len(data), frames.tensor_bytes(payload)))
+        self.sent = self.sent.plus(SentBytes(len(data), frames.tensor_bytes(payload)))
         self._asked[future] = address
 
         def ask() -> None:
@@ -176,7 +176,7 @@ class VirtualCommunicator(Communicator):
                 key = PartKey(header.sender, header.round, header.part, header.stream)
                 self._mailbox.put(key, _memory(data), header.generation)
             else:
-                self._mailbox.put_gave_up(header.sender, header.round, header.part, header.stream)
+                self._mailbox.put_abort(header.sender, header.round, header.part, header.stream)
 
         self._links.engine.at(self._links.engine.now, take, self._machine)
 
@@ -186,7 +186,7 @@ class VirtualCommunicator(Communicator):
         def reply() -> None:
             head, payload = self._reply_to(header, None if header.kind == FrameKind.STATE else _memory(data))
             came = b"".join(payload)
-            self.sent = self.sent.and_then(SentBytes(len(came), frames.tensor_bytes(payload)))
+            self.sent = self.sent.plus(SentBytes(len(came), frames.tensor_bytes(payload)))
             self._links.carry(self.address, asker.address, len(came), lambda: asker.answered(future, (head, came)))
 
         self._links.engine.spawn(self._machine, reply)
@@ -212,13 +212,13 @@ class VirtualCommunicator(Communicator):
 class VirtualRpcConnection:
     """`talking.RpcConnection` on which nothing waits for its sending."""
 
-    def __init__(self, mesh: VirtualCommunicator, peer: Peer, address: str, within_s: float | None = None) -> None:
-        self._mesh, self._peer, self._address, self._within_s = mesh, peer, address, within_s
+    def __init__(self, p2p: VirtualCommunicator, peer: Peer, address: str, within_s: float | None = None) -> None:
+        self._p2p, self._peer, self._address, self._within_s = p2p, peer, address, within_s
         self._asked: deque[Future[Frame]] = deque()
 
     def ask(self, header: Header, questions: Iterable[Pieces], *, beside: bool) -> None:
         for question in questions:
-            self._asked.append(self._mesh.question(self._peer, self._address, header, question, self._within_s))
+            self._asked.append(self._p2p.question(self._peer, self._address, header, question, self._within_s))
 
     def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:
         """They come anyway."""

@@ -35,10 +35,10 @@ class VirtualServers:
 
     def _start(self, number: int, incarnation: int) -> None:
         store, machine = ShardStore(), Machine(machine_of(number, incarnation))
-        mesh = VirtualCommunicator(self._links, machine, server(number), machine.name, timeout_s=self._timeout_s)
-        serve(mesh, store)
-        self.stores[number], self._machines[number], self.addresses[server(number)] = store, machine, mesh.address
-        self.alive[mesh.address] = store
+        p2p = VirtualCommunicator(self._links, machine, server(number), machine.name, timeout_s=self._timeout_s)
+        serve(p2p, store)
+        self.stores[number], self._machines[number], self.addresses[server(number)] = store, machine, p2p.address
+        self.alive[p2p.address] = store
 
     @property
     def all_running(self) -> bool:

@@ -133,15 +133,15 @@ class VirtualWorker:
     def _connect(self) -> None:
         """The ways to the coordinator and to other replicas."""
         run, job, place = self.run, self.job, self.place
-        mesh = run.make_communicator(self.machine, place)
+        p2p = run.make_communicator(self.machine, place)
         self.elastic_group = ElasticGroup(
-            mesh,  # type: ignore[arg-type]
+            p2p,  # type: ignore[arg-type]
             stage=place.stage,
             pipeline=place.pipeline,
             stages=job.stages,
             diary=Diary(None),
         )
-        hello = Hello(place.stage, place.pipeline, self.incarnation, mesh.address, job.timeout_s, run.rules)
+        hello = Hello(place.stage, place.pipeline, self.incarnation, p2p.address, job.timeout_s, run.rules)
         self.client = run.client_class(
             run.coordinator,
             self.machine,
@@ -153,7 +153,7 @@ class VirtualWorker:
         self.elastic_group.client = self.client
         self.elastic_group.servers, self.elastic_group.copies = dict(run.servers.addresses), job.server_replicas
         self.elastic_group.shares = sharding.even(len(run.servers.stores) or 1)
-        mesh.on_broken = self.client.suspect
+        p2p.on_broken = self.client.suspect
 
     # --- its life
 
@@ -184,7 +184,7 @@ class VirtualWorker:
             return bool(self.ended)
 
         for number in range(len(self.run.servers.stores)):
-            watching = partial(watch, self.elastic_group.mesh, returns, number, limit_s=limit_s, pause=pause)
+            watching = partial(watch, self.elastic_group.p2p, returns, number, limit_s=limit_s, pause=pause)
             engine.spawn(self.machine, watching)
 
     def _build(self, *, late: bool) -> None:
@@ -252,7 +252,7 @@ class VirtualWorker:
             raise RuntimeError(f"{self.machine.name} fell back to TCP: {reason}")
 
         make_pair = partial(VirtualPair, self.run.nccl, self.machine)
-        carrier = NcclCarrier(self.elastic_group.mesh, self.numbers.x.device, make_pair, report=report)
+        carrier = NcclCarrier(self.elastic_group.p2p, self.numbers.x.device, make_pair, report=report)
         make: Callable[..., Mixer] = Mixer
         if isinstance(self.transport, OrderedPipeEnd):
             make = partial(CheckedMixer, transport=self.transport)

@@ -37,7 +37,7 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.protocol import Synchroniser
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import Job, assert_equal, classification_batch, run_threads, small_mlp
-from tests.unit.replicas.test_p2p import KEY, PATIENCE_S, meshes
+from tests.unit.replicas.test_p2p import KEY, PATIENCE_S, communicators
 from tests.unit.stage.test_equivalence import bert_job, mlp_job
 
 
@@ -221,14 +221,14 @@ class Reluctant(ShardStore):
 @contextmanager
 def contacts_to(store: ShardStore) -> Iterator[tuple[CommContext, ThreadRunner]]:
     """Those of a replica without others, and a thread beside it."""
-    with meshes(1) as (mesh,):
+    with communicators(1) as (p2p,):
         there, beside = (
             TcpCommunicator(server(0), KEY, timeout_s=PATIENCE_S),
             ThreadRunner("exchanging", longest_s=PATIENCE_S),
         )
         serve(there, store)
-        mesh.set_peers({server(0): there.address}, {}, 0)
-        yield CommContext(Alone(), mesh, MixStats(), 0, 0, shares=(1.0,)), beside
+        p2p.set_peers({server(0): there.address}, {}, 0)
+        yield CommContext(Alone(), p2p, MixStats(), 0, 0, shares=(1.0,)), beside
         beside.close()
         there.close()
 

@@ -39,12 +39,14 @@ Results = dict[int, Any]
 
 
 @contextlib.contextmanager
-def meshes(count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0.1") -> Iterator[list[TcpCommunicator]]:
+def communicators(
+    count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0.1"
+) -> Iterator[list[TcpCommunicator]]:
     """Replicas that know each other."""
     with contextlib.ExitStack() as stack:
         made = [TcpCommunicator(pipeline, KEY, timeout_s=timeout_s, address=address) for pipeline in range(count)]
-        for mesh in made:
-            stack.callback(mesh.close)
+        for p2p in made:
+            stack.callback(p2p.close)
         introduce(made)
         yield made
 
@@ -52,10 +54,10 @@ def meshes(count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0
 def introduce(
     made: Sequence[TcpCommunicator], generations: Mapping[int, int] | None = None, without: Sequence[int] = ()
 ) -> None:
-    peers = {mesh.pipeline: mesh.address for mesh in made if mesh.pipeline not in without}
+    peers = {p2p.pipeline: p2p.address for p2p in made if p2p.pipeline not in without}
     known = dict.fromkeys(peers, 0) | dict(generations or {})
-    for mesh in made:
-        mesh.set_peers(peers, known, known.get(mesh.pipeline, 0))
+    for p2p in made:
+        p2p.set_peers(peers, known, known.get(p2p.pipeline, 0))
 
 
 def at_once(work: Mapping[int, Callable[[], Any]]) -> Results:
@@ -97,7 +99,7 @@ def random_models(members: Sequence[int], size: int, dtype: torch.dtype = torch.
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("size", [1, 1001, 100_003])
 def test_all_members_get_the_same_mean_bit_for_bit(dtype: torch.dtype, size: int) -> None:
-    with meshes(5) as made:
+    with communicators(5) as made:
         for round, members in enumerate([(0, 1), (1, 2, 4), (0, 1, 2, 3, 4)]):
             xs = random_models(members, size, dtype)
             kept = {p: x.clone() for p, x in xs.items()}
@@ -116,19 +118,19 @@ def test_small_floats_are_added_up_in_float32() -> None:
 
 
 def test_a_member_alone_gets_a_copy() -> None:
-    with meshes(1) as (mesh,):
+    with communicators(1) as (p2p,):
         x = torch.ones(3)
-        mean = mesh.average(x, (0,), 0)
+        mean = p2p.average(x, (0,), 0)
         assert torch.equal(mean, x) and mean.data_ptr() != x.data_ptr()
 
 
 def test_what_is_not_flat_is_refused() -> None:
-    with meshes(2) as made, pytest.raises(ValueError, match=r"shape \(2, 2\) cannot be averaged: flatten it"):
+    with communicators(2) as made, pytest.raises(ValueError, match=r"shape \(2, 2\) cannot be averaged: flatten it"):
         made[0].average(torch.ones(2, 2), (0, 1), 0)
 
 
 def test_many_rounds_of_random_groups_never_mix_anything_up() -> None:
-    with meshes(5) as made:
+    with communicators(5) as made:
         rounds = []
         for step in range(40):
             order = shuffled(range(5), step)
@@ -149,7 +151,7 @@ def test_many_rounds_of_random_groups_never_mix_anything_up() -> None:
 
 
 def test_several_tensors_are_averaged_in_one_round() -> None:
-    with meshes(3) as made:
+    with communicators(3) as made:
 
         def both(p: int) -> tuple[Tensor, Tensor]:
             weights = made[p].average(torch.full((50_000,), float(p)), (0, 1, 2), 0)
@@ -160,7 +162,7 @@ def test_several_tensors_are_averaged_in_one_round() -> None:
 
 
 def test_everyone_gets_the_root_s_weights() -> None:
-    with meshes(3) as made:
+    with communicators(3) as made:
         xs = random_models(range(3), 5000)
         got = at_once(
             {p: lambda p=p: made[p].broadcast_from(xs[p], (0, 1, 2), 0, 1) for p in range(3)}  # type: ignore[misc]
@@ -170,7 +172,7 @@ def test_everyone_gets_the_root_s_weights() -> None:
 
 def test_a_model_of_another_size_is_an_error_with_both_sizes() -> None:
     with (
-        meshes(2) as made,
+        communicators(2) as made,
         pytest.raises(ValueError, match=r"pipeline [01] sent in round 0 .* bytes, expected .*: the replicas' models"),
     ):
         at_once(
@@ -185,7 +187,7 @@ def test_an_error_in_a_reader_thread_is_raised_where_its_replica_waits_and_cuts_
     def out_of_memory(sock: socket.socket, header: Header) -> None:
         raise MemoryError(f"{header.nbytes} bytes")
 
-    with meshes(3, timeout_s=10 * PATIENCE_S) as made:
+    with communicators(3, timeout_s=10 * PATIENCE_S) as made:
         made[1]._take = out_of_memory  # type: ignore[method-assign]
         began = monotonic()
         with pytest.raises(RuntimeError, match=r"pipeline 1 could not read what others sent: MemoryError"):
@@ -198,7 +200,7 @@ def test_an_answer_that_cannot_be_taken_leaves_no_rest_to_be_read_as_the_next(mo
     def out_of_memory(nbytes: int) -> Tensor:
         raise MemoryError(f"{nbytes} bytes")
 
-    with meshes(2) as made:
+    with communicators(2) as made:
         made[1].serve(SWAP, lambda peer, theirs: (torch.full((4,), 2.0),))
         with monkeypatch.context() as patch, pytest.raises(MemoryError):
             patch.setattr(made[0].memory, "take", out_of_memory)
@@ -211,7 +213,7 @@ def test_an_answer_that_cannot_be_taken_leaves_no_rest_to_be_read_as_the_next(mo
     "header", [Header(99, 0, 0), Header(FrameKind.PART, 0, 0, nbytes=1 << 63), Header(FrameKind.ANSWER, 0, 0)]
 )
 def test_a_frame_that_makes_no_sense_ends_its_connection_and_nothing_else(header: Header) -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         host, _, port = made[1].address.rpartition(":")
         sock = frames.dial(f"{host}:{port}", frames.p2p_key(KEY), timeout_s=PATIENCE_S, keep=lambda sock: None)
         sock.sendall(frames._HEADER.pack(*header))
@@ -230,9 +232,9 @@ def test_a_state_that_is_none_is_one_value_error(data: bytes) -> None:
 
 
 def test_bytes_are_counted_those_of_tensors_apart() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         averages(made, random_models((0, 1), 1000), 0)
-        assert all(mesh.sent.payload == 4000 and 4000 < mesh.sent.frames < 4100 for mesh in made)
+        assert all(p2p.sent.payload == 4000 and 4000 < p2p.sent.frames < 4100 for p2p in made)
     x = torch.ones(5, dtype=torch.uint8), torch.ones(3)
     assert frames.tensor_bytes(pack(x)) == 5 + 12 < sum(map(len, pack(x)))
 
@@ -243,7 +245,7 @@ def test_ipv6() -> None:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("IPv6 is switched off")
-    with meshes(2, address="::1") as made:
+    with communicators(2, address="::1") as made:
         assert made[0].address.startswith("[::1]:")
         assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 0)[0] == 0.5
 
@@ -252,13 +254,13 @@ def test_ipv6() -> None:
 
 
 def test_a_lost_member_breaks_the_average_that_waits_for_it() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         got = at_once({0: lambda: made[0].average(torch.ones(4), (0, 1), 0), 9: lambda: made[0].lost(1, 1)})
         assert isinstance(got[0], GroupBroken) and got[0].pipeline == 1
 
 
 def test_whoever_gives_up_tells_the_others() -> None:
-    with meshes(4) as made:
+    with communicators(4) as made:
         calls: dict[int, Callable[[], Any]] = {
             p: lambda p=p: made[p].average(torch.ones(50_000), (0, 1, 2, 3), 0)  # type: ignore[misc]
             for p in (0, 1, 2)
@@ -268,7 +270,7 @@ def test_whoever_gives_up_tells_the_others() -> None:
 
 
 def test_a_group_formed_before_a_member_was_lost_is_broken_even_if_it_is_back() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         formed = {0: 0, 1: 0}
         made[0].lost(1, 1)
         introduce(made, {1: 1})
@@ -279,21 +281,21 @@ def test_a_group_formed_before_a_member_was_lost_is_broken_even_if_it_is_back() 
 
 
 def test_the_own_pipeline_s_loss_ends_every_wait() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         got = at_once({0: lambda: made[0].average(torch.ones(4), (0, 1), 0), 9: lambda: made[0].lost(0, 1)})
         assert isinstance(got[0], GroupBroken) and got[0].pipeline == 0
 
 
 @pytest.mark.parametrize("news_first", [True, False])
 def test_who_was_lost_takes_part_again_once_it_is_named_again(news_first: bool) -> None:
-    with meshes(3) as made:
+    with communicators(3) as made:
         averages(made, random_models((0, 1, 2), 4), 0)
-        for mesh in made[:2]:
-            steps = [lambda m=mesh: m.lost(2, 1), lambda: introduce(made[:2], {2: 1})]
+        for p2p in made[:2]:
+            steps = [lambda m=p2p: m.lost(2, 1), lambda: introduce(made[:2], {2: 1})]
             for step in steps if news_first else reversed(steps):
                 step()
             with pytest.raises(GroupBroken):
-                mesh.average(torch.ones(1), (mesh.pipeline, 2), 1)
+                p2p.average(torch.ones(1), (p2p.pipeline, 2), 1)
         made[2].lost(2, 1)
         introduce(made, {2: 1})
         xs = random_models((0, 1, 2), 4)
@@ -302,7 +304,7 @@ def test_who_was_lost_takes_part_again_once_it_is_named_again(news_first: bool) 
 
 
 def test_a_restarted_pipeline_takes_part_at_its_new_address() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         averages(made, random_models((0, 1), 4), 0)
         made[1].close()
         made[0].lost(1, 1)
@@ -314,14 +316,14 @@ def test_a_restarted_pipeline_takes_part_at_its_new_address() -> None:
 
 def test_the_deadline_names_who_was_waited_for() -> None:
     with (
-        meshes(3, timeout_s=0.2) as made,
+        communicators(3, timeout_s=0.2) as made,
         pytest.raises(PeerLost, match=r"pipeline 0 waited 0\.2 s for the weights of pipeline 1, pipeline 2 in round 7"),
     ):
         made[0].average(torch.ones(1), (0, 1, 2), 7)
 
 
 def test_who_has_left_in_good_order_breaks_groups_but_is_not_reported() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         broken: list[int] = []
         made[0].on_broken = broken.append
         averages(made, random_models((0, 1), 4), 0)
@@ -346,12 +348,12 @@ def frozen_peer() -> Iterator[str]:
 
 
 def test_a_frozen_receiver_blocks_nobody_for_longer_than_it_lives() -> None:
-    with meshes(1) as (mesh,), frozen_peer() as address:
-        mesh.set_peers({0: mesh.address, 1: address}, {}, 0)
+    with communicators(1) as (p2p,), frozen_peer() as address:
+        p2p.set_peers({0: p2p.address, 1: address}, {}, 0)
         got = at_once(
             {
-                0: lambda: mesh.average(torch.ones(20_000_000), (0, 1), 0),
-                9: lambda: wait_until_sending(mesh) or mesh.lost(1, 1),
+                0: lambda: p2p.average(torch.ones(20_000_000), (0, 1), 0),
+                9: lambda: wait_until_sending(p2p) or p2p.lost(1, 1),
             }
         )
         assert isinstance(got[0], GroupBroken) and got[0].pipeline == 1
@@ -360,27 +362,27 @@ def test_a_frozen_receiver_blocks_nobody_for_longer_than_it_lives() -> None:
 def test_a_loss_at_any_moment_of_connecting_and_sending_ends_the_average() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:  # the system connects; nobody ever answers
         for moment in range(40):
-            with meshes(1) as (mesh,):
-                mesh.set_peers({0: mesh.address, 1: f"127.0.0.1:{silent.getsockname()[1]}"}, {}, 0)
+            with communicators(1) as (p2p,):
+                p2p.set_peers({0: p2p.address, 1: f"127.0.0.1:{silent.getsockname()[1]}"}, {}, 0)
                 pause = threading.Event()
                 got = at_once(
                     {
-                        0: lambda m=mesh: m.average(torch.ones(10), (0, 1), 0),  # type: ignore[misc]
-                        9: lambda m=mesh, p=pause, n=moment: p.wait(n * 2e-5) or m.lost(1, 1),  # type: ignore[misc]
+                        0: lambda m=p2p: m.average(torch.ones(10), (0, 1), 0),  # type: ignore[misc]
+                        9: lambda m=p2p, p=pause, n=moment: p.wait(n * 2e-5) or m.lost(1, 1),  # type: ignore[misc]
                     }
                 )
                 assert isinstance(got[0], GroupBroken)
 
 
-def wait_until_sending(mesh: TcpCommunicator) -> None:
+def wait_until_sending(p2p: TcpCommunicator) -> None:
     deadline = monotonic() + PATIENCE_S
-    while not any(link.in_use for link in mesh._links.values()):
+    while not any(link.in_use for link in p2p._links.values()):
         assert monotonic() < deadline
         threading.Event().wait(0.001)
 
 
 def test_a_frozen_receiver_does_not_delay_the_payloads_of_other_peers() -> None:
-    with meshes(3) as made, frozen_peer() as address:
+    with communicators(3) as made, frozen_peer() as address:
         made[0].set_peers({0: made[0].address, 1: address, 2: made[2].address}, {}, 0)
 
         def receive_then_declare_lost() -> Any:
@@ -395,7 +397,7 @@ def test_a_frozen_receiver_does_not_delay_the_payloads_of_other_peers() -> None:
 
 
 def test_chunks_that_are_sent_in_parallel_give_the_same_mean() -> None:
-    with meshes(3) as made:
+    with communicators(3) as made:
         xs = random_models((0, 1, 2), 1_000_000)
         expected = mean_of(list(xs.values()), torch.empty_like(xs[0]))
         assert all(torch.equal(mean, expected) for mean in averages(made, xs, 0).values())
@@ -412,25 +414,25 @@ def test_socket_buffers_are_fixed_on_loopback_and_autotuned_elsewhere(ip: str, f
 
 
 def test_sends_have_the_deadline() -> None:
-    with meshes(1, timeout_s=0.2) as (mesh,), frozen_peer() as address:
-        mesh.set_peers({0: mesh.address, 1: address}, {}, 0)
+    with communicators(1, timeout_s=0.2) as (p2p,), frozen_peer() as address:
+        p2p.set_peers({0: p2p.address, 1: address}, {}, 0)
         with pytest.raises(PeerLost, match=r"waited 0\.2 s for pipeline 1 to take its part of round 3"):
-            mesh.average(torch.ones(20_000_000), (0, 1), 3)
+            p2p.average(torch.ones(20_000_000), (0, 1), 3)
 
 
 def test_strangers_get_nothing_and_disturb_nobody() -> None:
-    with meshes(2) as made:
-        for mesh in made:
+    with communicators(2) as made:
+        for p2p in made:
             with pytest.raises(PermissionError):
-                frames.dial(mesh.address, b"another key", timeout_s=PATIENCE_S, keep=lambda sock: None)
-            with socket.create_connection(split_address(mesh.address)) as sock:
+                frames.dial(p2p.address, b"another key", timeout_s=PATIENCE_S, keep=lambda sock: None)
+            with socket.create_connection(split_address(p2p.address)) as sock:
                 sock.sendall(b"GET / HTTP/1.1\r\n\r\n" + bytes(1000))
         assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 0)[0] == 0.5
 
 
 def test_the_job_s_key_is_not_the_mesh_s() -> None:
-    with meshes(1) as (mesh,), pytest.raises(PermissionError):
-        frames.dial(mesh.address, KEY, timeout_s=PATIENCE_S, keep=lambda sock: None)
+    with communicators(1) as (p2p,), pytest.raises(PermissionError):
+        frames.dial(p2p.address, KEY, timeout_s=PATIENCE_S, keep=lambda sock: None)
 
 
 # the mailbox
@@ -465,7 +467,7 @@ def test_rounds_that_were_given_up_are_forgotten() -> None:
     for round in range(100):
         with mailbox.round(round):
             mailbox.put(PartKey(1, round, 0), torch.ones(1), 0)
-            mailbox.put_gave_up(1, round, 1)
+            mailbox.put_abort(1, round, 1)
             mailbox.post(PartKey(1, round, 1), torch.ones(1))
         mailbox.put(PartKey(1, round - 1, 0), torch.ones(1), 0)
     assert len(mailbox._parts) == len(mailbox._gave_up) == len(mailbox._posted) == 1
@@ -500,14 +502,14 @@ def test_a_cut_of_an_older_connection_does_not_count() -> None:
 # pairs and state
 
 
-def swap(mesh: TcpCommunicator, peer: int, x: Tensor) -> Tensor | None:
+def swap(p2p: TcpCommunicator, peer: int, x: Tensor) -> Tensor | None:
     """As `pipeline.sync.comm_ops.swap` does it."""
-    theirs = mesh.exchange({peer: (x,)}, SWAP)[peer]
+    theirs = p2p.exchange({peer: (x,)}, SWAP)[peer]
     return None if theirs is None else theirs[0]
 
 
 def test_two_replicas_swap() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         made[1].serve(SWAP, lambda peer, theirs: (theirs[0] + 1,))
         for size in (1, 100_000):
             theirs = swap(made[0], 1, torch.full((size,), 5.0))
@@ -515,9 +517,9 @@ def test_two_replicas_swap() -> None:
 
 
 def test_swaps_of_many_threads_in_both_directions() -> None:
-    with meshes(3) as made:
-        for mesh in made:
-            mesh.serve(SWAP, lambda peer, theirs: (theirs[0] * 2,))
+    with communicators(3) as made:
+        for p2p in made:
+            p2p.serve(SWAP, lambda peer, theirs: (theirs[0] * 2,))
 
         def swaps(me: int, peer: int) -> bool:
             return all(swap(made[me], peer, torch.full((300_000,), float(n))).unique() == 2 * n for n in range(5))  # type: ignore[union-attr]
@@ -528,7 +530,7 @@ def test_swaps_of_many_threads_in_both_directions() -> None:
 
 
 def test_a_swap_may_be_declined() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         assert swap(made[0], 1, torch.ones(1)) is None, "nobody there swaps"
         made[1].serve(SWAP, lambda peer, theirs: None)
         assert swap(made[0], 1, torch.ones(1)) is None
@@ -536,7 +538,7 @@ def test_a_swap_may_be_declined() -> None:
 
 def test_questions_go_on_coming_in_while_answers_wait_to_leave() -> None:
     """The asker reads nothing before the second question has arrived; its answers are more than all buffers take."""
-    with meshes(2) as made:
+    with communicators(2) as made:
         arrived = threading.Semaphore(0)
 
         def answer(peer: int, theirs: Payload) -> Payload:
@@ -558,23 +560,23 @@ def test_questions_go_on_coming_in_while_answers_wait_to_leave() -> None:
 
 
 def test_answers_of_several_peers_come_in_the_order_of_the_questions() -> None:
-    with meshes(3) as made:
-        for mesh in made[1:]:
-            mesh.serve("many", lambda peer, theirs, own=mesh.pipeline: (theirs[0] + 10 * own,))  # type: ignore[misc]
+    with communicators(3) as made:
+        for p2p in made[1:]:
+            p2p.serve("many", lambda peer, theirs, own=p2p.pipeline: (theirs[0] + 10 * own,))  # type: ignore[misc]
         questions = [(1 + at % 2, (torch.full((300_000,), float(at)),)) for at in range(6)]
         answers = made[0].ask(questions, "many")
         assert [int(each[0].unique()) for each in answers if each] == [10, 21, 12, 23, 14, 25]
 
 
 def test_the_other_side_s_mistake_in_a_swap_is_told() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         made[1].serve(SWAP, lambda peer, theirs: (theirs[0] + torch.ones(5),))
         with pytest.raises(PeerLost, match=r"pipeline 1 refused: RuntimeError: The size of tensor"):
             swap(made[0], 1, torch.ones(2))
 
 
 def test_a_lost_peer_breaks_the_swap_that_waits_for_it() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         asked, over = threading.Event(), threading.Event()
 
         def never(peer: int, theirs: Payload) -> Payload:
@@ -601,7 +603,7 @@ def test_a_joiner_gets_the_state_bit_for_bit() -> None:
         "view": torch.arange(10)[::2],
     }
     values = {"k": 41, "order": [1, 2], "nan": None, "text": "é"}
-    with meshes(2) as made:
+    with communicators(2) as made:
         made[0].serve_state(lambda: (state, values))
         tensors, got = made[1].pull_state(0, made[0].address)
         assert got == values and tensors.keys() == state.keys()
@@ -622,13 +624,13 @@ def test_a_state_on_its_way_exists_once_on_either_end() -> None:
 
 
 def test_a_joiner_needs_no_introduction() -> None:
-    with meshes(1) as (giver,), contextlib.closing(TcpCommunicator(1, KEY, timeout_s=PATIENCE_S)) as joiner:
+    with communicators(1) as (giver,), contextlib.closing(TcpCommunicator(1, KEY, timeout_s=PATIENCE_S)) as joiner:
         giver.serve_state(lambda: ({}, {"k": 1}))
         assert joiner.pull_state(0, giver.address) == ({}, {"k": 1})
 
 
 def test_a_giver_without_state_says_so() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         with pytest.raises(PeerLost, match="pipeline 0 refused: it has nothing to give yet"):
             made[1].pull_state(0, made[0].address)
         made[0].serve_state(lambda: {}["gone"])  # type: ignore[arg-type, return-value]
@@ -637,7 +639,7 @@ def test_a_giver_without_state_says_so() -> None:
 
 
 def test_a_giver_that_is_gone_is_named() -> None:
-    with meshes(2) as made:
+    with communicators(2) as made:
         made[0].close()
         with pytest.raises(GroupBroken, match="pipeline 0"):
             made[1].pull_state(0, made[0].address)
@@ -659,16 +661,16 @@ def averaging_process(made: Sequence[TcpCommunicator], size: int) -> Iterator[su
         try:
             job = {"pipeline": len(made), "members": members, "size": size, "key": KEY.hex()}
             print(json.dumps(job), file=process.stdin, flush=True)
-            peers = {mesh.pipeline: mesh.address for mesh in made} | {len(made): process.stdout.readline().strip()}
-            for mesh in made:
-                mesh.set_peers(peers, dict.fromkeys(peers, 0), 0)
+            peers = {p2p.pipeline: p2p.address for p2p in made} | {len(made): process.stdout.readline().strip()}
+            for p2p in made:
+                p2p.set_peers(peers, dict.fromkeys(peers, 0), 0)
             print(json.dumps(peers), file=process.stdin, flush=True)
             yield process
         finally:
             process.kill()
 
 
-def average_until_broken(mesh: TcpCommunicator, members: Sequence[int], size: int) -> tuple[int, float]:
+def average_until_broken(p2p: TcpCommunicator, members: Sequence[int], size: int) -> tuple[int, float]:
     """Which pipeline broke the group, and when.
 
     Another survivor may have got through that round, and wait in the next for this one alone. So it comes to that one
@@ -676,10 +678,10 @@ def average_until_broken(mesh: TcpCommunicator, members: Sequence[int], size: in
     """
     try:
         for round in count():
-            mesh.average(torch.ones(size), members, round)
+            p2p.average(torch.ones(size), members, round)
     except GroupBroken as broken:
         with contextlib.suppress(GroupBroken):
-            mesh.average(torch.ones(size), members, round + 1)
+            p2p.average(torch.ones(size), members, round + 1)
         return broken.pipeline, monotonic()
     raise AssertionError
 
@@ -687,10 +689,10 @@ def average_until_broken(mesh: TcpCommunicator, members: Sequence[int], size: in
 @pytest.mark.parametrize("others", [1, 2])
 def test_survivors_hear_of_a_killed_member_at_once(others: int) -> None:
     size = 500_000
-    with meshes(others, timeout_s=60) as made, averaging_process(made, size) as process:
+    with communicators(others, timeout_s=60) as made, averaging_process(made, size) as process:
         reported: Queue[int] = Queue()
-        for mesh in made:
-            mesh.on_broken = reported.put
+        for p2p in made:
+            p2p.on_broken = reported.put
 
         def kill() -> float:
             assert process.stdout is not None
@@ -709,15 +711,15 @@ def test_survivors_hear_of_a_killed_member_at_once(others: int) -> None:
 
 def test_survivors_of_a_frozen_member_go_on_when_it_is_declared_lost() -> None:
     size = 500_000
-    with meshes(2, timeout_s=60) as made, averaging_process(made, size) as process:
+    with communicators(2, timeout_s=60) as made, averaging_process(made, size) as process:
 
         def freeze() -> float:
             assert process.stdout is not None
             process.stdout.readline()
             process.send_signal(signal.SIGSTOP)
             os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
-            for mesh in made:
-                mesh.lost(2, 1)
+            for p2p in made:
+                p2p.lost(2, 1)
             return monotonic()
 
         calls = {p: lambda p=p: average_until_broken(made[p], (0, 1, 2), size) for p in (0, 1)}  # type: ignore[misc]
@@ -739,16 +741,16 @@ def test_survivors_of_a_frozen_member_go_on_when_it_is_declared_lost() -> None:
 )
 def test_as_many_questions_leave_as_keep_the_link_busy(round_trip_s: float, nbytes: int, most: int) -> None:
     credit, left = Credit(round_trip_s), 0
-    while not credit.used_up:
+    while not credit.exhausted:
         left += credit.take(nbytes)
     assert left == most
     credit.answered()
-    assert credit.take(nbytes) and credit.used_up
+    assert credit.take(nbytes) and credit.exhausted
 
 
 def test_who_waits_for_credit_goes_when_nobody_reads_answers_any_more() -> None:
     credit = Credit(0.0)
-    while not credit.used_up:
+    while not credit.exhausted:
         credit.take(1 << 20)
     assert at_once({0: lambda: credit.take(1), 1: credit.close})[0] is False
 

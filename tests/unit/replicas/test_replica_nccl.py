@@ -30,14 +30,14 @@ class Replica:
     def __init__(self, folder, gpu, *, unusable="", timeout_s=60.0):
         self.rank, self.gpu, self.timeout_s = int(os.environ["RANK"]), gpu, timeout_s
         self.device = torch.device("cuda", self.rank) if gpu else torch.device("cpu")
-        self.mesh = TcpCommunicator(self.rank, b"0123456789abcdef", timeout_s=timeout_s)
+        self.p2p = TcpCommunicator(self.rank, b"0123456789abcdef", timeout_s=timeout_s)
         self.store = dist.FileStore(str(folder / "store"), -1)
-        self.store.set(str(self.rank), self.mesh.address)
+        self.store.set(str(self.rank), self.p2p.address)
         self.peers = {rank: self.store.get(str(rank)).decode() for rank in ALL}
-        self.mesh.set_peers(self.peers, GENERATIONS, 0)
+        self.p2p.set_peers(self.peers, GENERATIONS, 0)
         self.reports, self.backends, self.aborts, self.swaps = [], [], 0, 0
         self.before_swap = lambda rank: None
-        self.carrier = NcclCarrier(self.mesh, self.device, self._pair, report=self.reports.append, unusable=unusable)
+        self.carrier = NcclCarrier(self.p2p, self.device, self._pair, report=self.reports.append, unusable=unusable)
 
     def backend(self, store, rank, timeout_s):
         made = nccl_backend(store, rank, 60) if self.gpu else dist.ProcessGroupGloo(store, rank, 2, timedelta(hours=1))
@@ -96,7 +96,7 @@ def _rounds_of_every_group(folder, gpu):
                 before, swaps = pcie_bytes(), replica.swaps
                 mean = replica.carrier.average(x, members, round, generations=GENERATIONS)
                 assert pcie_bytes() == before and replica.swaps > swaps
-                over_tcp = replica.mesh.average(x, members, round + 1, generations=GENERATIONS)
+                over_tcp = replica.p2p.average(x, members, round + 1, generations=GENERATIONS)
                 assert pcie_bytes() > before or not gpu
                 assert torch.equal(mean.cpu(), over_tcp.cpu())
                 assert torch.equal(mean.cpu(), plain_mean(members, count, dtype))
@@ -147,7 +147,7 @@ def _lose_a_member(folder, gpu, how):
         def note(rank):
             replica.meet("launching")
             if how == "frozen" and replica.swaps == 6:  # the coordinator's word comes while its transfers are pending
-                replica.mesh.lost(2, 1)
+                replica.p2p.lost(2, 1)
 
         replica.before_swap = note
     with pytest.raises(GroupBroken):
@@ -162,7 +162,7 @@ def _lose_a_member(folder, gpu, how):
         if replica.rank < 2:
             replica.meet("thawed")
         later = {**GENERATIONS, 2: 1}
-        replica.mesh.set_peers(replica.peers, later, later[replica.rank])
+        replica.p2p.set_peers(replica.peers, later, later[replica.rank])
         replica.meet("back")
         replica.average(ALL, 4, later)
         assert replica.swaps >= swaps + 4
