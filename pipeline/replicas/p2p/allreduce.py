@@ -32,7 +32,7 @@ class RoundSender(Protocol):
 
     def send(self, peer: int, header: Header, *payload: View | bytes) -> None: ...
     def send_all(self, header: Header, payloads: Mapping[int, Sequence[View | bytes]]) -> None: ...
-    def is_cut(self, peer: int) -> bool: ...
+    def is_disconnected(self, peer: int) -> bool: ...
 
 
 class Round:
@@ -107,7 +107,7 @@ class Round:
     def collect_bytes(self, senders: Sequence[int], part: int) -> list[Tensor]:
         """The parts of these members as they came, (bytes,) uint8 each."""
         keys = [PartKey(sender, self._number, part, self._stream) for sender in senders]
-        return self._mailbox.collect(keys, self._generations, deadline=self._deadline, probe=self._p2p.is_cut)
+        return self._mailbox.collect(keys, self._generations, deadline=self._deadline, probe=self._p2p.is_disconnected)
 
     def peek(self, sender: int, part: int) -> Tensor | None:
         """A member's part if it has come, (bytes,) uint8; it stays for `collect_bytes`."""
@@ -119,7 +119,7 @@ class Round:
 
     def abort_round(self, lost: int) -> None:
         """Tells the others, who may wait for parts that will not come."""
-        header = self._header(FrameKind.GAVE_UP, lost)
+        header = self._header(FrameKind.ABORT, lost)
         for member in self._others:
             if member != lost:
                 with contextlib.suppress(PeerLost):

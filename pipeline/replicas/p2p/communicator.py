@@ -37,8 +37,8 @@ StateProvider = Callable[[], tuple[dict[str, Tensor], dict[str, Any]]]
 class RpcConnection(Protocol):
     """A way to a peer, for one who asks: answers come in the order of the questions."""
 
-    def ask(self, header: Header, questions: Iterable[Pieces], *, beside: bool) -> None:
-        """Sends them; `beside`: while the caller goes on, since answers may have to be read before all have left."""
+    def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
+        """Sends them; `in_background`: while the caller goes on, since answers may have to be read before all have left."""
 
     def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:
         """Lets so many come while the caller waits for those of others; `take` as for `answer`."""
@@ -86,18 +86,18 @@ class Communicator(ABC):
             self.send(peer, header, *payload)
 
     @abstractmethod
-    def is_cut(self, peer: Peer) -> bool:
+    def is_disconnected(self, peer: Peer) -> bool:
         """Whether the connection on which parts go to this peer is gone."""
 
     @abstractmethod
-    def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> AbstractContextManager[RpcConnection]:
+    def _rpc(self, peer: Peer, purpose: str, within_s: float | None = None) -> AbstractContextManager[RpcConnection]:
         """For this caller alone, who reads all answers to what it asks; raises as `ask`.
 
         within_s: the deadline on it, if it has to be made; else that of everything.
         """
 
     @abstractmethod
-    def _line_at(self, peer: Peer, address: str) -> AbstractContextManager[RpcConnection]:
+    def _rpc_at(self, peer: Peer, address: str) -> AbstractContextManager[RpcConnection]:
         """The same, to one who need not be known yet; the connection is of no use to anybody else."""
 
     def count_sent(self, nbytes: int) -> None:
@@ -224,7 +224,7 @@ class Communicator(ABC):
 
     def ask(
         self,
-        questions: Sequence[tuple[Peer, Payload]],
+        requests: Sequence[tuple[Peer, Payload]],
         stream: str,
         *,
         within_s: float | None = None,
@@ -242,19 +242,19 @@ class Communicator(ABC):
             GroupBroken: a peer was lost; it may have taken what it was asked.
             PeerLost: one did not answer before the deadline, or could not.
         """
-        several = len(questions) > 1
+        several = len(requests) > 1
         own = self._mailbox.generation
-        header = Header(FrameKind.ASK, self.pipeline, own, part=int(several), stream=stream_id(stream))
+        header = Header(FrameKind.REQUEST, self.pipeline, own, part=int(several), stream=stream_id(stream))
         of_peer: dict[Peer, list[Payload]] = {}
-        for peer, payload in questions:
+        for peer, payload in requests:
             of_peer.setdefault(peer, []).append(payload)
         with contextlib.ExitStack() as using:
-            lines = {peer: using.enter_context(self._line(peer, stream, within_s)) for peer in of_peer}
+            lines = {peer: using.enter_context(self._rpc(peer, stream, within_s)) for peer in of_peer}
             for peer, line in lines.items():
-                line.ask(header, map(self._pack, of_peer[peer]), beside=several)
+                line.ask(header, map(self._pack, of_peer[peer]), in_background=several)
                 if len(lines) > 1:
                     line.read_ahead(len(of_peer[peer]), self.memory.take)
-            answers = (self._read_payload(peer, lines[peer]) for peer, _ in questions)
+            answers = (self._read_payload(peer, lines[peer]) for peer, _ in requests)
             return [None if answer is None else keep(answer) for answer in answers]
 
     def _read_payload(self, peer: Peer, line: RpcConnection) -> Payload | None:
@@ -281,8 +281,8 @@ class Communicator(ABC):
             GroupBroken: it was lost meanwhile.
             PeerLost: it did not answer before the deadline, or had nothing to give.
         """
-        with self._line_at(pipeline, address) as line:
-            line.ask(Header(FrameKind.STATE, self.pipeline, self._mailbox.generation), [[]], beside=False)
+        with self._rpc_at(pipeline, address) as line:
+            line.ask(Header(FrameKind.STATE, self.pipeline, self._mailbox.generation), [[]], in_background=False)
             kind, data = line.answer(bytearray)
         if kind == FrameKind.REFUSED:
             _refused(pipeline, bytes(data) or b"it has nothing to give yet")
@@ -294,7 +294,7 @@ class Communicator(ABC):
         """The answer to a question, with its bytes in `memory`; what goes wrong here is told to whoever asked."""
         try:
             payload = self._provided() if memory is None else self._served(header, memory)
-            kind = FrameKind.REFUSED if payload is None else FrameKind.ANSWER
+            kind = FrameKind.REFUSED if payload is None else FrameKind.REPLY
         except Exception as error:
             payload, kind = [f"{type(error).__name__}: {error}".encode()], FrameKind.REFUSED
         return Header(kind, self.pipeline, self._mailbox.generation), payload or []

@@ -86,7 +86,7 @@ class OutgoingConnection:
         try:
             with self._using:
                 if not self._ready:
-                    frames.dial(self.address, self._key, timeout_s=self.timeout_s, keep=self._keep)
+                    frames.connect_to(self.address, self._key, timeout_s=self.timeout_s, keep=self._keep)
                     self._ready = True
                 if self._ended or self._sock is None:
                     raise ConnectionAbortedError("the connection was given up")
@@ -105,9 +105,9 @@ class OutgoingConnection:
         return self._ready and self._using.locked()
 
     @property
-    def is_cut(self) -> bool:
+    def is_disconnected(self) -> bool:
         """Whether the other end has gone away, of a connection on which it never sends."""
-        return self._ready and self._sock is not None and frames.is_cut(self._sock)
+        return self._ready and self._sock is not None and frames.is_disconnected(self._sock)
 
     def end(self) -> None:
         """Wakes whoever is using it, who then closes it; if nobody is, says goodbye and closes it."""

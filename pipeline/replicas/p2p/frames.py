@@ -43,12 +43,12 @@ class FrameKind(IntEnum):
     """What a frame says; of those below the line, each gets one answer on its own connection."""
 
     PART = 0  # one member's part of a round
-    GAVE_UP = 1  # this member cannot finish the round, since pipeline `part` was lost
+    ABORT = 1  # this member cannot finish the round, since pipeline `part` was lost
     BYE = 2  # the connection ends in good order
     # ----
-    ASK = 3  # `part` 1: of several, which do not wait for each other's answers
+    REQUEST = 3  # `part` 1: of several, which do not wait for each other's answers
     STATE = 4
-    ANSWER = 5
+    REPLY = 5
     REFUSED = 6  # the bytes say why
 
 
@@ -163,7 +163,7 @@ def p2p_key(key: bytes) -> bytes:
     return hmac.digest(key, b"mesh", "sha256")
 
 
-def dial(address: str, key: bytes, *, timeout_s: float, keep: Callable[[socket.socket], object]) -> socket.socket:
+def connect_to(address: str, key: bytes, *, timeout_s: float, keep: Callable[[socket.socket], object]) -> socket.socket:
     """Connects and proves the key; `keep` gets the socket before anything can block, so that others may end it.
 
     Raises:
@@ -245,7 +245,7 @@ def shutdown(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-def is_cut(sock: socket.socket) -> bool:
+def is_disconnected(sock: socket.socket) -> bool:
     """Whether the other end of a connection on which it never sends has gone away."""
     try:
         sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)

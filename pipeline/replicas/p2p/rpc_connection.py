@@ -40,22 +40,22 @@ class SocketRpcConnection:
         self._failure: Exception | None = None  # of the thread that sends
         self._came: SimpleQueue[tuple[int, Any] | Exception] | None = None  # of the one that reads
 
-    def ask(self, header: Header, questions: Iterable[Pieces], *, beside: bool) -> None:
-        if beside:
-            threading.Thread(target=self._send_beside, args=(header, questions), daemon=True).start()
+    def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
+        if in_background:
+            threading.Thread(target=self._send_beside, args=(header, requests), daemon=True).start()
         else:
             with self._blaming():
-                self._send(header, questions)
+                self._send(header, requests)
 
-    def _send(self, header: Header, questions: Iterable[Pieces]) -> None:
-        for question in questions:
+    def _send(self, header: Header, requests: Iterable[Pieces]) -> None:
+        for question in requests:
             if not self._credit.take(sum(map(len, question))):
                 return
             self._count(frames.send_frame(self._sock, header, *question))
 
-    def _send_beside(self, header: Header, questions: Iterable[Pieces]) -> None:
+    def _send_beside(self, header: Header, requests: Iterable[Pieces]) -> None:
         try:
-            self._send(header, questions)
+            self._send(header, requests)
         except Exception as error:  # raised by whoever waits for the answer, which will not come
             self._failure = error
             frames.shutdown(self._sock)

@@ -113,7 +113,7 @@ class TcpCommunicator(Communicator):
                 pass  # whoever cannot be reached will be found out when it is needed
 
     @contextlib.contextmanager
-    def _line_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
+    def _rpc_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
         with self._lock:
             if self._closed:
                 raise GroupBroken(self.pipeline)
@@ -121,13 +121,13 @@ class TcpCommunicator(Communicator):
             self._links[peer, "state"] = link = self._new_link(peer, address, once=True)
         end_all([old] if old else [], [])
         try:
-            with self._line(peer, "state", link=link) as line:
+            with self._rpc(peer, "state", link=link) as line:
                 yield line
         finally:
             self._drop(peer, "state", link)
 
     @contextlib.contextmanager
-    def _line(
+    def _rpc(
         self, peer: Peer, purpose: str, within_s: float | None = None, *, link: OutgoingConnection | None = None
     ) -> Iterator[RpcConnection]:
         if link is None:
@@ -197,10 +197,10 @@ class TcpCommunicator(Communicator):
         for send in sends.values():
             send.result()
 
-    def is_cut(self, peer: int) -> bool:
+    def is_disconnected(self, peer: int) -> bool:
         with self._lock:
             link = self._links.get((peer, "parts"))
-        return link is not None and link.is_cut
+        return link is not None and link.is_disconnected
 
     def _link(self, peer: int, purpose: str, within_s: float | None = None) -> OutgoingConnection:
         with self._lock:  # so that whoever is lost from now on finds this link, and ends it
@@ -286,9 +286,9 @@ class TcpCommunicator(Communicator):
                 memory = self.memory.take(header.nbytes)
             frames.receive_into(caller.sock, frames.view_of(memory))
             self._mailbox.put(key, memory, header.generation)
-        elif header.kind == FrameKind.GAVE_UP:
+        elif header.kind == FrameKind.ABORT:
             self._mailbox.put_abort(header.sender, header.round, header.part, header.stream)
-        elif header.kind == FrameKind.ASK:
+        elif header.kind == FrameKind.REQUEST:
             memory = self.memory.take(header.nbytes)
             frames.receive_into(caller.sock, frames.view_of(memory))
             send = caller.answers.send_beside if header.part else caller.answers.send

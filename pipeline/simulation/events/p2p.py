@@ -122,17 +122,17 @@ class VirtualCommunicator(Communicator):
         if there is not None:
             there.hear(self.address, header, data)
 
-    def is_cut(self, peer: Peer) -> bool:
+    def is_disconnected(self, peer: Peer) -> bool:
         return self._peers.get(peer) not in (None, *self._links.listeners)
 
     @contextmanager
-    def _line(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[RpcConnection]:
+    def _rpc(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[RpcConnection]:
         if self._mailbox.is_gone(peer) or peer not in self._peers:
             raise GroupBroken(peer)
         yield VirtualRpcConnection(self, peer, self._peers[peer], within_s)
 
     @contextmanager
-    def _line_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
+    def _rpc_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
         yield VirtualRpcConnection(self, peer, address)
 
     def question(
@@ -216,8 +216,8 @@ class VirtualRpcConnection:
         self._p2p, self._peer, self._address, self._within_s = p2p, peer, address, within_s
         self._asked: deque[Future[Frame]] = deque()
 
-    def ask(self, header: Header, questions: Iterable[Pieces], *, beside: bool) -> None:
-        for question in questions:
+    def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
+        for question in requests:
             self._asked.append(self._p2p.question(self._peer, self._address, header, question, self._within_s))
 
     def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:

@@ -210,12 +210,12 @@ def test_an_answer_that_cannot_be_taken_leaves_no_rest_to_be_read_as_the_next(mo
 
 
 @pytest.mark.parametrize(
-    "header", [Header(99, 0, 0), Header(FrameKind.PART, 0, 0, nbytes=1 << 63), Header(FrameKind.ANSWER, 0, 0)]
+    "header", [Header(99, 0, 0), Header(FrameKind.PART, 0, 0, nbytes=1 << 63), Header(FrameKind.REPLY, 0, 0)]
 )
 def test_a_frame_that_makes_no_sense_ends_its_connection_and_nothing_else(header: Header) -> None:
     with communicators(2) as made:
         host, _, port = made[1].address.rpartition(":")
-        sock = frames.dial(f"{host}:{port}", frames.p2p_key(KEY), timeout_s=PATIENCE_S, keep=lambda sock: None)
+        sock = frames.connect_to(f"{host}:{port}", frames.p2p_key(KEY), timeout_s=PATIENCE_S, keep=lambda sock: None)
         sock.sendall(frames._HEADER.pack(*header))
         assert sock.recv(1) == b""
         sock.close()
@@ -424,7 +424,7 @@ def test_strangers_get_nothing_and_disturb_nobody() -> None:
     with communicators(2) as made:
         for p2p in made:
             with pytest.raises(PermissionError):
-                frames.dial(p2p.address, b"another key", timeout_s=PATIENCE_S, keep=lambda sock: None)
+                frames.connect_to(p2p.address, b"another key", timeout_s=PATIENCE_S, keep=lambda sock: None)
             with socket.create_connection(split_address(p2p.address)) as sock:
                 sock.sendall(b"GET / HTTP/1.1\r\n\r\n" + bytes(1000))
         assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 0)[0] == 0.5
@@ -432,7 +432,7 @@ def test_strangers_get_nothing_and_disturb_nobody() -> None:
 
 def test_the_job_s_key_is_not_the_mesh_s() -> None:
     with communicators(1) as (p2p,), pytest.raises(PermissionError):
-        frames.dial(p2p.address, KEY, timeout_s=PATIENCE_S, keep=lambda sock: None)
+        frames.connect_to(p2p.address, KEY, timeout_s=PATIENCE_S, keep=lambda sock: None)
 
 
 # the mailbox
@@ -563,8 +563,8 @@ def test_answers_of_several_peers_come_in_the_order_of_the_questions() -> None:
     with communicators(3) as made:
         for p2p in made[1:]:
             p2p.serve("many", lambda peer, theirs, own=p2p.pipeline: (theirs[0] + 10 * own,))  # type: ignore[misc]
-        questions = [(1 + at % 2, (torch.full((300_000,), float(at)),)) for at in range(6)]
-        answers = made[0].ask(questions, "many")
+        requests = [(1 + at % 2, (torch.full((300_000,), float(at)),)) for at in range(6)]
+        answers = made[0].ask(requests, "many")
         assert [int(each[0].unique()) for each in answers if each] == [10, 21, 12, 23, 14, 25]
 
 
