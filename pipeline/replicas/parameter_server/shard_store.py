@@ -54,7 +54,7 @@ class Shard:
 
     def __init__(self, told: Tensor, x: Tensor, *state: Tensor, start: int) -> None:
         self.lock = threading.Lock()
-        self.x, self._told = x.clone(), told.clone()
+        self.x, self._config_json = x.clone(), told.clone()
         rules: Mapping[str, Any] = json.loads(bytes(told.numpy()).decode())
         given = rules.get("compressor")
         self._coder = None if given is None else make_compressor(given, SimpleNamespace())
@@ -105,7 +105,7 @@ class Shard:
     def copy(self, peer: Peer, heading: SliceHeading) -> Payload:
         """What another shelf is to be like, when all have read this one and nobody changes it."""
         ledger = [[*whose, *made] for whose, made in self.made.items()]
-        return (torch.tensor(ledger, dtype=torch.int64).view(-1, 4), self._told, self.x, *self._remembered())
+        return (torch.tensor(ledger, dtype=torch.int64).view(-1, 4), self._config_json, self.x, *self._remembered())
 
     def become(self, ledger: Tensor, lives: Tensor) -> None:
         """Takes over what pipelines have done and had, which all have these weights."""
