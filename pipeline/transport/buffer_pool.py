@@ -70,7 +70,7 @@ class CountingSlot:
         return self.tensor.detach()
 
 
-class LendingSlot:
+class NumpySlot:
     """Lends the memory of an array; every tensor made from it refers to the array. Some 3 us slower."""
 
     __slots__ = ("_array", "_idle_holders", "_layout", "flat", "more", "request", "tensor")
@@ -94,9 +94,9 @@ class LendingSlot:
         return torch.frombuffer(self._array, dtype=dtype).as_strided(shape, stride)
 
 
-def best_slot() -> Callable[[Layout], ReceiveSlot]:
+def best_slot_type() -> Callable[[Layout], ReceiveSlot]:
     """The kind of slot for this build of torch."""
-    return CountingSlot if hasattr(torch._C, "_storage_Use_Count") else LendingSlot
+    return CountingSlot if hasattr(torch._C, "_storage_Use_Count") else NumpySlot
 
 
 class SlotRing:
@@ -114,7 +114,7 @@ class SlotRing:
         discard: Callable[[ReceiveSlot], object] = lambda slot: None,
         make: Callable[[Layout], ReceiveSlot] | None = None,
     ) -> None:
-        self.layout, self._make_slot = layout, make or best_slot()
+        self.layout, self._make_slot = layout, make or best_slot_type()
         self._prepare, self._discard = prepare, discard
         self._slots: deque[ReceiveSlot] = deque()
 

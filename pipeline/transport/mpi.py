@@ -28,7 +28,7 @@ from torch import Tensor
 from pipeline.errors import PeerLost
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
 from pipeline.transport.protocol import (
-    NEIGHBOURS,
+    NEIGHBOUR_CHANNELS,
     BaseTransport,
     Layout,
     Tensors,
@@ -199,7 +199,9 @@ class MpiTransport(BaseTransport):
     def _open(self, source: int, channel: str) -> _MpiInbox:
         communicator = self._communicators[channel]
         first = self._ring(communicator, source, _NOTHING)
-        return _MpiInbox(communicator, source, first, ahead=channel[0] in NEIGHBOURS)  # which always send another
+        return _MpiInbox(
+            communicator, source, first, ahead=channel[0] in NEIGHBOUR_CHANNELS
+        )  # which always send another
 
     def _announced(self, inbox: _MpiInbox, source: int, channel: str, microbatch: int) -> Tensors:
         """The message that follows an announcement; an error if it is another than expected."""

@@ -22,7 +22,7 @@ CHANNELS: Mapping[str, str] = {
     "N": "norm",
     "C": "ticket",
 }
-NEIGHBOURS = "AG"  # of these every lap of the pipeline has its own: A, G, then A1, G1 ...
+NEIGHBOUR_CHANNELS = "AG"  # of these every lap of the pipeline has its own: A, G, then A1, G1 ...
 HOST_CHANNELS = frozenset("NC")  # numbers that hosts decide by: in host memory on both ends, whatever the device
 DTYPES: tuple[torch.dtype, ...] = (
     torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int16, torch.int8,
@@ -36,7 +36,7 @@ def channels_of(laps: int) -> list[str]:
     >>> channels_of(2)
     ['A', 'G', 'T', 'W', 'N', 'C', 'A1', 'G1']
     """
-    return [*CHANNELS, *(f"{channel}{lap}" for lap in range(1, laps) for channel in NEIGHBOURS)]
+    return [*CHANNELS, *(f"{channel}{lap}" for lap in range(1, laps) for channel in NEIGHBOUR_CHANNELS)]
 
 
 class Transport(Protocol):

@@ -32,7 +32,7 @@ from pipeline.errors import PeerLost
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
 from pipeline.transport.protocol import (
     CHANNELS,
-    NEIGHBOURS,
+    NEIGHBOUR_CHANNELS,
     BaseTransport,
     Layout,
     Tensors,
@@ -302,7 +302,7 @@ class TorchTransport(BaseTransport):
         else:
             tensors = self._tensors(inbox, microbatch, _TAG_TENSOR)
         self._count(inbox, microbatch)
-        if inbox.kind in NEIGHBOURS:  # they always send another
+        if inbox.kind in NEIGHBOUR_CHANNELS:  # they always send another
             self._to_post.append(inbox) if inbox.brief else self._post(inbox)
         return tensors
 

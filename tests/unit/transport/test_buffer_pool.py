@@ -15,15 +15,15 @@ from pipeline.transport.buffer_pool import (
     MAX_SLOTS,
     BufferPool,
     CountingSlot,
-    LendingSlot,
+    NumpySlot,
     ReceiveSlot,
     SlotRing,
-    best_slot,
+    best_slot_type,
 )
 from pipeline.transport.protocol import Layout, layout_of
 
 LAYOUT = Layout(torch.float32, torch.Size([4, 8]), (8, 1))
-KINDS = [CountingSlot, LendingSlot] if best_slot() is CountingSlot else [LendingSlot]
+KINDS = [CountingSlot, NumpySlot] if best_slot_type() is CountingSlot else [NumpySlot]
 Make = Callable[[Layout], ReceiveSlot]
 
 
