@@ -20,8 +20,7 @@ from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.bert_config import shape_of
 from pipeline.models.criterion import BertPretraining, NextWord
-from pipeline.models.registry import check_text_model
-from pipeline.settings import Settings
+from pipeline.settings import Settings, check_text_model
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads

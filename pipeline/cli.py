@@ -57,10 +57,10 @@ def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
     for title, flags in GROUPS.items():
         group = parser.add_argument_group(title)
         for flag in flags:
-            if flag.is_of(task):
+            if flag.applies_to(task):
                 names = _names(flag, task, data_sets)
-                canonical_sync_name = [option(name) for name in (flag.field, flag.also) if name]
-                group.add_argument(*canonical_sync_name, **_argument(flag, names, getattr(defaults, flag.field)))
+                spellings = [option(name) for name in (flag.field, flag.alias) if name]
+                group.add_argument(*spellings, **_argument(flag, names, getattr(defaults, flag.field)))
     return parser
 
 
@@ -83,24 +83,24 @@ def flags_as_markdown(data_sets: Mapping[str, Collection[str]] = MappingProxyTyp
 def _rows(flag: Flag, data_sets: Mapping[str, Collection[str]]) -> Iterator[str]:
     """One, or where tasks differ in more than the default one for each."""
     whose: dict[str, list[str]] = {}  # what is said -> of which tasks
-    for task in filter(flag.is_of, TASKS):
+    for task in filter(flag.applies_to, TASKS):
         whose.setdefault(_meaning(flag, _names(flag, task, data_sets.get(task, ()))), []).append(task)
     for text, tasks in whose.items():
         defaults = [_shown(getattr(default_settings(task), flag.field)) for task in tasks]
         value = " / ".join(dict.fromkeys(word for word in defaults if word))
         only = "" if len(tasks) == len(TASKS) else f" ({', '.join(tasks)})"
-        also = f", `{option(flag.also)}`" if flag.also else ""
+        also = f", `{option(flag.alias)}`" if flag.alias else ""
         yield f"| `{option(flag.field)}`{also}{only} | {value} | {text} |"
 
 
 def _names(flag: Flag, task: str, data_sets: Collection[str]) -> Collection[str]:
     """What may be given, if it is one of some names; only the scripts know the data sets."""
-    return data_sets if flag.field == "dataset" else flag.names(task)
+    return data_sets if flag.field == "dataset" else flag.choices_for(task)
 
 
 def _meaning(flag: Flag, names: Collection[str]) -> str:
     """A flag's help with the names that may be given: where it asks for them, else behind it."""
-    listed = ", ".join(names) + (f" or {PLUGIN_SYNTAX}" if flag.own else "")
+    listed = ", ".join(names) + (f" or {PLUGIN_SYNTAX}" if flag.plugin else "")
     if NAMES in flag.help:
         return flag.help.replace(NAMES, listed.removeprefix(" or "))
     return f"{flag.help}: {listed}" if names else flag.help
@@ -131,11 +131,11 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
 
 def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any]:
     shown = _shown(default)
-    text = _meaning(flag, names) if NAMES in flag.help else flag.help + (f", or {PLUGIN_SYNTAX}" if flag.own else "")
+    text = _meaning(flag, names) if NAMES in flag.help else flag.help + (f", or {PLUGIN_SYNTAX}" if flag.plugin else "")
     text = (text + (f" (default: {shown})" if shown else "")).replace("%", "%%")
     if flag.convert is None:
         return {"action": "store_true", "default": default, "help": text}
-    extra = {} if flag.alone is None else {"nargs": "?", "const": flag.alone}
+    extra = {} if flag.const is None else {"nargs": "?", "const": flag.const}
     metavar = flag.metavar or "{" + ",".join(names) + "}"
     return {"type": _converter(flag.convert), "default": default, "help": text, "metavar": metavar, **extra}
 

@@ -24,8 +24,9 @@ from pipeline.planning.device_types import kinds_of
 from pipeline.planning.formatting import Judged, device_list, left_out, options_of, reason, table, without
 from pipeline.planning.problem import Manner, Proposal, Question
 from pipeline.planning.search import search
+from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import schedule_of
-from pipeline.settings import DEFAULT_MICROBATCHES, Settings
+from pipeline.settings import Settings
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
 from pipeline.train.profiling.memory_check import memory_table, num_moments

@@ -38,7 +38,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "profile_blocks": "pipeline.models.profiler:profile_blocks",
         "save_profile": "pipeline.models.profile_file:save_profile",
     },
-    "pipeline.models.registry": {"check_reading": "check_text_model"},
+    "pipeline.models.registry": {"check_reading": "pipeline.settings:check_text_model"},
     "pipeline.report": {
         "Curve": "pipeline.report.plots:Curve",
         "RankReport": "pipeline.report.summary:RankReport",

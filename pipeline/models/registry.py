@@ -7,13 +7,10 @@ stand here, and the others are known by their numbers: `resnet56` is made like `
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any
 
-from pipeline.core.options.flags import Flag, option
 from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
-from pipeline.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -237,33 +234,6 @@ def options_of(name: str) -> tuple[str, ...]:
     """The options that a model is told; one in a file of the user's own may ask for any."""
     model = find_model(name)
     return model.options if model else tuple({name: None for each in MODELS.values() for name in each.options})
-
-
-def check_model(settings: Any, flags: Iterable[Flag]) -> None:
-    """UserError for a flag of other models than the one that is trained."""
-    for flag in flags:
-        models = [name for name, model in MODELS.items() if flag.field in model.options]
-        given = getattr(settings, flag.field) != flag.default
-        if models and given and flag.field not in options_of(settings.model):
-            raise UserError(
-                f"{option(flag.field)} with --model {settings.model}, which has none; it is of {', '.join(models)}"
-            )
-
-
-def check_text_model(settings: Any, *, places: int) -> None:
-    """UserError for a model that reads a text on, without one, or the other way round; `places` as of a data set.
-
-    What such a model remembers has moved on when a forward is run again, and belongs to no compiled graph.
-    """
-    model = find_model(settings.model)
-    if model is None:  # of the user's own, who knows
-        return
-    if model.is_stateful != (places > 0):
-        remedy = "wikitext2 or ptb" if model.is_stateful else "wiki"
-        raise UserError(f"--dataset {settings.dataset} with --model {settings.model}: give --dataset {remedy}")
-    for name in ("recompute", "compile", "bert_config", "vocab"):
-        if model.is_stateful and getattr(settings, name):
-            raise UserError(f"{option(name)} with --model {settings.model}, which cannot do with it; leave it out")
 
 
 def models_as_markdown() -> str:

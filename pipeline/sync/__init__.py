@@ -10,7 +10,8 @@ from pipeline.core.registry import did_you_mean, load
 from pipeline.sync.registry import SYNCHRONISERS
 
 if TYPE_CHECKING:
-    from pipeline.sync.factory import OUTER_RULES, SyncConfig
+    from pipeline.sync.config import SyncConfig
+    from pipeline.sync.factory import OUTER_RULES
     from pipeline.sync.protocol import FullSynchroniser, Synchroniser
 
 __all__ = ["OUTER_RULES", "SYNCHRONISERS", "FullSynchroniser", "SyncConfig", "Synchroniser", "make_synchroniser"]
@@ -18,7 +19,7 @@ __getattr__ = exports(
     __name__,
     {
         "OUTER_RULES": "pipeline.sync.factory",
-        "SyncConfig": "pipeline.sync.factory",
+        "SyncConfig": "pipeline.sync.config",
         "FullSynchroniser": "pipeline.sync.protocol",
         "Synchroniser": "pipeline.sync.protocol",
     },

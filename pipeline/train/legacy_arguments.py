@@ -8,13 +8,17 @@ from typing import Any, cast
 
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.settings import Settings, option
-from pipeline.sync.checks import ignored_options
 from pipeline.train.plan import Task
 
 
 def drop_ignored_options(settings: Settings, say: Callable[[str], None]) -> Settings:
-    """Reset the options that are accepted without having an effect, with a warning for each."""
-    for name, (default, reason) in ignored_options(settings).items():
+    """Reset the options that are accepted without having an effect, with a warning for each.
+
+    An outer momentum of 1 or more is kept, with a warning too.
+    """
+    if warning := settings.outer_momentum_warning():
+        say(warning)
+    for name, (default, reason) in settings.ignored_options().items():
         say(f"warning: {option(name)} {getattr(settings, name)} has no effect {reason}")
         settings = replace(settings, **{name: default})
     return settings

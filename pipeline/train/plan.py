@@ -26,7 +26,7 @@ from pipeline.models.layered import LayeredModel, Tensors
 from pipeline.models.min_batch_size import least_samples
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.report.writers import ScalarWriter
-from pipeline.schedules.checks import staleness_warning
+from pipeline.schedules.config import staleness_warning
 from pipeline.schedules.orders import Schedule, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.validator import validate
@@ -142,7 +142,7 @@ def plan_run(
     if not settings.evaluate:
         stored = {} if begun is None else begun.settings
         settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored, say=say)
-        if warning := staleness_warning(settings, stages=len(counts)):
+        if warning := staleness_warning(settings, settings, stages=len(counts)):
             say(warning)
     with GENERATOR_LOCK:  # blocks are built for a look at them
         ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)

@@ -396,7 +396,7 @@ def test_the_two_families_of_flags_decay_alike() -> None:
         (f"{STRICT},1", "--lr_schedule_scheme strict: expected two rates and 0, 1 or 2 for each of the 1 parts"),
         ("--lr_scheduler CyclicLR", "--lr_scheduler CyclicLR: expected MultiStepLR, ExponentialLR"),
         ("--lr_scheduler ReduceLROnPlateau --lr_milestones 3", "--lr_milestones: on a plateau the validation loss"),
-        ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the rate would not fall"),
+        ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the learning rate would not fall"),
         ("--lr_scheduler ReduceLROnPlateau --eval_freq 0", "--eval_freq 0: a plateau is counted in validations"),
         ("--optimizer adam --local_adam_memory_treatment x", "expected keep, average, reset"),
         (f"{WARMING} 0.5,1", "--compress_warmup_values 0.5,1: expected parts of 1"),

@@ -115,7 +115,7 @@ def test_a_bare_name_is_the_network_of_the_readme_and_a_recipe_all_of_its_comman
         ("-a resnet --depth 57", "--depth 57: expected that of a resnet, 6n + 2"),
         ("-a resnet --depth 50", "--depth 50: resnet50 is ImageNet's here, another network; give 44 or 56"),
         ("-a resnext --widen-factor 8", "--widen-factor 8: a resnext here ends 256, 512 and 1024 wide; give 4"),
-        ("--drop 0.3", "--drop with --model alexnet, which has none"),
+        ("--drop 0.3", "--drop with --model alexnet, which has no such option"),
         ("--train-batch 0", "--train-batch 0: expected 1 or more"),
         ("--schedule 0 5", "--schedule 0,5: expected increasing epochs from 1 on"),
         ("--evaluate", "--evaluate needs --resume DIR"),

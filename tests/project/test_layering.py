@@ -40,7 +40,7 @@ ROOMS: dict[str, str] = {
     "models": "core",
     "transport": "core",
     "coordination": "core cluster",
-    "sync": "core",
+    "sync": "core schedules",
     "data": "core models transport coordination",
     "stage": "core schedules models transport",
     "report": "core models data",

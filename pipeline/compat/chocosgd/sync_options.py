@@ -206,4 +206,4 @@ def sync_flag_effects(args: ParsedArgs) -> Iterator[tuple[str, bool, str]]:
 
 def _of(field: str) -> Collection[str]:
     """The synchronisers that have this setting."""
-    return next(flag.of for flag in OURS if flag.field == field)
+    return next(flag.requires_sync for flag in OURS if flag.field == field)

@@ -1,7 +1,9 @@
 """Files of models on Hugging Face's hub, for whoever gives a model's name where a file or folder could stand.
 
->>> is_hub_model_id("google-bert/bert-base-uncased"), is_hub_model_id("weights/resnet18.pth"), is_hub_model_id("/data/bert")
-(True, False, False)
+>>> is_hub_model_id("google-bert/bert-base-uncased"), is_hub_model_id("weights/resnet18.pth")
+(True, False)
+>>> is_hub_model_id("/data/bert")
+False
 """
 
 from __future__ import annotations

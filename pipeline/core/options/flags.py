@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import cache
 from types import MappingProxyType
 from typing import Any, TypeVar
 
@@ -29,19 +30,20 @@ _BY_TYPE: Mapping[str, tuple[Convert | None, str | None]] = MappingProxyType(
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Flag:
-    """What is known of a flag.
+    """Declaration of one command-line option.
 
     Attributes:
-        field: of the settings; `batch_size` is `--batch-size`.
-        group: under which heading of --help it stands; "" = that of the flag before it.
-        tasks: who has it; empty = all. instead: defaults of tasks that have another.
-        convert: text -> value; None = a switch. alone: what it means without a value, if it may have none.
-        also: another name for it.
-        choices: the names that may be given, or a function from the task to them.
-        own: something in a file of the user's own may be named, too. file: a file may be. numbered: a name may be
-            NAME:NUMBER.
-        least, above: the range of a number; `pipeline.core.limits` has the upper limits.
-        of, rules: synchronisers, and update rules, without which it does nothing; empty = it always does.
+        field: the config field that it fills; `batch_size` is `--batch-size`.
+        group: its heading in --help; "" continues the group of the flag before it.
+        tasks: the tasks that have it; empty for all.
+        task_defaults: task -> default, where that differs from `default`.
+        convert: parses the text; None for a switch.
+        const: the value of the option if given without one; None if it needs one.
+        alias: another name, written as a field.
+        choices: the valid names, or a function from the task to them.
+        plugin, file, numbered: whether FILE.py:NAME, a path, and NAME:NUMBER are valid too.
+        ge, gt: inclusive and exclusive lower bound. The upper limits are in `pipeline.core.limits`.
+        requires_sync, requires_optimizer: the synchronisers and optimisers that use it; empty for all.
     """
 
     help: str
@@ -49,72 +51,74 @@ class Flag:
     default: Any = None
     group: str = ""
     tasks: tuple[str, ...] = ()
-    instead: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    task_defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     convert: Convert | None = None
     metavar: str | None = None
-    alone: str | None = None
-    also: str = ""
+    const: str | None = None
+    alias: str = ""
     choices: Collection[str] | Callable[[str], Collection[str]] = ()
-    own: bool = False
+    plugin: bool = False
     file: bool = False
     numbered: bool = False
-    least: float | None = None
-    above: float | None = None
-    of: Collection[str] = ()
-    rules: Collection[str] = ()
+    ge: float | None = None
+    gt: float | None = None
+    requires_sync: Collection[str] = ()
+    requires_optimizer: Collection[str] = ()
 
-    def is_of(self, task: str) -> bool:
+    def applies_to(self, task: str) -> bool:
         return not self.tasks or task in self.tasks
 
-    def names(self, task: str) -> Collection[str]:
-        """What may be given in this task, if it is one of some names."""
+    def choices_for(self, task: str) -> Collection[str]:
+        """Return the valid names in this task; empty if the value is not a name."""
         return self.choices(task) if callable(self.choices) else self.choices
 
-    def check(self, value: Any, task: str) -> None:
-        """Raises `UserError` for a value that is none of the names, or out of range; None is nobody's mistake."""
+    def check(self, value: str | float | tuple[float, ...] | None, task: str) -> None:
+        """Raise `UserError` if the value is not among the choices, or is out of range. None is always valid."""
         if value is None:
             return
-        names = self.names(task)
-        name = str(value).partition(":")[0] if self.numbered else value
-        elsewhere = (self.own and is_plugin(str(value))) or (self.file and is_path(str(value)))
-        if names and name not in names and not elsewhere:
-            listed = (
-                ", ".join(names) + (f", or {PLUGIN_SYNTAX}" if self.own else "") + (", or a FILE" if self.file else "")
-            )
-            raise UserError(f"{option(self.field)} {value}: choose from {listed}{did_you_mean(str(value), names)}")
-        if isinstance(value, str):  # a word in the place of a number has no range
+        self._check_choice(value, self.choices_for(task))
+        if isinstance(value, str):  # such as "auto" in place of a number
             return
         for number in value if isinstance(value, tuple) else (value,):
             if isinstance(number, int) or (self.field in OPTION_LIMITS and math.isfinite(number)):
                 check_limit(option(self.field), number, OPTION_LIMITS.get(self.field, MAX_INTEGER))
-        if self.least is not None and not (value >= self.least and math.isfinite(value)):
-            raise UserError(f"{option(self.field)} {value}: expected {self.least:g} or more")
-        if self.above is not None and not (value > self.above and math.isfinite(value)):
-            raise UserError(f"{option(self.field)} {value:g}: expected a number above {self.above:g}")
+            if self.ge is not None and not (number >= self.ge and math.isfinite(number)):
+                raise UserError(f"{option(self.field)} {number}: expected {self.ge:g} or more")
+            if self.gt is not None and not (number > self.gt and math.isfinite(number)):
+                raise UserError(f"{option(self.field)} {number:g}: expected a number above {self.gt:g}")
+
+    def _check_choice(self, value: object, names: Collection[str]) -> None:
+        text = str(value)
+        if (self.plugin and is_plugin(text)) or (self.file and is_path(text)):
+            return
+        if names and (text.partition(":")[0] if self.numbered else value) not in names:
+            others = (f", or {PLUGIN_SYNTAX}" if self.plugin else "") + (", or a FILE" if self.file else "")
+            hint = did_you_mean(text, names)
+            raise UserError(f"{option(self.field)} {text}: choose from {', '.join(names)}{others}{hint}")
 
 
-def flag(default: T, help: str, *, instead: Mapping[str, T] = MappingProxyType({}), **known: Any) -> T:
-    """A field of a dataclass of settings that a flag fills; `known` are attributes of `Flag`."""
-    made = Flag(help=help, default=default, instead=instead, **known)
-    field: T = dataclasses.field(default=default, metadata={"flag": made})
+def flag(default: T, help: str, *, task_defaults: Mapping[str, T] = MappingProxyType({}), **attributes: Any) -> T:
+    """Declare a dataclass field that a command-line option fills; `attributes` are those of `Flag`."""
+    declared = Flag(help=help, default=default, task_defaults=task_defaults, **attributes)
+    field: T = dataclasses.field(default=default, metadata={"flag": declared})
     return field
 
 
-def flags_of(settings: type) -> Iterator[Flag]:
-    """The flags of a dataclass in their order; what a flag does not say of itself follows from its field's type."""
-    group = ""
-    for field in dataclasses.fields(settings):
-        made: Flag | None = field.metadata.get("flag")
-        if made is not None:
-            convert, metavar = _BY_TYPE.get(str(field.type).partition(" |")[0], (None, None))
-            group = made.group or group
-            yield dataclasses.replace(
-                made,
-                field=field.name,
-                group=group,
-                convert=made.convert or convert,
-                metavar=made.metavar or (None if made.choices and NAMES not in made.help else metavar),
-            )
+@cache
+def flags_of(config: type) -> tuple[Flag, ...]:
+    """Return the flags of a dataclass in field order; `convert` and `metavar` default to those of the field's type."""
+    flags, group = [], ""
+    for field in dataclasses.fields(config):
+        declared: Flag | None = field.metadata.get("flag")
+        if declared is None:
+            continue
+        convert, metavar = _BY_TYPE.get(str(field.type).partition(" |")[0], (None, None))
+        if declared.choices and NAMES not in declared.help:  # --help then shows the choices as the metavar
+            metavar = None
+        group = declared.group or group
+        convert, metavar = declared.convert or convert, declared.metavar or metavar
+        flags.append(dataclasses.replace(declared, field=field.name, group=group, convert=convert, metavar=metavar))
+    return tuple(flags)
 
 
 def option(name: str) -> str:

@@ -11,7 +11,7 @@ from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 
 if TYPE_CHECKING:
     from pipeline.sync.compression.protocol import Compressor
-    from pipeline.sync.factory import SyncConfig
+    from pipeline.sync.config import SyncConfig
 
 __all__ = ["COMPRESSORS", "make_compressor"]
 

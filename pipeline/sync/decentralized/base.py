@@ -18,7 +18,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor
@@ -31,11 +31,9 @@ from pipeline.core.topologies.static import Matrices
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, UserError
 from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate, run_all
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
 from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 NEEDED: Mapping[Trait, str] = {
     "balanced": "a graph in which all take as much as they give",

@@ -12,7 +12,7 @@ With no compression and gamma 1 this is D-PSGD whose gradients are one step old:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from torch import Tensor
 
@@ -20,6 +20,7 @@ from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import NamedTopology, Topology
 from pipeline.sync.comm_ops import CommGenerator, broadcast, run_all
 from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import (
     EstimatingGossip,
@@ -29,9 +30,6 @@ from pipeline.sync.decentralized.neighbor_estimates import (
 )
 from pipeline.sync.decentralized.stepsize_tuning import best_stepsize, distances_by_stepsize
 from pipeline.sync.timing import Timing
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 TRIED = 400  # rounds times replicas, with each step size: a few seconds
 

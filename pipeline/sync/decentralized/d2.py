@@ -16,7 +16,7 @@ has small ones. Where D-PSGD ends beside the optimum, as far as gradients differ
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -24,10 +24,8 @@ from torch import Tensor
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
 from pipeline.sync.comm_ops import CommGenerator
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 CORRECTION = "gossip_correction"
 

@@ -10,16 +10,14 @@ On the complete graph all take the mean of all, which is an all-reduce of gradie
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from torch import Tensor
 
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.sync.comm_ops import CommGenerator, average
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 
 class DPsgd(Gossip):

@@ -9,18 +9,16 @@ Without compression this is D-PSGD whose mixing comes first: x_i <- sum_j w_ij x
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from torch import Tensor
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.compression import make_compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import EstimatingGossip, NeighbourEstimates
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 
 class DcdPsgd(EstimatingGossip):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import sqrt
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -22,12 +22,10 @@ from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import default_stepsize, fixed_stepsize
 from pipeline.sync.protocol import ERROR
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 SWAY = 1 / 64  # of their size, by which errors may move weights
 

@@ -13,7 +13,7 @@ Where all begin afresh y_i is x_i, in full, as if a were 1; and so it is once in
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -25,11 +25,9 @@ from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.cast import Uncompressed
 from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, HEARD
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 BEFORE = "weights_before"
 

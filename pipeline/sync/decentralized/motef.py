@@ -13,7 +13,7 @@ begins afresh, or is alone, has v = m.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -23,6 +23,7 @@ from pipeline.core.topologies.topology import Topology
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext
 from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import (
     HEARD,
@@ -33,10 +34,6 @@ from pipeline.sync.decentralized.neighbor_estimates import (
     fixed_stepsize,
 )
 from pipeline.sync.protocol import ActsOn, Part
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
-
 
 GRADIENT, COMMON = "followed_gradient", "common_gradient"  # m and v
 OF_V = "_of_gradient"

@@ -10,7 +10,6 @@ Once in a thousand steps y_i itself is told, since a sum of so many rounded numb
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -22,11 +21,9 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.protocol import Part
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 FULL_EVERY = 1000  # steps
 OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints

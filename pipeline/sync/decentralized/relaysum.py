@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,12 +24,9 @@ from pipeline.core.peers import Peer
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.sync.comm_ops import CommGenerator, run_all
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.registry import DEFAULT_TREE
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
-
 
 RELAYED = "relayed_sums"  # in checkpoints, with the number of the neighbour behind it
 

@@ -23,7 +23,7 @@ There it is taken up as soon as it comes; here by all after the same update, so 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -32,12 +32,10 @@ from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.protocol import Part
 from pipeline.sync.timing import Timing
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 PUSHED = "pushed_weights"  # z
 

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -34,10 +33,8 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.sparsification import RandomK, TopK
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.protocol import GradientSynchroniser, Part
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 STREAM = "largest momenta"
 MOMENTUM, COLLECTED, LAST = "dgc_momentum", "dgc_collected", "dgc_last"  # u, v, b

@@ -13,7 +13,6 @@ All begin with h_i = v_i, told in full: at the start, after a stop, and when a r
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -26,12 +25,10 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, locat
 from pipeline.sync.compression.error_feedback import Ef21Feedback
 from pipeline.sync.compression.per_parameter import PerParameterCodec, part_view
 from pipeline.sync.compression.protocol import Compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.motef import GRADIENT
 from pipeline.sync.decentralized.neighbor_estimates import contractive_compressor
 from pipeline.sync.protocol import GradientSynchroniser, Part
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 STREAM = "changes of gradients"
 

@@ -19,7 +19,6 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import isfinite
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -31,10 +30,8 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.low_rank import LowRank
 from pipeline.sync.compression.per_parameter import check_finite, part_view
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.protocol import ERROR, GradientSynchroniser, Part
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 START = "powersgd_q"  # each Q, column after column, from where its parameter begins
 NOTHING = 1e-10  # what is left of a column, as a part of it, when it was a sum of others

@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from math import isfinite
 from operator import ge, gt
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -30,10 +29,8 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression.ops.bit_packing import flags, pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.per_parameter import check_finite
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.protocol import GradientSynchroniser, Part
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 Count = Callable[[Sequence[Tensor], Tensor], Tensor]
 MOMENTUM = "vote_momentum"

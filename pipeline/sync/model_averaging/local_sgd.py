@@ -15,19 +15,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import gcd
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, broadcast, unless_broken
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.model_averaging.outer_optimizers import OuterOptimiser
 from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 from pipeline.sync.registry import resolve_local_steps
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 
 @dataclass(frozen=True, kw_only=True)

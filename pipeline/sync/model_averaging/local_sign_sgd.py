@@ -13,7 +13,6 @@ says which it has, and where they differ all take the mean of their weights, in 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -25,12 +24,10 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, locat
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.sign import ScaledSign
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.model_averaging.local_sgd import LocalSteps, exchanges
 from pipeline.sync.model_averaging.outer_optimizers import ANCHOR
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, Part, Partners
-
-if TYPE_CHECKING:
-    from pipeline.sync.factory import SyncConfig
 
 STREAM = "directions"
 WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by the bytes of a number

@@ -34,8 +34,7 @@ from pipeline.errors import UserError
 from pipeline.models import build_whole, full_state, make_model
 from pipeline.models.criterion import NextWord
 from pipeline.models.lstm import LstmLayer
-from pipeline.models.registry import check_text_model
-from pipeline.settings import Settings
+from pipeline.settings import Settings, check_text_model
 from pipeline.stage.stage import StageOptions
 from tests.conftest import shared_data, thorough
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts

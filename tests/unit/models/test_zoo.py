@@ -354,5 +354,7 @@ def test_options_of_the_command_line_reach_the_models_that_have_them() -> None:
     assert settings.model_options == {"norm": "group"}
     assert make_model(settings.model, **settings.model_options).name == "resnet56"
     assert Settings().model_options == {}
-    with pytest.raises(UserError, match=r"^--norm with --model resnet18, which has none; it is of resnet20, resnet110"):
+    with pytest.raises(
+        UserError, match=r"^--norm with --model resnet18, which has no such option; it applies to resnet20, resnet110"
+    ):
         Settings(norm="group")

@@ -12,9 +12,10 @@ import pytest
 
 from pipeline.cli import GROUPS, flags_as_markdown, make_parser, parse_bert, parse_resnet
 from pipeline.core.options.flags import from_values
+from pipeline.core.options.value_parsers import parse_bandwidth
 from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.settings import Settings, default_settings, option, parse_bandwidth
+from pipeline.settings import Settings, default_settings, option
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -123,7 +124,7 @@ def test_an_option_that_does_not_exist_is_refused_with_the_nearest_one(capsys: p
         ("--local-steps 8", "--local-steps needs --local-sgd"),
         ("--min-replicas 2", "--min-replicas needs --preduce or --adpsgd or --local-sgd"),
         ("--local-sgd --outer-momentum 0.5", "--outer-momentum needs --outer slowmo or --outer diloco"),
-        ("--local-sgd --outer slowmo --outer-momentum 1.5", "--outer-momentum 1.5: expected 0 or more and below 1"),
+        ("--local-sgd --outer slowmo --outer-momentum -1", "--outer-momentum -1.0: expected 0 or more"),
         ("--local-sgd --local-steps 4 --host-steps 3", "give a divisor"),
         ("--preduce --max-group 1", "--max-group 1: expected 2 or more"),
         ("--preduce --amp fp16", "--amp fp16 with --preduce"),
@@ -179,8 +180,8 @@ def test_options_of_bert_are_no_options_of_resnet(capsys: pytest.CaptureFixture[
         ("--macrobatch-size 512", "--macrobatch-size needs --optimizer lbsgd"),
         ("--optimizer lars --warmup-strategy sqrt", "--warmup-strategy needs --optimizer lbsgd"),
         ("--optimizer lbsgd --warmup-strategy cubic", "choose from linear, power2, sqrt, lars"),
-        ("--optimizer lbsgd --macrobatch-size 512 --accumulate 2", "both say how large an update is; give one"),
-        ("--optimizer lbsgd --scale-lr linear", "which multiplies the rate itself; leave it out"),
+        ("--optimizer lbsgd --macrobatch-size 512 --accumulate 2", "both set the number of samples per step; give one"),
+        ("--optimizer lbsgd --scale-lr linear", "which scales the learning rate itself; leave it out"),
         ("--optimizer lbsgd --warmup-strategy lars --warmup-epochs 2", "which has no warm-up; leave it out"),
         ("--warmup-steps 1 --warmup-epochs 1", "give one"),
         ("--lr-milestones 3,6", "only step uses it"),
@@ -190,7 +191,7 @@ def test_options_of_bert_are_no_options_of_resnet(capsys: pytest.CaptureFixture[
             "argument --lr-milestones: expected epochs divided by commas",
         ),
         ("--checkpoint-every 3", "--checkpoint-every needs --checkpoint DIR"),
-        ("--resume", "--resume without a folder"),
+        ("--resume", "--resume without a directory"),
         ("--bandwidth fast", "argument --bandwidth: expected bytes per second"),
         ("--bandwidth 0", "--bandwidth 0: expected a number above 0"),
         ("--batch-size", "expected one argument"),
@@ -245,7 +246,7 @@ def test_help_shows_every_option_and_default() -> None:
     )
     markdown = flags_as_markdown()
     assert all(f"`{option(flag.field)}`" in markdown for flags in GROUPS.values() for flag in flags)
-    assert "| `--batch-size` | 128 / 64 | samples per pipeline and batch |" in markdown
+    assert "| `--batch-size` | 128 / 64 | batch size per pipeline |" in markdown
 
 
 def test_parsing_imports_no_torch() -> None:

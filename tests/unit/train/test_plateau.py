@@ -82,7 +82,7 @@ def test_validations_of_the_warm_up_and_of_a_run_cut_short_do_not_count(tmp_path
     [
         ({"lr_patience": 3}, "only plateau uses it"),
         ({**PLATEAU, "validate_every": 0}, "it follows the validation loss"),
-        ({**PLATEAU, "lr_factor": 10.0}, "the rate would not fall"),
+        ({**PLATEAU, "lr_factor": 10.0}, "the learning rate would not fall"),
     ],
 )
 def test_what_would_never_lower_the_rate_is_refused(given: dict[str, Any], expected: str) -> None:

@@ -1,0 +1,181 @@
+"""Configs of the optimiser and of the learning-rate schedule."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import pairwise
+
+from pipeline.core.config.training import TrainingConfig
+from pipeline.core.options.default import Default
+from pipeline.core.options.flags import flag, flags_of, option
+from pipeline.core.options.piecewise_lr import parse_lr_pieces
+from pipeline.core.options.value_parsers import parse_betas, parse_milestones
+from pipeline.errors import UserError
+
+BERT_WARMUP_STEPS = 2000
+RESNET_WARMUP_EPOCHS = 1.0
+LBSGD_WARMUP_EPOCHS = 5.0
+SCHEDULES_BY_OPTION = {  # field -> the values of --lr-schedule that use it
+    "lr_milestones": ("step",),
+    "lr_factor": ("step", "plateau"),
+    "lr_patience": ("plateau",),
+    "lr_power": ("poly",),
+    "lr_pieces": ("pieces",),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class OptimizerConfig(TrainingConfig):
+    """The optimiser and its hyperparameters."""
+
+    optimizer: str = flag(
+        "sgd",
+        "optimiser",
+        group="optimiser",
+        choices=("sgd", "adamw", "lars", "lamb", "lbsgd", "adam", "rmsprop", "adagrad", "signum"),
+        task_defaults={"bert": "adamw"},
+    )
+    learning_rate: float = flag(
+        Default(0.1), "learning rate after the warm-up", ge=0, task_defaults={"bert": Default(1e-4)}
+    )
+    momentum: float = flag(
+        Default(0.9), "momentum of sgd, lars, lbsgd and signum; some synchronisers default to less", ge=0
+    )
+    nesterov: bool = flag(False, "use Nesterov momentum")
+    adam_betas: tuple[float, float] = flag(
+        (0.9, 0.999),
+        "decay rates of the two moments of adam, adamw and lamb",
+        convert=parse_betas,
+        metavar="B1,B2",
+        requires_optimizer=("adamw", "lamb", "adam"),
+    )
+    adam_eps: float | None = flag(
+        None,
+        "epsilon in the denominator of the update (default: adamw 1e-7, lamb 1e-6, adam 1e-8)",
+        gt=0,
+        requires_optimizer=("adamw", "lamb", "adam"),
+    )
+    weight_decay: float = flag(
+        5e-4, "weight decay: decoupled for adamw and lamb, else an L2 penalty", ge=0, task_defaults={"bert": 0.01}
+    )
+    no_decay_norm_bias: bool = flag(False, "no weight decay on normalisation layers and biases")
+    clip_grad_norm: float | None = flag(None, "clip the gradient to this L2 norm, taken over all stages", gt=0)
+    macrobatch_size: int = flag(
+        0, "samples per step of lbsgd over all pipelines; 0: use --accumulate", ge=0, requires_optimizer=("lbsgd",)
+    )
+    warmup_strategy: str = flag(
+        "linear",
+        "how lbsgd scales the learning rate up to the large batch; lars: layer-wise rates instead of a warm-up",
+        choices=("linear", "power2", "sqrt", "lars"),
+        requires_optimizer=("lbsgd",),
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.momentum >= 1:
+            raise UserError(f"--momentum {self.momentum:g}: expected a number from 0 to below 1")
+        if self.macrobatch_size and self.accumulate > 1:
+            raise UserError(
+                f"--macrobatch-size {self.macrobatch_size} and --accumulate {self.accumulate} both set the number of "
+                "samples per step; give one"
+            )
+        if self.nesterov and (self.optimizer != "sgd" or self.momentum == 0):
+            raise UserError("--nesterov needs --optimizer sgd and a --momentum above 0")
+        if not all(0 <= beta < 1 for beta in self.adam_betas):
+            text = ",".join(f"{beta:g}" for beta in self.adam_betas)
+            raise UserError(f"--adam-betas {text}: expected two numbers from 0 to below 1, as in 0.9,0.999")
+        for each in flags_of(type(self)):
+            optimizers = each.requires_optimizer
+            if optimizers and self.optimizer not in optimizers and getattr(self, each.field) != each.default:
+                raise UserError(f"{option(each.field)} needs --optimizer {' or '.join(optimizers)}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class LearningRateConfig(OptimizerConfig):
+    """Warm-up, decay and scaling of the learning rate."""
+
+    lr_schedule: str = flag(
+        "reference",
+        "learning-rate schedule after the warm-up; reference: SDPipe's",
+        group="learning-rate schedule",
+        choices=("reference", "constant", "step", "poly", "cosine", "pieces", "plateau"),
+    )
+    scale_lr: str = flag(
+        "none",
+        "multiply the learning rate by the number of batches per step, or by its square root",
+        choices=("none", "linear", "sqrt"),
+    )
+    warmup_epochs: float | None = flag(None, "warm-up length in epochs (default: ResNet 1, lbsgd 5)", metavar="N", ge=0)
+    warmup_steps: int | None = flag(None, "warm-up length in steps (default: BERT 2000)", ge=0)
+    warmup_from: float = flag(
+        0.0,
+        "learning rate at the start of the warm-up",
+        ge=0,
+        requires_optimizer=("sgd", "adamw", "lars", "lamb", "adam"),
+    )
+    lr_milestones: tuple[int, ...] | None = flag(
+        None,
+        "epochs at which the step schedule decays (default: 1/2 and 3/4 of the run)",
+        convert=parse_milestones,
+        metavar="A,B",
+    )
+    lr_factor: float | None = flag(None, "decay factor of the step and plateau schedules (default: 0.1)", gt=0)
+    lr_patience: int | None = flag(
+        None, "validations without a better loss before the plateau schedule decays (default: 10)", ge=0
+    )
+    lr_pieces: str | None = flag(
+        None,
+        "segments of the pieces schedule, each END_EPOCH:FROM:TO[:SHAPE], as in 23:0.15:3/46:3:0.15",
+        metavar="E:A:B/...",
+    )
+    lr_power: float | None = flag(None, "exponent of the poly schedule (default: 2)", gt=0)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_warmup()
+        self._check_decay()
+
+    def warmup_updates(self, updates_per_epoch: int) -> int:
+        """Return the warm-up length in steps: as given, else 1 epoch (ResNet), 2000 (BERT) or 5 epochs (lbsgd)."""
+        if self.warmup_strategy == "lars":
+            return 0
+        if self.warmup_steps is not None:
+            return self.warmup_steps
+        if self.warmup_epochs is not None:
+            return round(self.warmup_epochs * updates_per_epoch)
+        if self.optimizer == "lbsgd":
+            return round(LBSGD_WARMUP_EPOCHS * updates_per_epoch)
+        return BERT_WARMUP_STEPS if self.task == "bert" else round(RESNET_WARMUP_EPOCHS * updates_per_epoch)
+
+    def _check_warmup(self) -> None:
+        if self.optimizer == "lbsgd" and self.scale_lr != "none":
+            raise UserError(
+                f"--scale-lr {self.scale_lr} with --optimizer lbsgd, which scales the learning rate itself; "
+                "leave it out"
+            )
+        for name in ("warmup_epochs", "warmup_steps"):
+            if self.warmup_strategy == "lars" and getattr(self, name) is not None:
+                raise UserError(f"{option(name)} with --warmup-strategy lars, which has no warm-up; leave it out")
+        if self.warmup_epochs is not None and self.warmup_steps is not None:
+            raise UserError("--warmup-epochs and --warmup-steps were both given; give one")
+
+    def _check_decay(self) -> None:
+        for name, schedules in SCHEDULES_BY_OPTION.items():
+            if getattr(self, name) is not None and self.lr_schedule not in schedules:
+                users = " or ".join(schedules)
+                raise UserError(f"{option(name)} with --lr-schedule {self.lr_schedule}: only {users} uses it")
+        if self.lr_schedule == "plateau":
+            if not self.validate_every:
+                raise UserError("--lr-schedule plateau with --validate-every 0: it follows the validation loss; give 1")
+            if (self.lr_factor or 0) >= 1:
+                raise UserError(
+                    f"--lr-factor {self.lr_factor:g}: the learning rate would not fall on a plateau; give e.g. 0.1"
+                )
+        if self.lr_schedule == "pieces":
+            if self.lr_pieces is None:
+                raise UserError("--lr-schedule pieces needs --lr-pieces; give e.g. 23:0.15:3/46:3:0.15")
+            parse_lr_pieces(self.lr_pieces)
+        epochs = self.lr_milestones
+        if epochs is not None and (not epochs or epochs[0] < 1 or any(b <= a for a, b in pairwise(epochs))):
+            text = ",".join(map(str, epochs))
+            raise UserError(f"--lr-milestones {text}: expected increasing epochs from 1 on, as in 30,60,90")

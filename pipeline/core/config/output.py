@@ -1,0 +1,59 @@
+"""Configs of what a run writes: checkpoints, logs, metrics and traces."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipeline.core.config.base import Config
+from pipeline.core.options.flags import flag
+from pipeline.errors import UserError
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointConfig(Config):
+    """Saving, resuming and exporting."""
+
+    checkpoint: str | None = flag(
+        None, "save a checkpoint in DIR after every epoch", group="checkpoints", metavar="DIR"
+    )
+    checkpoint_every: int = flag(0, "also save a checkpoint every N steps; 0: only after epochs", ge=0)
+    keep: int = flag(3, "number of checkpoints to keep", metavar="K", ge=1)
+    checkpoint_errors: str = flag(
+        "warn",
+        "if a checkpoint cannot be written: warn and retry at the next sync point, or stop",
+        choices=("warn", "stop"),
+    )
+    resume: str | None = flag(
+        None, "resume from the newest checkpoint in DIR; without DIR, in that of --checkpoint", metavar="DIR", const=""
+    )
+    export: str | None = flag(None, "write the trained weights to FILE as safetensors", metavar="FILE")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.checkpoint_every and self.checkpoint is None:
+            raise UserError("--checkpoint-every needs --checkpoint DIR, the directory to save to")
+        if self.resume == "" and self.checkpoint is None:
+            raise UserError("--resume without a directory resumes from --checkpoint DIR, which was not given")
+
+    @property
+    def resume_directory(self) -> str | None:
+        """The directory to resume from, or None for a fresh start; a bare --resume means that of --checkpoint."""
+        return self.checkpoint if self.resume == "" else self.resume
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoggingConfig(Config):
+    """Progress lines, TensorBoard, metrics files and traces."""
+
+    name: str = flag("", "run name in TensorBoard (default: the start time)", group="logging and reports")
+    runs: str = flag("runs", "directory of the TensorBoard runs", metavar="DIR")
+    metrics: str | None = flag(
+        None, "write metrics as JSON lines: one per logging window, epoch and validation", metavar="FILE"
+    )
+    out: str = flag("out", "directory for the summary, timeline, loss curve and Chrome trace", metavar="DIR")
+    trace_steps: int = flag(4, "number of final steps shown in the timeline", ge=1)
+    trace: str | None = flag(None, "record every rank's actions in DIR, for analysis by heturun trace", metavar="DIR")
+    disp_batches: int = flag(20, "batches between progress lines", ge=1)
+    log_level: str | None = flag(
+        None, "least severe messages to print (default: info)", choices=("debug", "info", "warning", "error")
+    )

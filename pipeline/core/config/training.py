@@ -1,0 +1,117 @@
+"""Configs of the data, the length of a run, its placement on devices, and its numerics."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipeline.core.config.base import Config
+from pipeline.core.options.flags import NAMES, flag
+from pipeline.core.options.value_parsers import parse_bandwidth
+from pipeline.errors import UserError
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataConfig(Config):
+    """The data set, and how it is loaded and divided among pipelines."""
+
+    # The scripts supply the names of the data sets.
+    dataset: str = flag("cifar100", f"data set: {NAMES}", group="data", plugin=True, task_defaults={"bert": "wiki"})
+    data: str | None = flag(None, "directory of the data set", metavar="DIR")
+    partition_data: str = flag(
+        "random",
+        "how samples are divided among pipelines: random reshuffles every epoch; fixed keeps one IID shard each; "
+        "sorted (by class) and dirichlet:ALPHA (smaller is more skewed) give non-IID shards",
+        choices=("random", "fixed", "sorted", "dirichlet"),
+        numbered=True,
+        tasks=("resnet",),
+    )
+    image_size: int | None = flag(None, "image side in pixels (default: the data set's)", ge=1, tasks=("resnet",))
+    workers: int | None = flag(
+        None,
+        "data loader processes per rank that reads images (default: on GPUs its share of the host's cores; on CPUs 2 "
+        "where images are decoded, else 0)",
+        ge=0,
+    )
+    test_io: int = flag(0, "1: only load data and print samples/s, without training", metavar="{0,1}")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.test_io not in (0, 1):
+            raise UserError(f"--test-io {self.test_io}: give 0 (train) or 1 (only read, and print samples/s)")
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingConfig(Config):
+    """Batch size, length of the run, validation and seed."""
+
+    epochs: int = flag(100, "number of epochs", group="training", ge=1)
+    batch_size: int = flag(128, "batch size per pipeline", ge=1, task_defaults={"bert": 64})
+    accumulate: int = flag(1, "gradient accumulation: batches per optimiser step", metavar="K", ge=1)
+    max_steps: int | None = flag(None, "stop after this many optimiser steps", ge=1)
+    top_k: int | None = flag(None, "also report top-K accuracy", metavar="K", ge=2, tasks=("resnet",))
+    validate_every: int = flag(1, "epochs between validations; 0: never", ge=0)
+    evaluate: bool = flag(False, "only validate the weights of --resume or --init, without training")
+    seed: int = flag(0, "random seed for initialisation, shuffling, augmentation and dropout", ge=0)
+    nan: str = flag(
+        "stop", "what to do after three consecutive NaN or infinite losses", choices=("stop", "warn", "off")
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlacementConfig(Config):
+    """The devices, the partition of the model into stages, and the communication backend."""
+
+    placement: str | None = flag(
+        None,
+        "device layout: a name in device_list.py, FILE.py:NAME, SxP (stages x pipelines), or auto for the choice of "
+        "heturun plan (default: my_device)",
+        group="placement and partition",
+    )
+    device: str | None = flag(
+        None,
+        "device type for a layout such as 2x2 (default: CPUs); cuda shares GPUs if there are fewer than workers, auto "
+        "uses them only if every worker gets its own, cpu runs any layout on CPUs",
+        choices=("cpu", "cuda", "auto"),
+    )
+    partition: str | None = flag(
+        None,
+        "blocks per stage, as in 4,4,4,4, or balanced, or reference (default: SDPipe's partition if it has one for "
+        "the model and layout, else balanced by measured cost)",
+        metavar="A,B",
+    )
+    profile: str | None = flag(
+        None, "file of measured block costs: read if it exists, else measured and written", metavar="FILE"
+    )
+    measure: str | None = flag(
+        None, "only profile the blocks on all devices and the links between hosts, into FILE", metavar="FILE"
+    )
+    dry_run: bool = flag(False, "only print the estimated memory of each stage, without training")
+    bandwidth: float | None = flag(  # bytes per second
+        None,
+        "bandwidth between stages, used to balance the partition: 12.3GB or 10Gbit",
+        convert=parse_bandwidth,
+        metavar="RATE",
+        gt=0,
+    )
+    backend: str = flag("auto", "communication backend", choices=("auto", "mpi", "gloo", "nccl"))
+    timeout: float | None = flag(
+        None, "seconds to wait for a peer (default: $HETURUN_TIMEOUT, else 300)", metavar="S", gt=0
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ComputeConfig(Config):
+    """Precision, kernels and activation memory of a stage."""
+
+    amp: str = flag("off", "automatic mixed precision", group="precision and kernels", choices=("off", "bf16", "fp16"))
+    tf32: str = flag(
+        "on",
+        "TensorFloat-32 for float32 matrix products and convolutions on GPUs; cudnn: torch's default, in cuDNN only",
+        choices=("on", "cudnn", "off"),
+    )
+    cudnn_benchmark: str = flag(
+        "on", "let cuDNN time its convolution algorithms; off: the same choice in every run", choices=("on", "off")
+    )
+    recompute: bool = flag(False, "activation checkpointing: keep only a stage's inputs and recompute in the backward")
+    channels_last: bool = flag(False, "use the channels-last memory format", tasks=("resnet",))
+    compile: bool = flag(False, "compile every stage with torch.compile")

@@ -1,0 +1,32 @@
+"""Config of simulated heterogeneity: stragglers, slow links and emulated devices."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipeline.core.config.base import Config
+from pipeline.core.options.flags import flag
+from pipeline.hetero.emulator.spec import parse_emulate
+from pipeline.hetero.parse import parse_profile
+
+
+@dataclass(frozen=True, kw_only=True)
+class HeteroConfig(Config):
+    """Injected slowdowns and emulated compute. Only the syntax is checked; files are read when training starts."""
+
+    hetero: str | None = flag(
+        None,
+        "simulate stragglers: a delay in seconds, a preset NAME[:scale=X], a profile KIND:ARGS, or FILE.yml",
+        group="simulated heterogeneity",
+        metavar="PROFILE",
+    )
+    emulate: str | None = flag(
+        None, "sleep instead of computing: FORWARD_MS,BACKWARD_MS[,PARAMETERS_MB]", metavar="MS,MS[,MB]"
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.hetero is not None:
+            parse_profile(self.hetero)
+        if self.emulate is not None:
+            parse_emulate(self.emulate)

@@ -1,0 +1,90 @@
+"""Config of the model: architecture, its options and initial weights."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any
+
+from pipeline.core.config.base import Config
+from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten
+from pipeline.core.options.flags import NAMES, flag, flags_of, option
+from pipeline.core.plugins import is_plugin
+from pipeline.errors import UserError
+from pipeline.models.registry import MODELS, models_of, options_of
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelConfig(Config):
+    """The architecture, its options, and the weights to start from."""
+
+    model: str = flag(
+        "resnet18",
+        f"model: {NAMES}",
+        group="model",
+        choices=models_of,
+        plugin=True,
+        task_defaults={"bert": "bert-base"},
+    )
+    bert_config: str | None = flag(None, "JSON text or file that replaces the model's configuration", tasks=("bert",))
+    sequence_length: int = flag(128, "tokens per sequence", ge=1, tasks=("bert",))
+    norm: str = flag(
+        "batch",
+        "normalisation layer of the CIFAR ResNets; group suits non-IID data",
+        choices=("batch", "group"),
+        tasks=("resnet",),
+    )
+    dropout: float = flag(0.0, "dropout probability of wrn, densenet, choco-vgg and lstm models", ge=0)
+    memory_efficient: bool = flag(
+        False, "memory-efficient DenseNet: recompute concatenation and BatchNorm in the backward", tasks=("resnet",)
+    )
+    pooling: str | None = flag(
+        None, "rounding mode of mxnet-googlenet's max pooling (default: as trained)", choices=("floor", "ceil")
+    )
+    untied: bool = flag(False, "do not tie the decoder to the word embeddings, as in SDPipe", tasks=("bert",))
+    vocab: str | None = flag(
+        None, "vocab.txt that the shards were made with, to check against the model", metavar="FILE", tasks=("bert",)
+    )
+    init: str | None = flag(
+        None,
+        "initial weights: safetensors, a torch state dict, MXNet .params, a save_pretrained directory, or a model ID "
+        "on the Hugging Face Hub",
+        metavar="FILE",
+    )
+    init_partial: bool = flag(False, "with --init, reinitialise heads that have another size or task")
+
+    def __post_init__(self) -> None:
+        self._check_size()  # before the name is looked up, which converts its numbers
+        super().__post_init__()
+        if self.pooling is not None and self.model != "mxnet-googlenet":
+            raise UserError(f"--pooling with --model {self.model}: only mxnet-googlenet has it; leave it out")
+        if self.dropout >= 1:
+            raise UserError(f"--dropout {self.dropout:g}: expected a number from 0 to below 1")
+        if self.init_partial and self.init is None:
+            raise UserError("--init-partial needs --init FILE, the weights to start from")
+        self._check_options()
+
+    @property
+    def model_options(self) -> dict[str, Any]:
+        """The options to pass to the model's factory function."""
+        return {name: getattr(self, name) for name in options_of(self.model)}
+
+    def _check_size(self) -> None:
+        numbers = () if is_plugin(self.model) else re.findall(r"\d+", self.model)
+        if any(float(number) > MAX_NUMBER_IN_MODEL_NAME for number in numbers):
+            raise UserError(
+                f"--model {shorten(self.model)}: a depth or width past the limit of {MAX_NUMBER_IN_MODEL_NAME:,}; "
+                "give a smaller one"
+            )
+
+    def _check_options(self) -> None:
+        """Reject an option that only other models have."""
+        for each in flags_of(ModelConfig):
+            if getattr(self, each.field) == each.default:
+                continue
+            models = [name for name, model in MODELS.items() if each.field in model.options]
+            if models and each.field not in options_of(self.model):
+                raise UserError(
+                    f"{option(each.field)} with --model {self.model}, which has no such option; it applies to "
+                    f"{', '.join(models)}"
+                )

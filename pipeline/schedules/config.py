@@ -1,0 +1,89 @@
+"""Config of the pipeline schedule."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipeline.core.config.optimizer import OptimizerConfig
+from pipeline.core.config.training import TrainingConfig
+from pipeline.core.options.flags import flag
+from pipeline.core.plugins import is_plugin
+from pipeline.core.registry import FilteredNames
+from pipeline.errors import UserError
+from pipeline.schedules.orders import SCHEDULES
+
+SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
+DEFAULT_MICROBATCHES = 4
+STALE_SCHEDULES = ("pipedream", "hetpipe")
+RISKY_STALENESS = 3  # updates between a forward and its backward on the first stage
+SAFE_MOMENTUM, SAFE_LEARNING_RATE = 0.5, 0.01
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduleConfig(TrainingConfig):
+    """The pipeline schedule and its micro-batches."""
+
+    pipeline: str = flag("pipedream", "pipeline schedule", group="pipeline schedule", choices=SCHEDULES, plugin=True)
+    stages_per_worker: int | None = flag(
+        None, "virtual stages per worker, for interleaved (default: 2)", metavar="V", ge=1
+    )
+    microbatches: int | None = flag(
+        None, "micro-batches per batch, for gpipe, 1f1b and interleaved (default: 4)", metavar="M", ge=1
+    )
+    batchnorm: str = flag(
+        "microbatch",
+        "update BatchNorm's running statistics per micro-batch, or once per batch",
+        choices=("microbatch", "deferred"),
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        may_split = self.pipeline in SPLITTING or is_plugin(self.pipeline)
+        if not may_split and self.num_microbatches > 1:
+            raise UserError(
+                f"--microbatches {self.microbatches} with --pipeline {self.pipeline}, which does not split "
+                "batches; choose gpipe or 1f1b, or a smaller --batch-size"
+            )
+        if self.num_microbatches > self.batch_size:
+            raise UserError(
+                f"--microbatches {self.microbatches} from --batch-size {self.batch_size}: "
+                "a micro-batch needs a sample; give fewer micro-batches"
+            )
+        if self.num_stages_per_worker > 1 and self.pipeline != "interleaved":
+            raise UserError(
+                f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds one "
+                "stage there; choose interleaved"
+            )
+        if self.batchnorm == "deferred" and not may_split:
+            raise UserError(
+                f"--batchnorm deferred with --pipeline {self.pipeline}: it gathers the statistics of "
+                "a batch's micro-batches; choose gpipe or 1f1b"
+            )
+
+    @property
+    def num_microbatches(self) -> int:
+        """Micro-batches per batch: as given; else 4 (at most the batch size) if the schedule splits batches, or 1."""
+        if self.microbatches is not None:
+            return self.microbatches
+        return min(DEFAULT_MICROBATCHES, self.batch_size) if self.pipeline in SPLITTING else 1
+
+    @property
+    def num_stages_per_worker(self) -> int:
+        """Stages of the model on each worker: as given; else 2 for interleaved, or 1."""
+        return self.stages_per_worker or (2 if self.pipeline == "interleaved" else 1)
+
+
+def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, stages: int) -> str:
+    """Return a warning if SGD's momentum and learning rate are too high for PipeDream's stale gradients, else ""."""
+    staleness = (stages - 1) // schedule.accumulate
+    if schedule.pipeline not in STALE_SCHEDULES or optimizer.optimizer != "sgd" or staleness < RISKY_STALENESS:
+        return ""
+    if optimizer.momentum <= SAFE_MOMENTUM or optimizer.learning_rate <= SAFE_LEARNING_RATE:
+        return ""
+    synchronous = ", or use --pipeline 1f1b" if schedule.pipeline == "pipedream" else ""
+    return (
+        f"warning: --pipeline {schedule.pipeline} with {stages} stages applies gradients up to {staleness} updates "
+        f"late, which can cost much accuracy at momentum {optimizer.momentum:g} and learning rate "
+        f"{optimizer.learning_rate:g}; give --momentum {SAFE_MOMENTUM:g} or --learning-rate {SAFE_LEARNING_RATE:g}"
+        f"{synchronous}"
+    )

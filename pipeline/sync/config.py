@@ -1,0 +1,482 @@
+"""Configs of replica synchronisation.
+
+`ReplicaConfig` chooses the synchroniser. `AveragingConfig`, `GossipConfig`, `CompressionConfig` and `ServerConfig` add
+the options of one family of algorithms each, and `SyncConfig` combines them. An option of a synchroniser that was not
+chosen is an error, since it would silently have no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from pipeline.core.config.optimizer import OptimizerConfig
+from pipeline.core.options.flags import NAMES, flag, flags_of, option
+from pipeline.core.options.value_parsers import is_path, parse_parts, parse_staleness, parse_stepsize, parse_wave
+from pipeline.core.plugins import is_plugin
+from pipeline.core.registry import did_you_mean
+from pipeline.core.topologies.registry import TOPOLOGIES, canonical_topology_name, parse_topology_name
+from pipeline.errors import UserError
+from pipeline.schedules.config import SPLITTING, ScheduleConfig
+from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
+from pipeline.sync.registry import (
+    ALLREDUCE,
+    BUCKETING,
+    COMPRESSING,
+    DEFAULT_TREE,
+    ELASTIC,
+    GOSSIPING,
+    LOCAL,
+    MIXING,
+    SERVED,
+    STORES,
+    SWITCHES,
+    SYNCHRONISERS,
+    canonical_sync_name,
+    chosen,
+    resolve_local_steps,
+    sync_choices,
+    sync_option,
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplicaConfig(OptimizerConfig, ScheduleConfig):
+    """The choice of the synchroniser, and fault tolerance."""
+
+    sync: str | None = flag(
+        None,
+        f"how replicas are synchronised: {NAMES} (default: allreduce)",
+        group="replica synchronisation",
+        choices=sync_choices,
+        plugin=True,
+        convert=sync_option,
+    )
+    preduce: bool = flag(False, "same as --sync preduce: partial reduce averages weights among replicas that are ready")
+    adpsgd: bool = flag(False, "same as --sync adpsgd: AD-PSGD averages weights pairwise in the background")
+    local_sgd: bool = flag(
+        False, "same as --sync local_sgd: (post-)local SGD averages weights every --local-steps steps"
+    )
+    kvstore: str | None = flag(
+        None,
+        "choose the synchroniser by MXNet's name: local, device, nccl, dist_sync, dist_async, ...",
+        alias="kv_store",
+        metavar="NAME",
+    )
+    gc_type: str = flag(
+        "none", "MXNet's gradient compression: 2bit means --compressor 2bit:THRESHOLD", choices=("none", "2bit")
+    )
+    gc_threshold: float = flag(0.5, "threshold of --gc-type 2bit, for gradients summed over a batch", gt=0)
+    team: int = flag(
+        1,
+        "hierarchical data parallelism: groups of N neighbouring pipelines all-reduce gradients at every step, and "
+        "act, fail and rejoin as one replica",
+        ge=1,
+        tasks=("resnet",),
+    )
+    consensus_every: int = flag(
+        0, "log the consensus distance between replicas every N steps; 0: never", ge=0, requires_sync=ELASTIC
+    )
+    heartbeat_timeout: float = flag(
+        3.0, "seconds without a heartbeat after which a pipeline is declared lost", metavar="S", gt=0
+    )
+    min_replicas: int = flag(1, "stop if fewer pipelines than this are alive", ge=1, requires_sync=ELASTIC)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_single_choice()
+        sync, ignored = self.synchroniser, self.ignored_options()
+        for each in flags_of(type(self)):
+            given = each.requires_sync and getattr(self, each.field) != each.default and each.field not in ignored
+            if given and sync not in each.requires_sync and not is_plugin(sync):
+                raise UserError(f"{option(each.field)} needs {_selecting_options(each.requires_sync)}")
+
+    @property
+    def synchroniser(self) -> str:
+        """The chosen synchroniser: a name in `pipeline.sync.registry`, or FILE.py:NAME."""
+        return chosen(lambda field: getattr(self, field, None))
+
+    @property
+    def elastic(self) -> bool:
+        """Whether the job can survive the loss of a pipeline, which holds for every synchroniser but all-reduce.
+
+        A plugin counts as elastic here; `pipeline.sync.registry.is_elastic` reads whether it opts out.
+        """
+        return is_plugin(self.synchroniser) or self.synchroniser in ELASTIC
+
+    def ignored_options(self) -> dict[str, tuple[Any, str]]:
+        """Return the options that have no effect but are accepted, because release caf1492 accepted them.
+
+        Returns:
+            Field -> (its default, the circumstances in which it has no effect).
+        """
+        return {}
+
+    def _check_single_choice(self) -> None:
+        """Check that all options that choose a synchroniser agree."""
+        switches = [name for name in SWITCHES if getattr(self, name, False)]
+        if "local_sgd" in switches and len(switches) > 1:
+            other = next(name for name in ("adpsgd", *switches) if name in switches and name != "local_sgd")
+            raise UserError(f"--local-sgd and {option(other)} were both given; give one")
+        choices: dict[str, str] = {}  # option as given -> synchroniser
+        if self.sync is not None:
+            choices[f"--sync {self.sync}"] = canonical_sync_name(self.sync)
+        if switches:
+            switched = "adpsgd" if "adpsgd" in switches else switches[0]
+            choices[option(switched)] = switched
+        if self.kvstore is not None:
+            if not any(part in self.kvstore.lower() for part in STORES):
+                hint = did_you_mean(self.kvstore, ("dist_sync", "dist_async", *STORES))
+                raise UserError(
+                    f"--kvstore {self.kvstore}: choose from {', '.join(STORES[:3])}, dist_sync, dist_async{hint}"
+                )
+            choices[f"--kvstore {self.kvstore}"] = chosen({"kvstore": self.kvstore, "gc_type": self.gc_type}.get)
+        for name, entry in SYNCHRONISERS.items():
+            if entry.schedule == self.pipeline:
+                choices[f"--pipeline {self.pipeline}"] = name
+        if len(set(choices.values())) > 1:
+            raise UserError(f"{' and '.join(choices)} were both given; give one")
+
+
+@dataclass(frozen=True, kw_only=True)
+class AveragingConfig(ReplicaConfig):
+    """Options of model averaging: partial reduce, AD-PSGD and local SGD."""
+
+    sync_momentum: str = flag(
+        "keep",
+        "what happens to the optimiser's momentum when weights are averaged; quasi-global: estimate it from the "
+        "change of the averaged weights, for non-IID data",
+        group="model averaging",
+        choices=("keep", "average", "reset", "quasi-global"),
+        requires_sync=MIXING,
+    )
+    sync_buffers: bool = flag(False, "also average BatchNorm's running statistics", requires_sync=MIXING)
+    overlap_sync: bool = flag(
+        False,
+        "overlap averaging with the next step, and apply the correction afterwards",
+        requires_sync=("preduce", "hetpipe"),
+    )
+    replica_transport: str = flag(
+        "tcp",
+        "transport for weights between replicas (nccl: experimental)",
+        choices=("tcp", "nccl"),
+        requires_sync=MIXING,
+    )
+    max_group: int = flag(8, "largest group of a partial reduce", ge=2, requires_sync=("preduce",))
+    connect_within: int | None = flag(
+        None,
+        "rounds within which partial-reduce groups must connect all replicas (default: 10 per replica)",
+        ge=1,
+        requires_sync=("preduce",),
+    )
+    wait: str = flag(
+        "adaptive",
+        "how long a partial-reduce group waits for more members: learnt from arrival times, or SDPipe's rule",
+        choices=("adaptive", "reference"),
+        requires_sync=("preduce",),
+    )
+    adpsgd_matching: str = flag(
+        "async",
+        "how AD-PSGD pairs replicas: asynchronously, or by one perfect matching per step as in SDPipe",
+        choices=("async", "sync"),
+        requires_sync=("adpsgd",),
+    )
+    local_steps: int | None = flag(
+        None, "local steps between averages (default: 4; 1 for gossip)", metavar="H", ge=1, requires_sync=LOCAL
+    )
+    initial_steps: int = flag(
+        0, "steps before local steps begin (post-local SGD)", metavar="S", ge=0, requires_sync=LOCAL
+    )
+    initial_step_method: str = flag(
+        "single_process",
+        "during --initial-steps, use one pipeline's weights, or average after every step",
+        choices=("single_process", "multiple_processes"),
+        requires_sync=("local_sgd",),
+    )
+    host_steps: int | None = flag(
+        None,
+        "hierarchical local SGD: steps between averages within a host; --local-steps then applies across hosts",
+        metavar="H1",
+        ge=1,
+        requires_sync=("local_sgd",),
+    )
+    outer: str = flag(
+        "none", "outer optimiser of local SGD", choices=("none", "slowmo", "diloco"), requires_sync=("local_sgd",)
+    )
+    outer_momentum: float | None = flag(None, "momentum of the outer optimiser (default: slowmo 0.5, diloco 0.9)", ge=0)
+    outer_learning_rate: float | None = flag(
+        None, "learning rate of the outer optimiser (default: slowmo 1, diloco 0.7)", gt=0
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name in ("outer_momentum", "outer_learning_rate"):
+            if self.outer == "none" and getattr(self, name) is not None:
+                raise UserError(f"{option(name)} needs --outer slowmo or --outer diloco")
+        steps = resolve_local_steps("local_sgd", self.local_steps)
+        if self.host_steps is not None and steps % self.host_steps:
+            raise UserError(
+                f"--host-steps {self.host_steps} with --local-steps {steps}: "
+                "averages across hosts come after a whole number of averages inside them; give a divisor"
+            )
+        self._check_momentum_policy()
+
+    def ignored_options(self) -> dict[str, tuple[Any, str]]:
+        sync, ignored = self.synchroniser, super().ignored_options()
+        if self.local_steps == 4 and sync not in LOCAL and not is_plugin(sync):  # 4 was the default in caf1492
+            ignored["local_steps"] = None, f"with {selecting_option(sync)}; add --local-sgd, or leave it out"
+        if self.sync_momentum == "reset" and self.overlap_sync and sync == "preduce":
+            ignored["sync_momentum"] = "keep", "with --overlap-sync, which keeps the momentum; leave one of them out"
+        return ignored
+
+    def outer_momentum_warning(self) -> str:
+        """Return a warning if the outer momentum is 1 or more, which release caf1492 accepted; else ""."""
+        if (self.outer_momentum or 0) < 1:
+            return ""
+        return (
+            f"warning: with --outer-momentum {self.outer_momentum:g} the outer steps never decay, so training is "
+            "likely to diverge; give a value below 1"
+        )
+
+    def _check_momentum_policy(self) -> None:
+        policy = self.sync_momentum
+        if policy != "keep" and self.synchroniser == "adpsgd" and self.adpsgd_matching == "async":
+            raise UserError("--sync-momentum with --adpsgd: averaging happens at any time; add --adpsgd-matching sync")
+        if policy in ("reset", "quasi-global") and self.overlap_sync and "sync_momentum" not in self.ignored_options():
+            raise UserError(
+                f"--sync-momentum {policy} with --overlap-sync: averages come at any time; leave one of them out"
+            )
+        if policy == "quasi-global":
+            if self.optimizer != "sgd" or not self.momentum:
+                raise UserError("--sync-momentum quasi-global needs --optimizer sgd and a --momentum")
+            _check_averages_every_step("local_steps", resolve_local_steps(self.synchroniser, self.local_steps))
+
+
+@dataclass(frozen=True, kw_only=True)
+class GossipConfig(ReplicaConfig):
+    """Options of decentralised (gossip) synchronisers."""
+
+    topology: str | None = flag(
+        None,
+        f"gossip topology: {NAMES}, or a FILE of edges (default: ring; for relaysum {DEFAULT_TREE})",
+        group="gossip",
+        choices=TOPOLOGIES,
+        numbered=True,
+        plugin=True,
+        file=True,
+        convert=canonical_topology_name,
+        requires_sync=GOSSIPING,
+    )
+    overlap_steps: int = flag(1, "steps that overlap each push of osgp", metavar="TAU", ge=1, requires_sync=("osgp",))
+    consensus_stepsize: float | str | None = flag(
+        None,
+        "consensus step size gamma (default: depends on the compressor); auto: the first replica tunes it at the "
+        "start, as heturun tune-consensus does",
+        convert=parse_stepsize,
+        gt=0,
+        requires_sync=("parallel_choco", "parallel_choco_v", "deep_squeeze", "motef", "beer"),
+    )
+    motef_lambda: float = flag(0.1, "weight of the newest gradient in MoTEF's momentum", gt=0, requires_sync=("motef",))
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.topology is not None and not is_plugin(self.topology) and not is_path(self.topology):
+            parse_topology_name(self.topology)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompressionConfig(ReplicaConfig):
+    """Options of gradient and weight compression."""
+
+    compressor: str | None = flag(
+        None,
+        f"compressor for gradients or weight differences: {NAMES} (default: sign; powersgd, dgc and ecd_psgd have "
+        "their own)",
+        group="compression",
+        alias="comm_op",
+        choices=COMPRESSORS,
+        numbered=True,
+        plugin=True,
+        requires_sync=COMPRESSING,
+    )
+    momentum_order: str | None = flag(
+        None,
+        "whether ef_sgd applies momentum before or after compression (default: after)",
+        choices=("before", "after"),
+        requires_sync=("ef_sgd",),
+        requires_optimizer=("sgd",),
+    )
+    compress_together: int = flag(
+        0,
+        "compress adjacent parameters together, in buckets of at least N elements; 0: each by itself",
+        ge=0,
+        requires_sync=BUCKETING,
+    )
+    compress_warmup: int = flag(
+        0, "steps until dgc reaches the sparsity of --compressor; the paper uses 4 epochs", ge=0, requires_sync=("dgc",)
+    )
+    compress_warmup_parts: tuple[float, ...] | None = flag(
+        None,
+        "fractions of the gradient that dgc sends in equal phases of its warm-up (default: 1/4, 1/16, 1/64, 1/256)",
+        convert=parse_parts,
+        metavar="A,B",
+        requires_sync=("dgc",),
+    )
+    clip_local_norm: float | None = flag(
+        None,
+        "dgc's local gradient clipping: each of N replicas clips a stage's gradient to this norm / sqrt(N)",
+        gt=0,
+        requires_sync=("dgc",),
+    )
+    unmasked_momentum: bool = flag(False, "turn off dgc's momentum factor masking", requires_sync=("dgc",))
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_compressor()
+        self._check_gc_type()
+        if (parts := self.compress_warmup_parts) is None:
+            return
+        if not all(0 < part <= 1 for part in parts):
+            text = ",".join(f"{part:g}" for part in parts)
+            raise UserError(f"--compress-warmup-parts {text}: expected numbers above 0 and up to 1, as in 0.25,0.0625")
+        if not self.compress_warmup:
+            raise UserError("--compress-warmup-parts needs --compress-warmup, the length of the warm-up in steps")
+
+    def _check_compressor(self) -> None:
+        if self.compressor is None or is_plugin(self.compressor):
+            return
+        name, _ = read_compressor(self.compressor)
+        if COMPRESSORS[name].needs_shapes and self.synchroniser in SERVED:
+            raise UserError(
+                f"--compressor {self.compressor} with {selecting_option(self.synchroniser)}: servers keep slices of a "
+                "vector, which have no rows and columns; choose another, or --sync ef_sgd"
+            )
+        if COMPRESSORS[name].needs_shapes and self.compress_together:
+            raise UserError(
+                f"--compressor {self.compressor} with --compress-together: flattened buckets have no rows and "
+                "columns; leave one of them out"
+            )
+
+    def _check_gc_type(self) -> None:
+        if self.gc_type == "none":
+            if self.gc_threshold != 0.5:
+                raise UserError("--gc-threshold needs --gc-type 2bit")
+        elif self.compressor is not None:
+            raise UserError(f"--gc-type {self.gc_type} and --compressor {self.compressor}: give one")
+        elif self.synchroniser not in (*SERVED, "ef_sgd"):
+            raise UserError(f"--gc-type {self.gc_type} needs --kvstore or --pipeline hetpipe")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServerConfig(ReplicaConfig):
+    """Options of parameter servers and HetPipe."""
+
+    wave: int | str | None = flag(
+        None,
+        "steps whose updates hetpipe pushes together (default: the number of stages); reference: push every step and "
+        "pull every tenth, as in SDPipe",
+        group="parameter servers",
+        convert=parse_wave,
+        metavar="N",
+        requires_sync=("hetpipe",),
+    )
+    staleness: float | None = flag(
+        None,
+        "staleness bound: waves that a pipeline may be ahead of the slowest, or inf (default: 1)",
+        convert=parse_staleness,
+        metavar="D",
+        requires_sync=("hetpipe",),
+    )
+    push_scale: str = flag(
+        "mean",
+        "whether servers average the pipelines' updates, or sum them as in the HetPipe paper",
+        choices=("mean", "sum"),
+        requires_sync=("hetpipe",),
+    )
+    check_staleness: bool = flag(
+        False, "report the staleness of weights, and stop if it exceeds --staleness", requires_sync=("hetpipe",)
+    )
+    async_rule: str = flag(
+        "plain",
+        "correction for stale gradients: none, delay compensation (DC-ASGD), or a staleness-aware learning rate",
+        choices=("plain", "dc-asgd", "dc-asgd-adaptive", "staleness-lr"),
+        requires_sync=("hetpipe", "dist_async"),
+    )
+    server_balance: str = flag(
+        "even",
+        "how parameters are sharded over servers: evenly; mixed: BytePS's shares for servers with and without "
+        "workers; local: a server keeps the stages whose replicas are all on its host",
+        choices=("even", "mixed", "local"),
+        requires_sync=SERVED,
+    )
+    server_replicas: int = flag(
+        1,
+        "copies of each parameter shard; the job survives R - 1 lost servers",
+        metavar="R",
+        ge=1,
+        requires_sync=SERVED,
+    )
+    slice_bytes: int | None = flag(
+        None,
+        "bytes per message to a server (default: 1/16 of its shard, within 128 KiB to 4 MiB)",
+        ge=64,
+        requires_sync=SERVED,
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.synchroniser != "hetpipe":
+            return
+        conflicts = {
+            f"--pipeline {self.pipeline}": self.pipeline in SPLITTING,
+            f"--accumulate {self.accumulate}": self.accumulate > 1,
+            f"--macrobatch-size {self.macrobatch_size}": self.macrobatch_size > 0,
+        }
+        for given, conflicting in conflicts.items():
+            if conflicting:
+                raise UserError(
+                    f"{given} with hetpipe: it makes an update after every batch, and adds up --wave of them"
+                )
+        if self.async_rule.startswith("dc-asgd"):
+            raise UserError(
+                f"--async-rule {self.async_rule} with hetpipe: its servers see updates and no gradients; choose "
+                "staleness-lr, or --kvstore dist_async"
+            )
+
+
+@dataclass(frozen=True, kw_only=True)
+class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig):
+    """All options that the built-in synchronisers read."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.sync_momentum == "quasi-global":
+            _check_averages_every_step("overlap_steps", self.overlap_steps)
+
+
+def selecting_option(synchroniser: str) -> str:
+    """Return the usual option for a synchroniser: --preduce, --pipeline hetpipe, --kvstore dist_sync or --sync NAME."""
+    entry = SYNCHRONISERS.get(synchroniser)
+    if entry is None or synchroniser == ALLREDUCE:
+        return f"--sync {synchroniser}"
+    if entry.short:
+        return option(synchroniser)
+    if entry.schedule:
+        return f"--pipeline {entry.schedule}"
+    return f"--kvstore {synchroniser}" if entry.servers else f"--sync {synchroniser}"
+
+
+def _selecting_options(synchronisers: Iterable[str]) -> str:
+    """Return the options that select any of these synchronisers, with the values of --sync joined by "|"."""
+    options = list(map(selecting_option, synchronisers))
+    joined = "--sync " + "|".join(each.removeprefix("--sync ") for each in options if each.startswith("--sync "))
+    return " or ".join(dict.fromkeys(joined if each.startswith("--sync ") else each for each in options))
+
+
+def _check_averages_every_step(field: str, steps: int) -> None:
+    if steps > 1:
+        raise UserError(
+            f"--sync-momentum quasi-global with {option(field)} {steps}: it needs an average right after every "
+            "update; give 1"
+        )
