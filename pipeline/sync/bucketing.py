@@ -1,9 +1,9 @@
-"""Compression per bucket: a synchroniser that compresses each parameter is told of fewer and larger ones.
+"""Compression per bucket: a synchroniser that compresses each parameter is given fewer, larger ones.
 
     x        | conv.weight  |0| bn.weight |0 0| bn.bias |0 0| fc.weight      |
     buckets  | conv.weight, bn.weight, bn.bias          |   | fc.weight      |
 
-The zeros between parameters are in no bucket. A sign would make something of them, which no checkpoint has.
+The padding between parameters is in no bucket: sign compression would make it non-zero, and checkpoints omit it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pipeline.sync.protocol import Part, Synchroniser
 
 
 class BucketedSynchroniser:
-    """`sync` in all but this: neighbouring parameters are one to it, until they have `least` numbers."""
+    """Proxy of `sync` that merges adjacent parameters into buckets of at least `least` elements."""
 
     def __init__(self, sync: Synchroniser, least: int) -> None:
         self._sync, self._least = sync, least

@@ -1,12 +1,12 @@
-"""What a synchroniser may ask of the world, as values, and the verbs that ask.
+"""The communication requests that a synchroniser can make, and helpers that make them.
 
-A synchroniser is a dialogue: a generator that yields requests and is sent the answers, so it does no I/O of its own.
+A synchroniser does no I/O. Its methods are generators (`CommGenerator`) that yield requests and are sent the replies:
 
     x = yield from average(group, x)       ->  Average(group, x)             <-  the mean over the group's pipelines
     theirs = yield from swap(2, x)         ->  Exchange({2: (x,)}, "swap")   <-  {2: (its x,)}
 
-Processes, threads and tests carry out the same dialogues. A lost member is `GroupBroken`, thrown in where the answer
-was expected.
+Processes, threads, the simulator and tests drive the same generators. If a member is lost, `GroupBroken` is thrown into
+the generator in place of the reply.
 """
 
 from __future__ import annotations
@@ -26,10 +26,13 @@ Payload: TypeAlias = "tuple[Tensor, ...]"  # dense tensors of any shapes and typ
 
 
 class ReplicaContext(NamedTuple):
-    """Which replica a dialogue speaks for, and which pipelines are alive (ascending, its own among them).
+    """A replica's position in the job, and the job's current membership.
 
-    stages: workers of a pipeline. shares: the part of this stage that each server keeps. generations: how often each
-    pipeline has been lost, as far as is known here.
+    Attributes:
+        live: the live pipelines in ascending order, including this one.
+        stages: workers per pipeline.
+        shares: the fraction of this stage that each parameter server stores.
+        generations: how often each pipeline has been lost, as far as this replica knows.
     """
 
     stage: int
@@ -41,11 +44,11 @@ class ReplicaContext(NamedTuple):
 
 
 class Locate(NamedTuple):
-    """Asks for this replica's `ReplicaContext`."""
+    """Request for this replica's `ReplicaContext`."""
 
 
 class Average(NamedTuple):
-    """Asks for the mean of the members' x, equal bit for bit on all of them; `part`: of several that a group wants."""
+    """Request for the mean of the members' x, bit-identical on all; `part` numbers several averages in one round."""
 
     group: Group
     x: Tensor
@@ -53,7 +56,7 @@ class Average(NamedTuple):
 
 
 class Broadcast(NamedTuple):
-    """Asks for the x of member `root`."""
+    """Request for the x of member `root`."""
 
     group: Group
     root: int
@@ -61,11 +64,11 @@ class Broadcast(NamedTuple):
 
 
 class Exchange(NamedTuple):
-    """Gives every peer its payload and asks for theirs.
+    """Request to send each peer its payload and receive theirs.
 
-    Without a `number` they serve the stream (`Synchroniser.serves`; servers do): each answers at once, whatever
-    it is doing, or declines: None. With one they exchange too, with the same number; numbers of a stream ascend.
-    Among the members of a group that is its round, and its `generations` go with it.
+    Without a `number`, the peers serve the stream (`PeerServing`): each replies at once, whatever it is doing, or
+    declines with None. With a `number`, the peers make the same request under that number; a stream's numbers must
+    ascend. Within a group, pass its round as the number, and its `generations`.
     """
 
     payloads: Mapping[Peer, Payload]
@@ -75,12 +78,13 @@ class Exchange(NamedTuple):
 
 
 class AskServers(NamedTuple):
-    """Puts questions to servers, those to one server in their order, and asks for all answers in the order of these.
+    """Requests to parameter servers; each server handles its own in order, and the replies come in request order.
 
-    Each names the server that its slice belongs to, whoever else has a copy, or has it alone by now. They are asked
-    again until they answer, so a question must not do twice what it does once.
+    Each names its slice's primary server, even if a replica of the slice answers. Requests are retried until they are
+    answered, so they must be idempotent.
 
-    like: where the answers are the slices of a vector, (n,), one like it: then that is what is asked for.
+    Attributes:
+        like: if given, the replies are slices of a vector like this one, (n,), and are returned as that vector.
     """
 
     questions: Sequence[tuple[Peer, Payload]]
@@ -89,19 +93,19 @@ class AskServers(NamedTuple):
 
 
 class Join(NamedTuple):
-    """Asks for a group to make update `step` with: who is in it has said before what it had to say."""
+    """Request for the group of update `step`; each member has completed all its earlier requests."""
 
     step: int
 
 
 class ReadClock(NamedTuple):
-    """Asks for the clock of waves (`pipeline.coordination.state.wave_clock`), as soon as it says at least so much."""
+    """Request for the wave clock (`pipeline.coordination.state.wave_clock`), once it has reached `at_least`."""
 
     at_least: int
 
 
 class WaveDone(NamedTuple):
-    """Says that servers have this wave of this replica's updates, and asks for the clock as it is then."""
+    """Report that the servers have this wave of this replica's updates, and request the wave clock."""
 
     wave: int
 
@@ -111,13 +115,13 @@ CommGenerator: TypeAlias = Generator[Request, Any, T]
 
 
 def locate() -> CommGenerator[ReplicaContext]:
-    """Where this replica stands."""
-    standing: ReplicaContext = yield Locate()
-    return standing
+    """Return this replica's context."""
+    context: ReplicaContext = yield Locate()
+    return context
 
 
 def average(group: Group, x: Tensor, part: int = 0) -> CommGenerator[Tensor]:
-    """The mean over the group, in new memory; x itself in a group of one. Another `part` where it wants several.
+    """Return the group's mean as a new tensor, or x itself in a group of one. Each average of a round needs its `part`.
 
     Raises:
         GroupBroken: a member was lost meanwhile.
@@ -129,7 +133,7 @@ def average(group: Group, x: Tensor, part: int = 0) -> CommGenerator[Tensor]:
 
 
 def broadcast(group: Group, root: int, x: Tensor) -> CommGenerator[Tensor]:
-    """The x of pipeline `root`, in new memory; x itself in a group of one.
+    """Return the x of pipeline `root` as a new tensor, or x itself in a group of one.
 
     Raises:
         GroupBroken: the root was lost meanwhile.
@@ -147,7 +151,7 @@ def exchange(
     *,
     generations: Mapping[int, int] | None = None,
 ) -> CommGenerator[Mapping[Peer, Payload | None]]:
-    """What the peers give for what they are given; None from one that declines.
+    """Send each peer its payload and return theirs; None for a peer that declines.
 
     Raises:
         GroupBroken: a peer was lost meanwhile.
@@ -157,41 +161,41 @@ def exchange(
 
 
 def ask(questions: Sequence[tuple[Peer, Payload]], stream: str) -> CommGenerator[Sequence[Payload]]:
-    """What servers answer, in the order of the questions.
+    """Send requests to parameter servers, and return the replies in request order.
 
     Raises:
-        Fenced: this pipeline was declared lost, and they do not listen to it.
+        Fenced: this pipeline was declared lost, and the servers reject it.
     """
     answers: Sequence[Payload] = yield AskServers(questions, stream)
     return answers
 
 
 def ask_for_vector(questions: Sequence[tuple[Peer, Payload]], stream: str, like: Tensor) -> CommGenerator[Tensor]:
-    """What servers answer, slice after slice, as one vector like this, (n,), in new memory; raises as `ask`."""
+    """Like `ask`, but join the replies into one new vector like `like`, (n,)."""
     vector: Tensor = yield AskServers(questions, stream, like)
     return vector
 
 
 def join(step: int) -> CommGenerator[Group]:
-    """The group to make update `step` with; all of its members have asked for it."""
+    """Return the group of update `step`, once all its members have requested it."""
     group: Group = yield Join(step)
     return group
 
 
 def read_clock(at_least: int = 0) -> CommGenerator[int]:
-    """The clock of waves, when it says at least so much."""
+    """Wait until the wave clock reaches `at_least`, and return it."""
     clock: int = yield ReadClock(at_least)
     return clock
 
 
 def wave_done(wave: int) -> CommGenerator[int]:
-    """The clock of waves, now that servers have this wave of this replica's."""
+    """Report that the servers have this wave of this replica's updates, and return the wave clock."""
     clock: int = yield WaveDone(wave)
     return clock
 
 
 def swap(peer: Peer, x: Tensor) -> CommGenerator[Tensor | None]:
-    """The x of a peer that serves swaps, which gets this one; None when it does not swap now.
+    """Send x to a peer that serves swaps, and return its x; None if it declines.
 
     Raises:
         GroupBroken: the peer was lost meanwhile.
@@ -222,9 +226,9 @@ def run_all(operations: Sequence[CommGenerator[T]]) -> CommGenerator[list[T]]:
     return results
 
 
-def unless_broken(dialogue: CommGenerator[T], otherwise: T) -> CommGenerator[T]:
-    """What the dialogue comes to, or `otherwise` when a member of its group was lost meanwhile."""
+def unless_broken(generator: CommGenerator[T], otherwise: T) -> CommGenerator[T]:
+    """Return the generator's result, or `otherwise` if a member of its group was lost meanwhile."""
     try:
-        return (yield from dialogue)
+        return (yield from generator)
     except GroupBroken:
         return otherwise

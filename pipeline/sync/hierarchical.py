@@ -1,18 +1,18 @@
-"""Teams: neighbouring replicas that average gradients before every update, and are one replica to all others.
+"""Hierarchical data parallelism (`--team`): adjacent replicas all-reduce gradients, and act as one replica to the rest.
 
     pipeline     0   1 | 2   3 | 4   5       teams of two
-    gradients    0 = 1   2 = 3   4 = 5       before every update
-    weights      0 ─── 2 ─── 4               as the algorithm has it: each with those of its own place
+    gradients    0 = 1   2 = 3   4 = 5       averaged before every update
+    weights      0 ─── 2 ─── 4               the wrapped algorithm runs once per position in the team (a "row")
                      1 ─── 3 ─── 5
 
-What is told in the two rows is the same, so mates stay equal bit for bit, and nobody has to tell the other what came of
-it. With a part of a batch each, they do what one replica does with all of it.
+All rows exchange the same values, so team mates stay bit-identical without broadcasting the result. A team computes
+what one replica would with the union of its batches.
 
-A team is lost as a whole, and comes back as a whole. In the step in which that happens one row may hear of it, and the
-other have all that it wants to know. So when others are named, all take the weights of the first of their team:
+A team is lost and rejoins as a whole. In the step of a failure, one row may notice it while another completes. So
+whenever the group's membership changes, all mates copy the weights of their team's first member:
 
-    groups   012345   012345   0145    0145         2 and 3 are lost in the second step, in which 0 may have heard 2,
-    weights                    1 <- 0               and 1 waits for 3 in vain
+    groups   012345   012345   0145    0145         2 and 3 are lost in the second step, in which 0 may have
+    weights                    1 <- 0               received from 2, while 1 waits for 3 in vain
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ from pipeline.sync.protocol import ActsOn, FullSynchroniser
 
 
 class HierarchicalSynchroniser:
-    """A synchroniser of teams of `size`; whatever is not said here is as `sync` has it."""
+    """Proxy that runs `sync` between teams of `size` replicas."""
 
     def __init__(self, sync: FullSynchroniser, size: int) -> None:
         self._sync, self._size = sync, size
         self.acts_on: frozenset[ActsOn] = sync.acts_on | {"gradients"}
         self.joins = sync.joins or "gradients" not in sync.acts_on  # mates know each other without a coordinator
-        self._named: object = None  # who was in the last group, and in which life of each
-        self._told: dict[tuple[int, str], int] = {}  # how often mates exchanged what, in each life of the team
+        self._membership: object = None  # members and generations of the last group
+        self._exchange_counts: dict[tuple[int, str], int] = {}  # (team generation, stream) -> exchanges so far
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)
 
     def says(self, stages: int, pipelines: int) -> str:
         teams = pipelines // self._size
-        said = self._sync.says(stages, teams)
-        return f"{teams} teams of {self._size}" + (f", {said}" if said else "")
+        description = self._sync.says(stages, teams)
+        return f"{teams} teams of {self._size}" + (f", {description}" if description else "")
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         row = yield from self._row(group)
-        named = None if group is None else (group.members, dict(group.generations or {}))
-        if named != self._named:
-            x = yield from self._firsts(x)
-            self._named = named
+        membership = None if group is None else (group.members, dict(group.generations or {}))
+        if membership != self._membership:
+            x = yield from self._broadcast_first(x)
+            self._membership = membership
         return (yield from self._sync.mix(x, step, row, learning_rate=learning_rate))
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -61,61 +61,62 @@ class HierarchicalSynchroniser:
         return (yield from self._sync.combine(mean, step, row))
 
     def mean_of_counts(self, counts: Tensor) -> CommGenerator[Tensor]:
-        """The mean over the team of the loss's normalisers, (counts,)."""
+        """Return the team's mean of the loss normalisers, (counts,)."""
         _, mates = yield from self._team()
-        told = yield from self._tell(dict.fromkeys(mates, (counts,)), "counts")
-        return torch.stack([told[mate][0].to(counts) for mate in mates]).mean(0)
+        received = yield from self._exchange(dict.fromkeys(mates, (counts,)), "counts")
+        return torch.stack([received[mate][0].to(counts) for mate in mates]).mean(0)
 
     def _row(self, group: Group | None) -> CommGenerator[Group | None]:
-        """Of those in a group the ones who have the same place in their teams."""
+        """Restrict a group to the members that have this replica's position in their teams."""
         if group is None:
             return None
         mine = (yield from locate()).pipeline
         return group._replace(members=tuple(other for other in group.members if (other - mine) % self._size == 0))
 
     def _mean(self, x: Tensor) -> CommGenerator[Tensor]:
-        """The mean of the team's x, equal bit for bit: each member adds up a piece, and tells it to all."""
+        """Return the team's mean of x, bit-identical on all mates, by reduce-scatter and all-gather."""
         mine, mates = yield from self._team()
         pieces = dict(zip(mates, x.tensor_split(self._size), strict=True))
-        came = yield from self._tell({mate: (piece,) for mate, piece in pieces.items()}, "pieces of a gradient")
+        incoming = yield from self._exchange({mate: (piece,) for mate, piece in pieces.items()}, "pieces of a gradient")
         total = torch.zeros_like(pieces[mine])
         for mate in mates:
-            total += came[mate][0].to(total)
+            total += incoming[mate][0].to(total)
         mean = total / self._size
-        told = yield from self._tell(dict.fromkeys(mates, (mean,)), "means of a gradient")
-        return torch.cat([told[mate][0].to(mean) for mate in mates])
+        received = yield from self._exchange(dict.fromkeys(mates, (mean,)), "means of a gradient")
+        return torch.cat([received[mate][0].to(mean) for mate in mates])
 
-    def _firsts(self, x: Tensor) -> CommGenerator[Tensor]:
-        """The x of the first of the team, in new memory."""
+    def _broadcast_first(self, x: Tensor) -> CommGenerator[Tensor]:
+        """Return a copy of the x of the team's first member."""
         mine, mates = yield from self._team()
-        told = yield from self._tell(dict.fromkeys(mates, (x,) if mine == mates[0] else ()), "weights")
-        return told[mates[0]][0].to(x, copy=True)
+        received = yield from self._exchange(dict.fromkeys(mates, (x,) if mine == mates[0] else ()), "weights")
+        return received[mates[0]][0].to(x, copy=True)
 
     def _team(self) -> CommGenerator[tuple[int, range]]:
-        """This pipeline, and all of its team."""
+        """Return this pipeline and the members of its team."""
         mine = (yield from locate()).pipeline
         first = mine - mine % self._size
         return mine, range(first, first + self._size)
 
-    def _tell(self, payloads: Mapping[int, Payload], what: str) -> CommGenerator[Mapping[int, Payload]]:
-        """Gives every mate its payload, and itself its own; raises as `exchange`.
+    def _exchange(self, payloads: Mapping[int, Payload], what: str) -> CommGenerator[Mapping[int, Payload]]:
+        """Send each mate its payload, and return theirs together with this replica's own; raises as `exchange`.
 
-        It is counted when all have come. So whoever comes back begins as a mate that was never here.
+        Only completed exchanges are counted, per generation, so a rejoining mate starts from the same number as a new
+        one.
         """
-        standing = yield from locate()
-        mine, life = standing.pipeline, sum(standing.generations.get(mate, 0) for mate in payloads)
-        count = self._told.get((life, what), 0) + 1
+        context = yield from locate()
+        mine, generation = context.pipeline, sum(context.generations.get(mate, 0) for mate in payloads)
+        count = self._exchange_counts.get((generation, what), 0) + 1
         others = {mate: payload for mate, payload in payloads.items() if mate != mine}
-        came = yield from exchange(others, f"{what} of a team", (life << 32) + count)
-        self._told[life, what] = count
-        return {mine: payloads[mine], **{mate: payload for mate, payload in came.items() if payload is not None}}
+        incoming = yield from exchange(others, f"{what} of a team", (generation << 32) + count)
+        self._exchange_counts[generation, what] = count
+        return {mine: payloads[mine], **{mate: payload for mate, payload in incoming.items() if payload is not None}}
 
 
 def make_hierarchical(sync: FullSynchroniser, size: int, *, name: str) -> FullSynchroniser:
-    """The same algorithm between teams of `size`; `name` is what it is called.
+    """Wrap `sync`, called `name` in messages, to run between teams of `size`.
 
     Raises:
-        UserError: one in which a replica does not meet all others in every step.
+        UserError: the algorithm does not have all replicas communicate in every step.
     """
     if size == 1:
         return sync

@@ -1,6 +1,6 @@
-"""The synchronisers by name: a new one is one new file with a function `Settings -> Synchroniser`, and one line here.
+"""Registry of synchronisers. A new one is one file with a factory function, and one entry here.
 
-Read by settings and the launcher, which import no torch; `pipeline.sync.make_synchroniser` makes them.
+The settings and the launcher read this module without importing torch; `pipeline.sync.make_synchroniser` builds them.
 """
 
 from __future__ import annotations
@@ -14,26 +14,32 @@ from pipeline.core.plugins import constant, is_plugin, places
 from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 ALLREDUCE = "allreduce"
-DEFAULT_TREE = "chain"  # the topology of those that need a tree
-AVERAGING = Footprint(3, 3, 4)  # of those that average weights, and remember nothing
+DEFAULT_TREE = "chain"  # default topology of algorithms that need a tree
+AVERAGING = Footprint(3, 3, 4)  # of stateless weight averaging
 ONE_VECTOR = Footprint(1, 1, 1)
-Given = Callable[[str], "str | bool | None"]  # field of the settings -> what was given for it, if anything
+Given = Callable[[str], "str | bool | None"]  # settings field -> its value, if one was given
 
 
 @dataclass(frozen=True, kw_only=True)
 class SynchroniserEntry(RegistryEntry):
-    """`home` makes one from settings.
+    """What is known of a synchroniser without importing it; `home` names its factory function.
 
-    elastic: a job survives the loss of a pipeline. mixes: it averages weights, not gradients.
-    short: `--sync NAME` may be written `--name`. servers: it keeps weights or gradients on servers.
-    gossips: neighbours in a `--topology` exchange. compresses: by a `--compressor`.
-    buckets: it compresses parameter by parameter, or several as one by `--compress-together`.
-    local: replicas may exchange after several `--local-steps` only.
-    schedule: `--pipeline` of this name asks for it. beside: options that it cannot do without, or does badly.
-    momentum, learning_rate: its defaults under SGD, where those of the options do not train; None: theirs.
-    footprint: its memory with the usual compressor, and two neighbours, as `bench/sync_memory.py` measures it.
-    neighbour: what each further one adds, where it gossips; whole_mean: but on the complete graph it takes the mean of
-    all, in chunks. varying: what it adds where there are so many replicas that its groups are of several sizes.
+    Attributes:
+        elastic: a job survives the loss of a pipeline.
+        mixes: it averages weights, not gradients.
+        short: `--sync NAME` may be written `--NAME`.
+        servers: it uses parameter servers.
+        gossips: it communicates with neighbours in a `--topology`.
+        compresses: it takes a `--compressor`.
+        buckets: it compresses per parameter, or per bucket under `--compress-together`.
+        local: it takes `--local-steps`.
+        schedule: the value of `--pipeline` that selects it.
+        beside: further options that it needs in order to train well.
+        momentum, learning_rate: its defaults under SGD, where the general defaults do not train; None keeps those.
+        footprint: its memory with the default compressor and two neighbours, as `bench/sync_memory.py` measures it.
+        neighbour: the memory that each further gossip neighbour adds.
+        whole_mean: on the complete graph it runs a chunked all-reduce, so neighbours add no memory.
+        varying: the memory added when there are enough replicas for groups of several sizes.
     """
 
     elastic: bool = True
@@ -56,50 +62,53 @@ class SynchroniserEntry(RegistryEntry):
 
 CHOCO = SynchroniserEntry(
     home="pipeline.sync.decentralized.choco:parallel_choco",
-    help="CHOCO-SGD: neighbours tell each other, made small by `--compressor`, how their weights differ from what is "
-    "known of them, beside the next forward and backward; `--consensus-stepsize`",
+    help="CHOCO-SGD (Koloskova et al., 2019): gossip on compressed differences between the weights and the "
+    "neighbours' estimates of them, overlapped with the next forward and backward; `--compressor`, "
+    "`--consensus-stepsize`",
     gossips=True,
     compresses=True,
     local=True,
     buckets=True,
-    footprint=Footprint(8.2, 7.4, 8.4),  # 6.1 at rest, but it works beside the forward
+    footprint=Footprint(8.2, 7.4, 8.4),  # 6.1 when idle, but it overlaps with the forward
 )
 SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ALLREDUCE: SynchroniserEntry(
         home="pipeline.sync.factory:allreduce",
-        help="gradients, all with all, before every update, at the pace of the slowest: without a flag",
+        help="synchronous data parallelism (Li et al., 2020), the default: all-reduce of gradients before every "
+        "update, at the speed of the slowest replica",
         elastic=False,
         mixes=False,
         footprint=Footprint(1, 1, 1),
     ),
     "preduce": SynchroniserEntry(
         home="pipeline.sync.factory:partial_reduce",
-        help="partial reduce: after every update, with whoever is ready. A coordinator forms the groups; their union "
-        "connects all replicas within `--connect-within` rounds. With `--overlap-sync` the same during the next step; "
-        "the correction is added when it arrives, so nobody waits at all",
+        help="partial reduce (Miao et al., 2021; SDPipe, Miao et al., 2023): after every update, weights are averaged "
+        "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` "
+        "rounds. `--overlap-sync` averages during the next step, so that no replica waits",
         short=True,
-        varying=Footprint(0.8, 0.8, 0.8),  # pairs send whole vectors, larger groups chunks: there are buffers for both
+        varying=Footprint(0.8, 0.8, 0.8),  # buffers for pairs (whole vectors) and larger groups (chunks)
     ),
     "adpsgd": SynchroniserEntry(
         home="pipeline.sync.factory:adpsgd",
-        help="AD-PSGD: pairs swap weights in the background while gradients are computed; `--adpsgd-matching sync` is "
-        "the SDPipe reference's perfect matching per step",
+        help="AD-PSGD (Lian et al., 2018): random pairs average their weights asynchronously while gradients are "
+        "computed; `--adpsgd-matching sync` uses one perfect matching per step, as SDPipe does",
         short=True,
         footprint=Footprint(5, 7, 8),
     ),
     "local_sgd": SynchroniserEntry(
         home="pipeline.sync.factory:local_sgd",
-        help="local SGD: everybody, every `--local-steps` updates; `--initial-steps`, `--host-steps` (inside a host "
-        "more often), `--outer slowmo` or `--outer diloco`, `--sync-momentum`",
+        help="local SGD (Stich, 2019; Lin et al., 2020): all replicas average their weights every `--local-steps` "
+        "updates; `--initial-steps` (post-local SGD), `--host-steps` (hierarchical), `--outer slowmo` (Wang et "
+        "al., 2020), `--outer diloco` (Douillard et al., 2023), `--sync-momentum`",
         short=True,
         local=True,
         footprint=Footprint(3, 2, 4),
     ),
     "ef_sgd": SynchroniserEntry(
         home="pipeline.sync.factory:ef_sgd",
-        help="error-feedback SGD: gradients, all with all, before every update, made small by `--compressor`; what "
-        "that leaves out is added to the next ones. `ef_sign_sgd` is the same with `--momentum-order before`, as in "
-        "ChocoSGD",
+        help="error-feedback SGD (Karimireddy et al., 2019): all-gather of gradients compressed by `--compressor`; "
+        "the compression error is added to the next gradient. `ef_sign_sgd` is this with `--momentum-order "
+        "before`, as in ChocoSGD",
         mixes=False,
         compresses=True,
         buckets=True,
@@ -107,8 +116,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "ef21": SynchroniserEntry(
         home="pipeline.sync.gradient.ef21:ef21",
-        help="EF21 with momentum: replicas tell all others, made small by `--compressor`, how their gradients have "
-        "changed, so that nothing is left out in the end; for replicas whose data differ",
+        help="EF21 with momentum (Fatkhullin et al., 2023): all-gather of gradient differences compressed by "
+        "`--compressor`; suits non-IID data",
         beside=("--momentum", "0"),
         momentum=0.0,
         mixes=False,
@@ -118,8 +127,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "signum": SynchroniserEntry(
         home="pipeline.sync.gradient.signum:signum",
-        help="Signum: replicas vote with one bit per weight, by the sign of their momentum, and all follow the "
-        "majority by `--learning-rate`, which has to be small",
+        help="Signum with majority vote (Bernstein et al., 2019): each replica sends the sign of its momentum, one "
+        "bit per weight, and every weight moves by `--learning-rate`, which must be small",
         beside=("--momentum", "0"),
         momentum=0.0,
         learning_rate=0.003,
@@ -128,7 +137,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "sign_sgd": SynchroniserEntry(
         home="pipeline.sync.gradient.signum:sign_sgd",
-        help="signSGD: the same, but a weight goes by the mean of the votes, the farther the more agree",
+        help="signSGD (Bernstein et al., 2018) as in ChocoSGD: like `signum`, but with the mean of the signs instead "
+        "of their majority",
         beside=("--momentum", "0"),
         momentum=0.0,
         learning_rate=0.003,
@@ -137,17 +147,17 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "powersgd": SynchroniserEntry(
         home="pipeline.sync.gradient.powersgd:powersgd",
-        help="PowerSGD: gradients, all with all, before every update, as products of two thin matrices that are "
-        "averaged one after the other: `--compressor low-rank:4`; what they leave out is added to the next ones",
+        help="PowerSGD (Vogels et al., 2019): all-reduce of low-rank factors of the gradients, with error feedback; "
+        "`--compressor low-rank:4`",
         mixes=False,
         compresses=True,
         footprint=Footprint(1, 5.2, 6.2),
     ),
     "dgc": SynchroniserEntry(
         home="pipeline.sync.gradient.dgc:dgc",
-        help="Deep Gradient Compression: the largest numbers of everybody's momentum, all with all, before every "
-        "update; `--compressor top-k:0.001` of them, and the rest when it has become large. With `--optimizer sgd`; "
-        "`--compress-warmup`, `--clip-local-norm`, `--unmasked-momentum`",
+        help="Deep Gradient Compression (Lin et al., 2018): all-gather of the largest entries of the locally "
+        "accumulated momentum, as in `--compressor top-k:0.001`. Needs `--optimizer sgd`; `--compress-warmup`, "
+        "`--clip-local-norm`, `--unmasked-momentum`",
         learning_rate=0.05,
         mixes=False,
         compresses=True,
@@ -156,8 +166,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "hetpipe": SynchroniserEntry(
         home="pipeline.sync.factory:hetpipe",
-        help="HetPipe, as `--pipeline hetpipe`: servers keep the weights, pipelines push the sum of a `--wave` of "
-        "updates and run ahead of the slowest by `--staleness` waves at most",
+        help="HetPipe (Park et al., 2020), also `--pipeline hetpipe`: pipelines push the sum of a `--wave` of updates "
+        "to parameter servers, and run at most `--staleness` waves ahead of the slowest",
         mixes=False,
         servers=True,
         schedule="hetpipe",
@@ -165,16 +175,16 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "dist_sync": SynchroniserEntry(
         home="pipeline.sync.factory:dist_sync",
-        help="parameter server, as `--kvstore dist_sync`: gradients of all who live are added up by servers before "
-        "every update",
+        help="synchronous parameter server (Li et al., 2014), also `--kvstore dist_sync`: servers average the "
+        "gradients of all live replicas before every update",
         mixes=False,
         servers=True,
         footprint=Footprint(2.2, 3, 4.9),
     ),
     "dist_async": SynchroniserEntry(
         home="pipeline.sync.factory:dist_async",
-        help="parameter server, as `--kvstore dist_async`: servers make an update with every gradient at once, and "
-        "nobody waits; `--async-rule` for old gradients",
+        help="asynchronous parameter server (Dean et al., 2012), also `--kvstore dist_async`: servers apply each "
+        "gradient on arrival, and no replica waits for another; `--async-rule` compensates for staleness",
         momentum=0.0,
         mixes=False,
         servers=True,
@@ -182,8 +192,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "d_psgd": SynchroniserEntry(
         home="pipeline.sync.decentralized.d_psgd:d_psgd",
-        help="D-PSGD, gossip SGD: after every update each takes a part of the weights of its neighbours in a "
-        "`--topology`; on the complete graph it is all-reduce",
+        help="D-PSGD (Lian et al., 2017): after every update, each replica takes a weighted average with its "
+        "neighbours in the `--topology`; on the complete graph this is an all-reduce",
         gossips=True,
         local=True,
         footprint=Footprint(3, 3, 4.8),
@@ -191,15 +201,15 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "sgp": SynchroniserEntry(
         home="pipeline.sync.decentralized.sgp:sgp",
-        help="SGP, stochastic gradient push: D-PSGD that keeps the mean also in a `--topology` whose replicas do not "
-        "take as much as they give; `one-peer-exponential` is the paper's",
+        help="stochastic gradient push (Assran et al., 2019): push-sum gossip, which also preserves the mean on a "
+        "directed, unbalanced `--topology`; the paper uses `one-peer-exponential`",
         gossips=True,
         local=True,
         footprint=Footprint(3, 3, 5.8),
     ),
     "osgp": SynchroniserEntry(
         home="pipeline.sync.decentralized.sgp:osgp",
-        help="overlapped SGP: the same beside the next `--overlap-steps` updates",
+        help="overlap SGP (Assran et al., 2019): `sgp`, overlapped with the next `--overlap-steps` updates",
         gossips=True,
         footprint=Footprint(4, 4, 5.8),
     ),
@@ -207,8 +217,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "parallel_choco_v": CHOCO,
     "dcd_psgd": SynchroniserEntry(
         home="pipeline.sync.decentralized.dcd_psgd:dcd_psgd",
-        help="DCD-PSGD: after every update neighbours tell each other, made small by `--compressor`, how their weights "
-        "go on, and these go on by just that; it diverges with coarse compressors, where CHOCO-SGD does not",
+        help="DCD-PSGD (Tang et al., 2018): gossip on weight differences compressed by `--compressor`; unlike "
+        "CHOCO-SGD, it diverges under aggressive compression",
         gossips=True,
         compresses=True,
         local=True,
@@ -217,8 +227,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "ecd_psgd": SynchroniserEntry(
         home="pipeline.sync.decentralized.ecd_psgd:ecd_psgd",
-        help="ECD-PSGD: neighbours tell each other where their weights are heading, made small by a fine "
-        "`--compressor`: `bf16` if none is given; it diverges with coarser ones",
+        help="ECD-PSGD (Tang et al., 2018): gossip on compressed extrapolations of the weights; the default "
+        "`--compressor` is `bf16`, and coarser ones diverge",
         gossips=True,
         compresses=True,
         local=True,
@@ -228,8 +238,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "deep_squeeze": SynchroniserEntry(
         home="pipeline.sync.decentralized.deep_squeeze:deep_squeeze",
-        help="DeepSqueeze: after every update neighbours tell each other their weights, made small by `--compressor`; "
-        "what that leaves out is added to the next ones. It needs no memory of others, and small steps",
+        help="DeepSqueeze (Tang et al., 2019): gossip on weights compressed by `--compressor`, with error feedback; "
+        "it keeps no neighbour estimates, but needs a small consensus step size",
         gossips=True,
         compresses=True,
         local=True,
@@ -238,15 +248,14 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "d2": SynchroniserEntry(
         home="pipeline.sync.decentralized.d2:d2",
-        help="D2: D-PSGD for replicas whose data differ: each corrects what its own data add, and all reach the same "
-        "optimum",
+        help="D2 (Tang et al., 2018): D-PSGD with a correction that removes the bias caused by non-IID data",
         gossips=True,
         footprint=Footprint(4, 7, 8),
     ),
     "motef": SynchroniserEntry(
         home="pipeline.sync.decentralized.motef:motef",
-        help="MoTEF, for replicas whose data differ: neighbours tell each other, made small by `--compressor`, how "
-        "their weights and the gradients that they follow go on; `--motef-lambda`",
+        help="MoTEF (Islamov et al., 2025): compressed gossip with momentum tracking and error feedback, for non-IID "
+        "data; `--compressor`, `--motef-lambda`",
         beside=("--momentum", "0"),
         momentum=0.0,
         gossips=True,
@@ -257,7 +266,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "beer": SynchroniserEntry(
         home="pipeline.sync.decentralized.motef:beer",
-        help="BEER: the same without MoTEF's own momentum",
+        help="BEER (Zhao et al., 2022): compressed gossip with gradient tracking; `motef` with lambda 1",
         beside=("--momentum", "0"),
         momentum=0.0,
         gossips=True,
@@ -268,8 +277,8 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "relaysum": SynchroniserEntry(
         home="pipeline.sync.decentralized.relaysum:relaysum",
-        help="RelaySGD, for replicas whose data differ: sums of weights are passed on along a tree, so that "
-        "everybody's count as much; `--topology chain`, `star` or `binary-trees`",
+        help="RelaySGD (Vogels et al., 2021): sums of weights are relayed along a tree, so that all replicas have "
+        "equal weight, for non-IID data; `--topology chain`, `star` or `binary-trees`",
         beside=("--topology", DEFAULT_TREE),
         gossips=True,
         footprint=Footprint(5, 8.1, 9.1),
@@ -277,22 +286,23 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ),
     "local_sign_sgd": SynchroniserEntry(
         home="pipeline.sync.model_averaging.local_sign_sgd:local_sign_sgd",
-        help="local SGD that sends a bit for every weight: which way it has gone in `--local-steps` updates",
+        help="local SGD with sign compression (Lin et al., 2020): every `--local-steps` updates, replicas exchange "
+        "the scaled sign of their weight change",
         local=True,
         buckets=True,
         footprint=Footprint(2.2, 4.2, 5.9),
     ),
     "local_ef_sign_sgd": SynchroniserEntry(
         home="pipeline.sync.model_averaging.local_sign_sgd:local_ef_sign_sgd",
-        help="the same, and what a bit leaves out is added to the next ones",
+        help="`local_sign_sgd` with error feedback (Lin et al., 2020)",
         local=True,
         buckets=True,
         footprint=Footprint(4.2, 6.2, 7.9),
     ),
 }
 EF_SIGN_SGD = "ef_sign_sgd"  # ef_sgd with momentum before compression
-ALSO = {"sgd": "d_psgd", EF_SIGN_SGD: "ef_sgd"}  # names that ChocoSGD has for them
-SHORTER = {"choco": "parallel_choco"}
+CHOCOSGD_NAMES = {"sgd": "d_psgd", EF_SIGN_SGD: "ef_sgd"}  # ChocoSGD's names
+ABBREVIATIONS = {"choco": "parallel_choco"}
 SWITCHES = FilteredNames(SYNCHRONISERS, lambda sync: sync.short)
 ELASTIC = FilteredNames(SYNCHRONISERS, lambda sync: sync.elastic)
 MIXING = FilteredNames(SYNCHRONISERS, lambda sync: sync.mixes)
@@ -301,13 +311,13 @@ GOSSIPING = FilteredNames(SYNCHRONISERS, lambda sync: sync.gossips)
 COMPRESSING = FilteredNames(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers)
 BUCKETING = FilteredNames(SYNCHRONISERS, lambda sync: sync.buckets)
 LOCAL = FilteredNames(SYNCHRONISERS, lambda sync: sync.local)
-LOCAL_STEPS = 4  # of those that do not gossip
+LOCAL_STEPS = 4  # default of the algorithms that do not gossip
 STORE_OPTIONS = ("--kvstore", "--kv-store")
-STORES = ("local", "device", "nccl", "dist")  # MXNet's, by what is in their names
+STORES = ("local", "device", "nccl", "dist")  # MXNet's kvstore types, matched as substrings
 
 
 def canonical_sync_name(given: str) -> str:
-    """A name as the table has it: `local-sgd` is `local_sgd`; FILE.py:NAME stays.
+    """Return the registry's spelling of a name: `local-sgd` becomes `local_sgd`; FILE.py:NAME is unchanged.
 
     >>> spelt("local-sgd"), spelt("ef_sign_sgd")
     ('local_sgd', 'ef_sgd')
@@ -315,11 +325,11 @@ def canonical_sync_name(given: str) -> str:
     if is_plugin(given):
         return given
     name = given.replace("-", "_")
-    return {**ALSO, **SHORTER}.get(name, name)
+    return {**CHOCOSGD_NAMES, **ABBREVIATIONS}.get(name, name)
 
 
 def sync_option(given: str) -> str:
-    """The value of `--sync` for a name: like `canonical_sync_name`, but `ef_sign_sgd` stays, since it also sets the momentum order.
+    """Return the value of `--sync` for a name: canonical, except that `ef_sign_sgd` stays to set the momentum order.
 
     >>> sync_option("local-sgd"), sync_option("ef-sign-sgd")
     ('local_sgd', 'ef_sign_sgd')
@@ -328,27 +338,28 @@ def sync_option(given: str) -> str:
 
 
 def sync_choices(task: str) -> tuple[str, ...]:
-    """The values of `--sync`, which are the same for every task."""
+    """Return the values of `--sync`, which are the same for every task."""
     return (*SYNCHRONISERS, EF_SIGN_SGD)
 
 
 def momentum_order(given: Given) -> str:
-    """Whether SGD's momentum is applied "before" or "after" compression."""
-    usual = "before" if given("sync") == EF_SIGN_SGD and given("optimizer") == "sgd" else "after"
-    return str(given("momentum_order") or usual)
+    """Return whether SGD's momentum is applied "before" or "after" compression."""
+    default = "before" if given("sync") == EF_SIGN_SGD and given("optimizer") == "sgd" else "after"
+    return str(given("momentum_order") or default)
 
 
 def resolve_local_steps(name: str, given: int | None = None) -> int:
-    """Updates between two exchanges of a synchroniser: as given, or what is usual for it.
+    """Return the number of updates between two exchanges: `given`, or the synchroniser's default.
 
-    >>> resolve_local_steps("local_sgd"), resolve_local_steps("d_psgd"), resolve_local_steps("preduce"), resolve_local_steps("sgp", 8)
+    >>> resolve_local_steps("local_sgd"), resolve_local_steps("d_psgd"), resolve_local_steps("preduce"),
+    resolve_local_steps("sgp", 8)
     (4, 1, 1, 8)
     """
     return given or (LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1)
 
 
 def sync_for_kvstore(kvstore: str, *, compressed: bool = False) -> str:
-    """The synchroniser that does what MXNet's kvstore of this name does; it goes by parts of the name, as MXNet.
+    """Return the synchroniser that implements an MXNet kvstore type; like MXNet, it matches substrings.
 
     >>> sync_for_kvstore("dist_device_sync"), sync_for_kvstore("dist_async"), sync_for_kvstore("device")
     ('dist_sync', 'dist_async', 'allreduce')
@@ -359,7 +370,7 @@ def sync_for_kvstore(kvstore: str, *, compressed: bool = False) -> str:
 
 
 def chosen(given: Given) -> str:
-    """What all options that have a say come to; of two switches the reference's `--preduce --adpsgd` is AD-PSGD."""
+    """Return the synchroniser that the options select. As in SDPipe, `--preduce --adpsgd` means AD-PSGD."""
     sync, kvstore, schedule = given("sync"), given("kvstore"), given("pipeline")
     if sync:
         return canonical_sync_name(str(sync))
@@ -372,9 +383,10 @@ def chosen(given: Given) -> str:
 
 
 def is_elastic(name: str, *, script: Path | None = None) -> bool:
-    """Whether a job survives the loss of a pipeline; one in a file of the user's own says `elastic = False` if not.
+    """Return whether a job survives the loss of a pipeline; a plug-in opts out with `elastic = False`.
 
-    That file is read, not run, and looked for beside `script`, too. Of what is unknown or wrong the job will complain.
+    The plug-in's file is parsed, not run, and is also searched for next to `script`. The job reports unknown names
+    later.
     """
     if is_plugin(name):
         return constant(name, "elastic", otherwise=True, folders=places(script))

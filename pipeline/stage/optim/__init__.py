@@ -1,0 +1,1 @@
+"""Optimisers, their per-parameter state, and loss scaling."""

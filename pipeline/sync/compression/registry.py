@@ -1,6 +1,6 @@
-"""The compressors by name: a new one is one new file with a class, and one line here.
+"""Registry of compressors. A new one is one file with a class, and one entry here.
 
-Read by settings, which import no torch; `pipeline.sync.compression.make_compressor` makes them.
+The settings read this module without importing torch; `pipeline.sync.compression.make_compressor` builds them.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ from pipeline.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class CompressorEntry(RegistryEntry):
-    """`home` makes one: of nothing, or of a number where it has one: NAME:NUMBER; `number` is that of NAME alone.
+    """What is known of a compressor without importing it; `home` names its class or factory function.
 
-    needs_shapes: it needs the shapes of parameters, which servers do not keep.
-    coarse: a message leaves out much of its input, which error feedback then delivers several updates late.
+    Attributes:
+        number: the default of NUMBER in NAME:NUMBER; None if it takes no argument.
+        needs_shapes: it needs the shapes of parameters, which parameter servers do not keep.
+        coarse: a message drops much of its input, which error feedback then delivers several updates late.
     """
 
     number: float | None = None
@@ -25,88 +27,93 @@ class CompressorEntry(RegistryEntry):
 
 
 COMPRESSORS: dict[str, CompressorEntry] = {
-    "none": CompressorEntry(home="pipeline.sync.compression.cast:Uncompressed", help="all numbers as they are"),
+    "none": CompressorEntry(home="pipeline.sync.compression.cast:Uncompressed", help="no compression"),
     "fp16": CompressorEntry(
         home="pipeline.sync.compression.cast:Float16",
-        help="all numbers, rounded to 16 bits with 11 of precision: a half of the bytes",
+        help="cast to float16 (11 bits of precision): 1/2 of the bytes",
     ),
     "bf16": CompressorEntry(
         home="pipeline.sync.compression.cast:BFloat16",
-        help="all numbers, rounded to 16 bits with the range of 32: a half of the bytes",
+        help="cast to bfloat16 (the range of float32): 1/2 of the bytes",
     ),
     "int8": CompressorEntry(
         home="pipeline.sync.compression.int8:Int8",
-        help="all numbers, rounded to 8 bits, and the largest size of every 256: a quarter of the bytes",
+        help="block-wise 8-bit quantisation (Dettmers et al., 2022), with one scale per 256 elements: 1/4 of the bytes",
     ),
     "int8-unbiased": CompressorEntry(
         home="pipeline.sync.compression.int8:UnbiasedInt8",
-        help="the same, rounded up or down by chance: right on average, so that nothing has to be added later",
+        help="`int8` with stochastic rounding: unbiased, so it needs no error feedback",
     ),
     "top-k": CompressorEntry(
         home="pipeline.sync.compression.sparsification:TopK",
         coarse=True,
-        help="the largest numbers of each parameter and where they stand; `top-k:0.01`, one in a hundred, is a 50th of "
-        "the bytes, and what `top-k` means",
+        help="top-k sparsification (Stich et al., 2018): each parameter's elements of largest magnitude, and their "
+        "indices. The default, `top-k:0.01`, keeps 1 %: 1/50 of the bytes",
         number=0.01,
     ),
     "random-k": CompressorEntry(
         home="pipeline.sync.compression.sparsification:RandomK",
         coarse=True,
-        help="numbers that chance chooses, from a seed that is sent with them: `random-k:0.01` is a 100th of the bytes",
+        help="random-k sparsification (Stich et al., 2018): random elements, and the seed that selects them. The "
+        "default, `random-k:0.01`, is 1/100 of the bytes",
         number=0.01,
     ),
     "random-k-unbiased": CompressorEntry(
         home="pipeline.sync.compression.sparsification:unbiased",
-        help="the same, each so many times as large that all are right on average",
+        help="`random-k` scaled by n/k (Wangni et al., 2018): unbiased",
         number=0.01,
     ),
     "qsgd": CompressorEntry(
         home="pipeline.sync.compression.qsgd:Qsgd",
-        help="QSGD: b bits per number, rounded by chance to one of 2^(b-1) - 1 parts of the parameter's length and a "
-        "sign; `qsgd:8` is a quarter of the bytes. ChocoSGD's `--quantize_level L` has 2^L - 1 parts and sends L + 1 "
-        "bits: `qsgd:L+1`",
+        help="QSGD (Alistarh et al., 2017): stochastic quantisation to b bits, a sign and 2^(b-1) - 1 levels of the "
+        "parameter's L2 norm. The default, `qsgd:8`, is 1/4 of the bytes. ChocoSGD's `--quantize_level L` is "
+        "`qsgd:L+1`",
         number=8,
     ),
     "qsgd-biased": CompressorEntry(
         home="pipeline.sync.compression.qsgd:biased",
-        help="the same, as much smaller as chance would make it longer",
+        help="`qsgd` scaled by 1/(1 + w), where w is its variance bound (Koloskova et al., 2019): biased, but "
+        "contractive",
         number=8,
     ),
     "natural": CompressorEntry(
         home="pipeline.sync.compression.natural:Natural",
-        help="a power of two for every number, above or below it by chance: 9 bits",
+        help="natural compression (Horvath et al., 2019): stochastic rounding to a power of two, 9 bits per element",
     ),
     "terngrad": CompressorEntry(
         home="pipeline.sync.compression.terngrad:TernGrad",
-        help="TernGrad: the largest size of a parameter, its negative or 0, by chance: a 16th of the bytes",
+        help="TernGrad (Wen et al., 2017): stochastic quantisation to 0 or plus or minus the parameter's largest "
+        "magnitude: 1/16 of the bytes",
     ),
     "2bit": CompressorEntry(
         home="pipeline.sync.compression.two_bit:TwoBit",
         coarse=True,
-        help="MXNet's: two bits per number, the threshold T with its sign or nothing: a 16th of the bytes. `2bit:0.5` "
-        "is what `2bit` means; T is compared with gradients added up over a batch",
+        help="MXNet's 2-bit compression (after Strom, 2015): 0 or plus or minus a threshold T: 1/16 of the bytes. The "
+        "default is `2bit:0.5`; T applies to gradients summed over a batch",
         number=0.5,
     ),
     "ternary": CompressorEntry(
         home="pipeline.sync.compression.ternary:Ternary",
         coarse=True,
-        help="two bits per number, too: the mean size of the larger ones of a parameter with a sign, or nothing. There "
-        "is no threshold to choose",
+        help="ternary quantisation (Li et al., 2016): like `2bit`, with the threshold and scale derived from each "
+        "parameter's mean magnitude",
     ),
     "sign": CompressorEntry(
         home="pipeline.sync.compression.sign:ScaledSign",
         coarse=True,
-        help="one bit per number, its sign, and their mean size per parameter: a 32nd of the bytes",
+        help="scaled sign (Karimireddy et al., 2019): one bit per element, and each parameter's mean magnitude: 1/32 "
+        "of the bytes",
     ),
     "onebit": CompressorEntry(
         home="pipeline.sync.compression.onebit:OneBit",
         coarse=True,
-        help="1-bit SGD: the sign, and the mean of the positive and of the negative numbers of each parameter",
+        help="1-bit SGD (Seide et al., 2014): one bit per element, and the means of each parameter's positive and "
+        "negative elements",
     ),
     "low-rank": CompressorEntry(
         home="pipeline.sync.compression.low_rank:LowRank",
-        help="PowerSGD's factors, each replica's own: matrices as products of two with `low-rank:4` columns; vectors "
-        "as they are",
+        help="PowerSGD's low-rank factors (Vogels et al., 2019), computed per replica; the default is `low-rank:4`, "
+        "and vectors are sent uncompressed",
         number=4,
         needs_shapes=True,
     ),
@@ -114,26 +121,26 @@ COMPRESSORS: dict[str, CompressorEntry] = {
 
 
 def read_compressor(given: str) -> tuple[str, float | None]:
-    """The name and the number of a compressor of the table.
+    """Parse NAME or NAME:NUMBER into a registered compressor's name and its argument.
 
     >>> read_compressor("sign"), read_compressor("top-k"), read_compressor("top-k:0.1")
     (('sign', None), ('top-k', 0.01), ('top-k', 0.1))
 
     Raises:
-        UserError: an unknown one, or a number that is none or not wanted.
+        UserError: the name is unknown, or the argument is not a number or not expected.
     """
     name, colon, text = given.partition(":")
     if name not in COMPRESSORS:
         raise UserError(f"--compressor {given}: choose from {', '.join(COMPRESSORS)}{did_you_mean(name, COMPRESSORS)}")
-    usual = COMPRESSORS[name].number
+    default = COMPRESSORS[name].number
     if not colon:
-        return name, usual
-    if usual is None:
+        return name, default
+    if default is None:
         raise UserError(f"--compressor {given}: {name} has no number; give {name}")
     try:
         return name, float(text)
     except ValueError:
-        raise UserError(f"--compressor {given}: {text!r} is not a number; give one as in {name}:{usual:g}") from None
+        raise UserError(f"--compressor {given}: {text!r} is not a number; give one as in {name}:{default:g}") from None
 
 
 def compressors_as_markdown() -> str:

@@ -2,8 +2,8 @@
 
     x <- x - lr mean(g_i)
 
-Where replicas cannot be lost torch.distributed adds the gradients up while the backward still runs
-(`replicas/reducer.py`); this is the same for workers that are threads of one process.
+In a job that is not elastic, torch.distributed reduces the gradients during the backward (`replicas/reducer.py`). This
+class does the same for workers that are threads of one process.
 """
 
 from __future__ import annotations

@@ -1,20 +1,19 @@
-"""Deep Gradient Compression: replicas send the largest numbers of their momenta, and collect the rest.
+"""Deep Gradient Compression: replicas send the largest entries of their accumulated momentum, and keep the rest.
 
 Lin, Han, Mao, Wang, Dally, "Deep Gradient Compression: Reducing the Communication Bandwidth for Distributed Training",
-ICLR 2018, section 3, with u_i and v_i of each of N replicas:
+ICLR 2018, section 3, with u_i and v_i on each of N replicas:
 
     g_i <- g_i min(1, N^-1/2 c / |g_i|)                         if a norm c is given: local gradient clipping
-    u_i <- m u_i + g_i ;  v_i <- v_i + u_i                      Nesterov's: v_i <- v_i + m u_i + g_i
-    d <- mean(C(v_i)) ;  u_i, v_i <- 0 where C(v_i) took something
+    u_i <- m u_i + g_i ;  v_i <- v_i + u_i                      Nesterov: v_i <- v_i + m u_i + g_i
+    d <- mean(C(v_i)) ;  u_i, v_i <- 0 at the entries that C sent
     x <- x - lr d
 
-Here the optimiser has a momentum too, b <- m b + g, and that must not act twice. So it is given d - m b, which makes b
-d; where it goes by m b + g, as Nesterov, it is given (d - m^2 b) / (1 + m), and goes by d. Weight decay is the
-optimiser's, and has its momentum. Whoever misses a step, because a member was lost, has nothing for its optimiser, and
-sends what it has later.
+The optimiser has its own momentum, b <- m b + g, which must not be applied on top. So it is given d - m b, which makes
+b = d; with Nesterov momentum it is given (d - m^2 b) / (1 + m), which makes its step d. Weight decay stays in the
+optimiser, and passes through its momentum. If a member is lost during a step, d = 0 and v_i is sent later.
 
-In the warm-up C leaves out 75 %, then 93.75 %, 98.4 % and 99.6 %, as long as that is less than in the end. The paper
-takes an epoch for each.
+The warm-up's sparsities are 75 %, 93.75 %, 98.4 % and 99.6 %, as far as they are below the final sparsity. The paper
+spends one epoch on each.
 """
 
 from __future__ import annotations
@@ -38,15 +37,19 @@ from pipeline.sync.protocol import GradientSynchroniser, Part
 
 STREAM = "largest momenta"
 MOMENTUM, COLLECTED, LAST = "dgc_momentum", "dgc_collected", "dgc_last"  # u, v, b
-WARM_UP = (1 / 4, 1 / 16, 1 / 64, 1 / 256)  # parts that are sent
+WARM_UP = (1 / 4, 1 / 16, 1 / 64, 1 / 256)  # densities
 
 
 class Dgc(GradientSynchroniser):
-    """Gives the optimiser, which is SGD with this `momentum`, what makes it go along d.
+    """Returns the gradient that makes SGD with this `momentum` step along d.
 
-    chosen: sends a few numbers as they are, which are those that it takes. seed: of what it draws.
-    warm_up: updates before it is so few. at_first: the parts that are sent until then.
-    clip: c, of the gradient of this stage; None: any. masks: whether u_i becomes 0 where v_i does.
+    Args:
+        chosen: the sparsifier; it must send the selected entries unscaled.
+        seed: seeds a random sparsifier.
+        warm_up: updates until the final density is reached.
+        at_first: the densities during the warm-up.
+        clip: c, for this stage's gradient; None disables clipping.
+        masks: whether u_i is zeroed together with v_i (momentum factor masking).
     """
 
     def __init__(
@@ -61,12 +64,12 @@ class Dgc(GradientSynchroniser):
         clip: float | None = None,
         masks: bool = True,
     ) -> None:
-        self._chosen, self._momentum, self._nesterov, self._seed = chosen, momentum, nesterov, seed
-        self._warm_up, self._at_first, self._clip, self._masks = warm_up, at_first, clip, masks
-        self._part = chosen.part  # that the coder sends
+        self._sparsifier, self._momentum, self._nesterov, self._seed = chosen, momentum, nesterov, seed
+        self._warm_up, self._warm_up_densities, self._clip, self._masks = warm_up, at_first, clip, masks
+        self._density = chosen.part  # the codec's density
         self._parts: Sequence[Part] = ()
-        self._coder: PerParameterCodec | None = None
-        self._vectors: Mapping[str, Tensor] = {}  # (weights,) each; what is absent is 0
+        self._codec: PerParameterCodec | None = None
+        self._vectors: Mapping[str, Tensor] = {}  # (weights,) each; a missing one is 0
 
     @property
     def remembers(self) -> frozenset[str]:
@@ -77,7 +80,7 @@ class Dgc(GradientSynchroniser):
         return frozenset({MOMENTUM, COLLECTED})
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        self._parts, self._coder, self._vectors = parts, None, {}
+        self._parts, self._codec, self._vectors = parts, None, {}
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
@@ -88,12 +91,12 @@ class Dgc(GradientSynchroniser):
         m = self._momentum
         u = m * u + g
         v = v + (m * u + g if self._nesterov else u)
-        if len(group.members) == 1:  # nobody needs it small, and this is SGD with momentum
+        if len(group.members) == 1:  # no compression: this is SGD with momentum
             d, v = v, torch.zeros_like(v)
         else:
             try:
-                d, taken = yield from self._mean(v, step, group)
-                u, v = u.masked_fill(taken, 0.0) if self._masks else u, v.masked_fill(taken, 0.0)
+                d, sent = yield from self._mean(v, step, group)
+                u, v = u.masked_fill(sent, 0.0) if self._masks else u, v.masked_fill(sent, 0.0)
             except GroupBroken:
                 d = torch.zeros_like(v)
         given = (d - m * m * b) / (1 + m) if self._nesterov else d - m * b
@@ -101,21 +104,26 @@ class Dgc(GradientSynchroniser):
         return given.to(gradient.dtype)
 
     def _mean(self, v: Tensor, step: int, group: Group) -> CommGenerator[tuple[Tensor, Tensor]]:
-        """The mean of the members' C(v), added up in the same order by all, and where this one's took something."""
+        """Return the members' mean of C(v), summed in the same order on all, and the mask of the entries sent from
+        here.
+        """
         mine = (yield from locate()).pipeline
-        part = density_after(step - 1, self._chosen.part, warm_up=self._warm_up, at_first=self._at_first)
-        if self._coder is None or part != self._part:
-            self._coder, self._part = self._begun(v, part, draw(self._seed, group.members.index(mine), step)), part
-        coder = self._coder
-        payload = coder.encode(v)
+        part = density_after(step - 1, self._sparsifier.part, warm_up=self._warm_up, at_first=self._warm_up_densities)
+        if self._codec is None or part != self._density:
+            self._codec, self._density = (
+                self._make_codec(v, part, draw(self._seed, group.members.index(mine), step)),
+                part,
+            )
+        codec = self._codec
+        payload = codec.encode(v)
         total = torch.zeros_like(v)
-        for given in (yield from all_gather(group, payload, STREAM, mine=mine)):
-            coder.add(given, total)
-        return total.div_(len(group.members)), coder.decode(payload, v) != 0
+        for received in (yield from all_gather(group, payload, STREAM, mine=mine)):
+            codec.add(received, total)
+        return total.div_(len(group.members)), codec.decode(payload, v) != 0
 
-    def _begun(self, v: Tensor, part: float, seed: int) -> PerParameterCodec:
+    def _make_codec(self, v: Tensor, part: float, seed: int) -> PerParameterCodec:
         parts = self._parts or (Part("x", v.shape, 0),)
-        return PerParameterCodec(replace(self._chosen, part=part), v, buckets(parts), seed=seed, named=parts)
+        return PerParameterCodec(replace(self._sparsifier, part=part), v, buckets(parts), seed=seed, named=parts)
 
     def state(self) -> dict[str, Tensor]:
         return dict(self._vectors)
@@ -125,7 +133,7 @@ class Dgc(GradientSynchroniser):
 
 
 def density_after(updates: int, wanted: float, *, warm_up: int, at_first: Sequence[float] = WARM_UP) -> float:
-    """The part of all numbers that is sent after so many updates.
+    """Return the fraction of entries that is sent after this many updates.
 
     >>> [density_after(updates, 0.01, warm_up=6) for updates in (0, 1, 2, 4, 5, 6)]
     [0.25, 0.25, 0.0625, 0.015625, 0.015625, 0.01]
@@ -134,29 +142,29 @@ def density_after(updates: int, wanted: float, *, warm_up: int, at_first: Sequen
     return larger[updates * len(larger) // warm_up] if larger and updates < warm_up else wanted
 
 
-def clipped(g: Tensor, longest: float) -> Tensor:
-    """g, or in its direction what is so long; in new memory if it is shorter than g."""
-    length = float(g.norm())
-    return g * (longest / length) if length > longest else g
+def clipped(g: Tensor, max_norm: float) -> Tensor:
+    """Return g, or a scaled copy if its L2 norm exceeds `max_norm`."""
+    norm = float(g.norm())
+    return g * (max_norm / norm) if norm > max_norm else g
 
 
 def dgc(settings: SyncConfig) -> Dgc:
-    chosen = make_compressor(settings.compressor or "top-k", settings)
-    if not (isinstance(chosen, TopK | RandomK) and chosen.biased):
+    sparsifier = make_compressor(settings.compressor or "top-k", settings)
+    if not (isinstance(sparsifier, TopK | RandomK) and sparsifier.biased):
         raise UserError(
-            f"--compressor {settings.compressor} with --sync dgc: it sends a few numbers as they are, and collects the "
-            "rest; give top-k:PART or random-k:PART"
+            f"--compressor {settings.compressor} with --sync dgc: it needs a sparsifier that sends entries unscaled; "
+            "give top-k:PART or random-k:PART"
         )
-    layered = settings.optimizer == "lbsgd" and settings.warmup_strategy == "lars"
-    if settings.optimizer not in ("sgd", "lbsgd") or layered:
-        rule = "--warmup-strategy lars" if layered else f"--optimizer {settings.optimizer}"
-        raise UserError(f"{rule} with --sync dgc: it sends the momentum of sgd; give --optimizer sgd, or --sync ef_sgd")
+    layer_wise = settings.optimizer == "lbsgd" and settings.warmup_strategy == "lars"
+    if settings.optimizer not in ("sgd", "lbsgd") or layer_wise:
+        rule = "--warmup-strategy lars" if layer_wise else f"--optimizer {settings.optimizer}"
+        raise UserError(f"{rule} with --sync dgc: it compresses SGD's momentum; give --optimizer sgd, or --sync ef_sgd")
     if settings.clip_grad_norm:
         raise UserError(
             "--clip-grad-norm with --sync dgc: it would change momenta that were sent; give --clip-local-norm"
         )
     return Dgc(
-        chosen,
+        sparsifier,
         momentum=settings.momentum,
         nesterov=settings.nesterov,
         seed=settings.seed,

@@ -1,13 +1,13 @@
-"""EF21 with momentum: replicas know each other's gradients, and tell, made small, how their own have changed.
+"""EF21 with momentum: replicas track each other's gradient estimates by exchanging compressed differences.
 
 Fatkhullin, Tyurin, Richtárik, "Momentum Provably Improves Error Feedback!", NeurIPS 2023, algorithm 1:
 
     v_i <- (1 - a) v_i + a g_i ;  c_i = C(v_i - h_i) ;  h_i <- h_i + c_i ;  x <- x - lr mean(h_i)
 
-What is left out, v_i - h_i, goes to 0 where v_i settles, however unlike the data of replicas are: the error of `ef_sgd`
-does not. With a = 1 it is EF21 itself, for gradients of all data (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021).
+The residual v_i - h_i vanishes as v_i converges, even on non-IID data, where that of `ef_sgd` does not. With a = 1 this
+is the original EF21, for full gradients (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021).
 
-All begin with h_i = v_i, told in full: at the start, after a stop, and when a replica is lost or comes back.
+Replicas restart from h_i = v_i, sent uncompressed: at the start, after a sync point, and when membership changes.
 """
 
 from __future__ import annotations
@@ -34,71 +34,77 @@ STREAM = "changes of gradients"
 
 
 class Ef21(GradientSynchroniser):
-    """Gives the optimiser the mean of all h_i.
+    """Gives the optimiser the mean of all h_i as its gradient.
 
     Args:
-        follow: a. afterwards: the momentum of the optimiser, which comes on top. seed: of compressors that draw.
+        follow: a, the weight of a new gradient in v_i.
+        afterwards: the optimiser's own momentum, which is applied on top; only reported.
+        seed: seeds a random compressor.
     """
 
     remembers: frozenset[str] = frozenset({GRADIENT})
     differs: frozenset[str] = frozenset({GRADIENT})
 
     def __init__(self, compressor: Compressor, *, follow: float = 0.1, afterwards: float = 0.0, seed: int = 0) -> None:
-        self._compressor, self._follow, self._afterwards, self._seed = compressor, follow, afterwards, seed
+        self._compressor, self._alpha, self._optimizer_momentum, self._seed = compressor, follow, afterwards, seed
         self._parts: Sequence[Part] = ()
         self._v: Tensor | None = None  # (weights,)
-        self._known: tuple[Sequence[int], Mapping[int, int]] | None = None  # who knows whom, and in which life
-        self._coder: PerParameterCodec  # has h_i
+        self._membership: tuple[Sequence[int], Mapping[int, int]] | None = None  # members and generations
+        self._codec: PerParameterCodec  # holds h_i
         self._mean: Tensor  # of all h_i, (weights,)
 
     def says(self, stages: int, pipelines: int) -> str:
-        return f"--momentum {self._afterwards:g} on top of EF21's own: 0 is the paper's" if self._afterwards else ""
+        return (
+            f"--momentum {self._optimizer_momentum:g} on top of EF21's own: 0 is the paper's"
+            if self._optimizer_momentum
+            else ""
+        )
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        self._parts, self._v, self._known = parts, None, None
+        self._parts, self._v, self._membership = parts, None, None
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
-        v = self._v = gradient.clone() if self._v is None else self._v.lerp(gradient, self._follow)
+        v = self._v = gradient.clone() if self._v is None else self._v.lerp(gradient, self._alpha)
         if len(group.members) == 1:
-            self._known = None
+            self._membership = None
             return v.clone()
-        named = (group.members, dict(group.generations or {}))
+        membership = (group.members, dict(group.generations or {}))
         mine = (yield from locate()).pipeline
         try:
-            if named == self._known:
-                payload = self._coder.encode(v)
-                said = yield from all_gather(group, payload, STREAM, mine=mine)
+            if membership == self._membership:
+                payload = self._codec.encode(v)
+                payloads = yield from all_gather(group, payload, STREAM, mine=mine)
                 changes = torch.zeros_like(v)
-                for given in said:
-                    self._coder.add(given, changes)
-                self._mean = self._mean.add(changes, alpha=1 / len(said))
+                for received in payloads:
+                    self._codec.add(received, changes)
+                self._mean = self._mean.add(changes, alpha=1 / len(payloads))
             else:
-                self._coder = self._begun(v, draw(self._seed, group.members.index(mine), step))
-                self._mean, self._known = v, named
+                self._codec = self._make_codec(v, draw(self._seed, group.members.index(mine), step))
+                self._mean, self._membership = v, membership
                 self._mean = yield from average(group, v)
         except GroupBroken:
-            self._known = None
+            self._membership = None
             return v.clone()
         return self._mean.clone()
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         # Replicas without a batch for the last update cannot tell that the others restarted without them.
-        self._known = None
+        self._membership = None
         return super().settle(x, group)
 
-    def _begun(self, v: Tensor, seed: int) -> PerParameterCodec:
-        coder = PerParameterCodec(Ef21Feedback(self._compressor), v, self._parts, seed=seed)
-        for part, (h, *_) in zip(coder.parts, coder.memories, strict=True):
+    def _make_codec(self, v: Tensor, seed: int) -> PerParameterCodec:
+        codec = PerParameterCodec(Ef21Feedback(self._compressor), v, self._parts, seed=seed)
+        for part, (h, *_) in zip(codec.parts, codec.memories, strict=True):
             h.copy_(part_view(v, part))
-        return coder
+        return codec
 
     def state(self) -> dict[str, Tensor]:
         return {} if self._v is None else {GRADIENT: self._v}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         v = tensors.get(GRADIENT)
-        self._v, self._known = None if v is None else v.clone(), None
+        self._v, self._membership = None if v is None else v.clone(), None
 
 
 def ef21(settings: SyncConfig) -> Ef21:

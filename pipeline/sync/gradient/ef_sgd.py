@@ -1,13 +1,13 @@
-"""Error-feedback SGD: replicas send compressed gradients, and what the compression left out is added to the next ones.
+"""Error-feedback SGD: replicas send compressed gradients, and add the compression error to the next gradient.
 
 Karimireddy, Rebjock, Stich, Jaggi, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", ICML 2019,
-algorithm 2, with a memory e_i per replica:
+algorithm 2, with a residual e_i per replica:
 
     p_i <- g_i + e_i ;  x <- x - lr mean(C(p_i)) ;  e_i <- p_i - C(p_i)
 
-The paper's memory is lr e_i: the two differ where the learning rate changes. Whoever misses an exchange, because a
-member was lost, uses g_i and keeps e_i; the weights agree again at the next stop. Compressors that are right on average
-have no memory: x <- x - lr mean(C(g_i)), as in QSGD.
+The paper's residual is lr e_i; the two differ only when the learning rate changes. If a member is lost during an
+exchange, a replica uses g_i and keeps e_i; the weights agree again at the next sync point. Unbiased compressors need no
+residual: x <- x - lr mean(C(g_i)), as in QSGD.
 
 With `--momentum-order after` the optimiser applies weight decay and momentum to that mean, as in PowerSGD's code. With
 `before`, as in ChocoSGD's ef_sign_sgd, the optimiser applies neither, and each replica compresses its own SGD step:
@@ -39,10 +39,12 @@ MOMENTUM = "local_momentum"  # u_i
 
 
 class EfSgd(GradientSynchroniser):
-    """Every replica gives its compressed gradient to all, and adds up the same bits in the same order.
+    """All-gathers compressed gradients; every replica sums them in the same order.
 
-    unit: what is compressed, and remembered, is g / unit. seed: of compressors that draw.
-    momentum, nesterov: applied before compression; 0 leaves momentum to the optimiser.
+    Args:
+        unit: g / unit is what is compressed, and what the residual refers to.
+        seed: seeds a random compressor.
+        momentum, nesterov: applied before compression; 0 leaves momentum to the optimiser.
     """
 
     def __init__(
@@ -52,8 +54,8 @@ class EfSgd(GradientSynchroniser):
         self._momentum, self._nesterov = momentum, nesterov
         self._u: Tensor | None = None  # (weights,); None: 0
         self._parts: Sequence[Part] = ()
-        self._coder: ErrorFeedbackCodec | None = None
-        self._error: Tensor | None = None  # (weights,), before there is a coder; None: nothing was left out yet
+        self._codec: ErrorFeedbackCodec | None = None
+        self._error: Tensor | None = None  # e_i, (weights,), until the codec exists; None: 0
 
     @property
     def remembers(self) -> frozenset[str]:
@@ -64,28 +66,28 @@ class EfSgd(GradientSynchroniser):
         return self.remembers
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        self._parts, self._coder, self._error, self._u = parts, None, None, None
+        self._parts, self._codec, self._error, self._u = parts, None, None, None
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         gradient = self._with_momentum(gradient)
         g = gradient if self._unit == 1 else gradient / self._unit
-        if len(group.members) == 1:  # nobody needs it small
-            left_out = self.state().get(ERROR)
-            self._coder = self._error = None
-            p = g if left_out is None else g + left_out
+        if len(group.members) == 1:  # nothing is sent, so nothing is compressed
+            residual = self.state().get(ERROR)
+            self._codec = self._error = None
+            p = g if residual is None else g + residual
             return p if self._unit == 1 else p * self._unit
         mine = (yield from locate()).pipeline
-        coder = self._coder = self._coder or self._begun(g, draw(self._seed, group.members.index(mine), step))
-        before, payload = coder.memories, coder.encode(g)
+        codec = self._codec = self._codec or self._make_codec(g, draw(self._seed, group.members.index(mine), step))
+        before, payload = codec.memories, codec.encode(g)
         try:
-            said = yield from all_gather(group, payload, STREAM, mine=mine)
+            payloads = yield from all_gather(group, payload, STREAM, mine=mine)
         except GroupBroken:
-            coder.memories = before
+            codec.memories = before
             return gradient
         total = torch.zeros_like(g)
-        for given in said:
-            coder.add(given, total)
+        for received in payloads:
+            codec.add(received, total)
         return total.mul_(self._unit).div_(len(group.members))
 
     def _with_momentum(self, gradient: Tensor) -> Tensor:
@@ -94,15 +96,15 @@ class EfSgd(GradientSynchroniser):
         u = self._u = gradient.clone() if self._u is None else gradient.add(self._u, alpha=self._momentum)
         return gradient.add(u, alpha=self._momentum) if self._nesterov else u.clone()
 
-    def _begun(self, g: Tensor, seed: int) -> ErrorFeedbackCodec:
+    def _make_codec(self, g: Tensor, seed: int) -> ErrorFeedbackCodec:
         parts = self._parts or (Part("x", g.shape, 0),)
         return ErrorFeedbackCodec(self._compressor, g, buckets(parts), error=self._error, seed=seed, named=parts)
 
     def state(self) -> dict[str, Tensor]:
-        error = self._error if self._coder is None else self._coder.error()
+        error = self._error if self._codec is None else self._codec.error()
         return {name: tensor for name, tensor in ((ERROR, error), (MOMENTUM, self._u)) if tensor is not None}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         error, u = tensors.get(ERROR), tensors.get(MOMENTUM)
         self._u = None if u is None else u.clone()
-        self._coder, self._error = None, None if error is None else error.clone()
+        self._codec, self._error = None, None if error is None else error.clone()

@@ -1,14 +1,14 @@
-"""AD-PSGD: replicas average in random pairs while they go on computing, and never all at once.
+r"""AD-PSGD: replicas average their weights in random pairs, asynchronously, while they keep computing.
 
 Lian, Zhang, Zhang, Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML 2018, algorithm 1: an
-active replica swaps weights with a random passive one, and each adds half of the difference, here as a correction.
+active replica swaps weights with a random passive one, and each adds half of the difference as a correction.
 
     active    0     2     4        x_i <- x_i + (x_j - x_i) / 2
-              | \\ / | \\ / |        x_j <- x_j + (x_i - x_j) / 2     with the x that were swapped: the corrections
+              | \ / | \ / |        x_j <- x_j + (x_i - x_j) / 2     with the x that were swapped: the corrections
     passive   1     3              cancel, so the mean is preserved whatever was added to either meanwhile
 
-Active ones ask passive ones only, and those ask nobody, so nobody waits in a circle; any number of replicas will do.
-The synchronous form is the SDPipe reference's: a seeded perfect matching of all replicas after every update.
+The graph is bipartite and only active replicas initiate, so there is no deadlock, for any number of replicas. The
+synchronous variant is SDPipe's: a seeded perfect matching of all replicas after every update.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from pipeline.sync.timing import Timing
 
 
 def passive_neighbours(live: Sequence[int], pipeline: int) -> tuple[int, ...]:
-    """Whom this pipeline may ask: every second of the live ones; nobody, when it is passive itself or not alive."""
+    """Return the peers that this pipeline may swap with: every second live one, or none if it is passive or lost."""
     active, passive = sides(live)
     return passive if pipeline in active else ()
 
 
 def correction(mine: Tensor, theirs: Tensor) -> Tensor:
-    """What each side adds to its weights after a swap; `theirs` may be in host memory while `mine` is on a GPU."""
+    """Return what each side adds to its weights after a swap; `theirs` may be on the host while `mine` is on a GPU."""
     return (theirs.to(mine.device) - mine).mul_(0.5)
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdPsgd(BaseSynchroniser):
-    """Asynchronous: one swap with a random passive neighbour per update, while computing goes on."""
+    """Asynchronous AD-PSGD: one background swap with a random passive neighbour per update."""
 
     seed: int = 0
     partners: Partners = "none"
@@ -48,9 +48,9 @@ class AdPsgd(BaseSynchroniser):
     serves: frozenset[str] = frozenset({SWAP})
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        return unless_broken(self._meet(x, step), x)
+        return unless_broken(self._swap(x, step), x)
 
-    def _meet(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
+    def _swap(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         stage, pipeline, live, *_ = yield from locate()
         passive = passive_neighbours(live, pipeline)
         if not passive:
@@ -59,13 +59,13 @@ class AdPsgd(BaseSynchroniser):
         return x if theirs is None else x + correction(x, theirs)
 
     def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
-        """The passive side: gives its x as it was, keeps half of the difference."""
+        """Serve a swap on the passive side: reply with x, and move half-way to the peer's weights."""
         return (x,), correction(x, payload[0])
 
 
 @dataclass(frozen=True, kw_only=True)
 class MatchedAdPsgd(GroupMean):
-    """Synchronous: the coordinator's perfect matching of this step; an odd one goes on alone."""
+    """Synchronous AD-PSGD over the coordinator's perfect matching; an unmatched replica skips the step's average."""
 
     partners: Partners = "matching"
     even: bool = True

@@ -1,4 +1,4 @@
-"""Model averaging: x <- mean over a group; the one step that partial reduce, local SGD and matchings share."""
+"""Model averaging, x <- mean over a group: the step that partial reduce and matched AD-PSGD share."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pipeline.sync.protocol import BaseSynchroniser
 
 
 class GroupMean(BaseSynchroniser):
-    """Averages with whoever is in the group; a lost member leaves the others as they are."""
+    """Averages the weights over the group; if a member is lost, the others keep their own."""
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the groups of an average"

@@ -1,4 +1,4 @@
-"""Local SGD and post-local SGD: replicas update on their own and average every H steps, or less often at first.
+"""Local SGD and post-local SGD: replicas update independently, and average their weights every H steps.
 
 Stich, ICLR 2019, algorithm 1; Lin, Stich, Patel, Jaggi, "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020, also
 for the first S steps (post-local) and for averages inside a host (hierarchical). S = 3, H = 4, h = 2:
@@ -29,7 +29,7 @@ from pipeline.sync.registry import resolve_local_steps
 
 @dataclass(frozen=True, kw_only=True)
 class LocalSteps:
-    """What happens after which update: "average", "host", "adopt", or "" for nothing."""
+    """The schedule of averages; `after(step)` is "average", "host", "adopt", or "" for none."""
 
     local_steps: int = 4
     initial_steps: int = 0
@@ -47,7 +47,7 @@ class LocalSteps:
 
     @property
     def every(self) -> int:
-        """A number of updates that divides all steps at which something happens."""
+        """The largest interval that divides every step at which replicas communicate."""
         regular = gcd(self.local_steps, self.host_steps or 0)
         if not self.initial_steps:
             return regular
@@ -55,13 +55,13 @@ class LocalSteps:
 
 
 def exchanges(settings: SyncConfig, *, of: str) -> LocalSteps:
-    """After which updates others than local SGD exchange: after each of the initial ones."""
+    """Return the `--local-steps` schedule of the synchroniser `of`, which also communicates after each initial step."""
     steps = resolve_local_steps(of, settings.local_steps)
     return LocalSteps(local_steps=steps, initial_steps=settings.initial_steps, single_process=False)
 
 
 class LocalSgd(BaseSynchroniser):
-    """Averages as planned; each average over all replicas after the initial steps is also an outer step."""
+    """Averages on a `LocalSteps` schedule; each global average after the initial steps is also an outer step."""
 
     partners: Partners = "all"
     even: bool = True

@@ -1,13 +1,13 @@
-"""Local SGD with signs: after H updates of their own, replicas tell each other which way every weight has gone.
+"""Local SGD with sign compression: every H updates, replicas exchange the scaled sign of their weight change.
 
-Lin, Stich, Patel, Jaggi, "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020, and the local_sign_sgd and
-local_ef_sign_sgd of its program, where a is what all had after the last exchange:
+Lin, Stich, Patel, Jaggi, "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020; local_sign_sgd and local_ef_sign_sgd
+in the authors' code. The anchor a holds the common weights after the last exchange:
 
     p_i <- a - x_i  (+ e_i) ;  a <- a - mean(C(p_i)) ;  x_i <- a  (;  e_i <- p_i - C(p_i))
-                                                        C(p) = |p|_1 / n  sign(p), of each parameter
+                                                        C(p) = |p|_1 / n  sign(p), per parameter
 
-All must have the same a. Whoever has missed an exchange, because a member was lost, has an old one: so everybody also
-says which it has, and where they differ all take the mean of their weights, in full.
+All replicas must have the same anchor, but one that missed an exchange because of a failure has a stale one. So each
+message carries a fingerprint of the anchor; if these differ, all replicas average their uncompressed weights.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from pipeline.sync.model_averaging.outer_optimizers import ANCHOR
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, Part, Partners
 
 STREAM = "directions"
-WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by the bytes of a number
+INT_OF_SIZE = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by element size
 
 
 class SignWithoutFeedback(ScaledSign):
-    """The scaled sign where nobody wants to know what it leaves out."""
+    """The scaled sign, declared unbiased so that no error feedback is applied."""
 
     @property
     def biased(self) -> bool:
@@ -42,7 +42,7 @@ class SignWithoutFeedback(ScaledSign):
 
 
 class LocalSign(BaseSynchroniser):
-    """Exchanges signs after some `steps`; e_i is kept if the sign is `biased`."""
+    """Exchanges signs on the schedule `steps`; keeps the residual e_i if the compressor is `biased`."""
 
     partners: Partners = "all"
     even: bool = True
@@ -51,15 +51,15 @@ class LocalSign(BaseSynchroniser):
         self._sign, self._steps, self.every = sign, steps, steps.every
         self._parts: Sequence[Part] = ()
         self._anchor: Tensor | None = None  # a, (weights,)
-        self._coder: ErrorFeedbackCodec | None = None
-        self._error: Tensor | None = None  # (weights,), before there is a coder; None: nothing was left out yet
+        self._codec: ErrorFeedbackCodec | None = None
+        self._error: Tensor | None = None  # e_i, (weights,), until the codec exists; None: 0
 
     @property
     def remembers(self) -> frozenset[str]:
         return frozenset({ANCHOR, ERROR} if is_biased(self._sign) else {ANCHOR})
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        self._parts, self._anchor, self._coder, self._error = parts, x.clone(), None, None
+        self._parts, self._anchor, self._codec, self._error = parts, x.clone(), None, None
 
     def scope(self, step: int) -> str | None:
         return "" if self._steps.after(step) else None
@@ -69,34 +69,34 @@ class LocalSign(BaseSynchroniser):
         if len(group.members) == 1:
             return x
         anchor = self._anchor
-        assert anchor is not None, "it has heard of the weights"
-        coder = self._coder = self._coder or self._begun(anchor)
-        before, rest = coder.memories, x[len(anchor) :]  # what follows the weights is only ever averaged
+        assert anchor is not None, "begin() comes before mix()"
+        codec = self._codec = self._codec or self._make_codec(anchor)
+        before, rest = codec.memories, x[len(anchor) :]  # the rest is averaged uncompressed
         try:
-            moved = yield from self._moved(coder, anchor, anchor - x[: len(anchor)], group)
-            if moved is None:
-                coder.memories = before
+            next_anchor = yield from self._next_anchor(codec, anchor, anchor - x[: len(anchor)], group)
+            if next_anchor is None:
+                codec.memories = before
                 return (yield from self.settle(x, group))
             if len(rest):
                 rest = yield from average(group, rest)
         except GroupBroken:
-            coder.memories = before
+            codec.memories = before
             return x
-        self._anchor = moved
-        return torch.cat([moved, rest])
+        self._anchor = next_anchor
+        return torch.cat([next_anchor, rest])
 
-    def _moved(
-        self, coder: ErrorFeedbackCodec, anchor: Tensor, p: Tensor, group: Group
+    def _next_anchor(
+        self, codec: ErrorFeedbackCodec, anchor: Tensor, p: Tensor, group: Group
     ) -> CommGenerator[Tensor | None]:
-        """The next a; None if the members have different ones."""
+        """Return the next anchor, or None if the members' anchors differ."""
         mine = (yield from locate()).pipeline
-        said = yield from all_gather(group, (fingerprint(anchor), *coder.encode(p)), STREAM, mine=mine)
-        if len({int(which) for which, *_ in said}) > 1:
+        payloads = yield from all_gather(group, (fingerprint(anchor), *codec.encode(p)), STREAM, mine=mine)
+        if len({int(checksum) for checksum, *_ in payloads}) > 1:
             return None
         total = torch.zeros_like(anchor)
-        for _, *given in said:
-            coder.add(tuple(given), total)
-        return anchor - total.div_(len(said))
+        for _, *payload in payloads:
+            codec.add(tuple(payload), total)
+        return anchor - total.div_(len(payloads))
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         mean = yield from average(group, x)
@@ -104,24 +104,24 @@ class LocalSign(BaseSynchroniser):
             self._anchor = mean[: len(self._anchor)].clone()
         return mean
 
-    def _begun(self, x: Tensor) -> ErrorFeedbackCodec:
+    def _make_codec(self, x: Tensor) -> ErrorFeedbackCodec:
         parts = self._parts or (Part("x", x.shape, 0),)
         return ErrorFeedbackCodec(self._sign, x, buckets(parts), error=self._error, named=parts)
 
     def state(self) -> dict[str, Tensor]:
-        error = self._error if self._coder is None else self._coder.error()
+        error = self._error if self._codec is None else self._codec.error()
         found = {ANCHOR: self._anchor, ERROR: error}
         return {name: tensor for name, tensor in found.items() if tensor is not None}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         anchor, error = tensors.get(ANCHOR), tensors.get(ERROR)
         self._anchor = self._anchor if anchor is None else anchor.clone()
-        self._coder, self._error = None, None if error is None else error.clone()
+        self._codec, self._error = None, None if error is None else error.clone()
 
 
 def fingerprint(x: Tensor) -> Tensor:
-    """A number by which to know x, (n,), again, () int64: the sum of its bits as whole numbers, in whatever order."""
-    return x.view(WORDS[x.dtype.itemsize]).sum(dtype=torch.int64)
+    """Return a checksum of x, (n,), as () int64: the sum of its bit patterns, which no summation order changes."""
+    return x.view(INT_OF_SIZE[x.dtype.itemsize]).sum(dtype=torch.int64)
 
 
 def local_sign_sgd(settings: SyncConfig) -> LocalSign:

@@ -1,10 +1,10 @@
-"""Outer optimisers of local SGD: what is done with the mean of the replicas instead of just adopting it.
+"""Outer optimisers for local SGD: they treat the replicas' average change as a pseudo-gradient.
 
-    anchor a ---- H local steps of each replica ----> mean m          a - m is the step that the replicas took together
+    anchor a ---- H local steps of each replica ----> mean m          a - m is the pseudo-gradient
        |                                                |
-       '--- outer step with the momentum of such steps -'--> x, the next anchor
+       '--- outer step, with its own momentum ----------'--> x, the next anchor
 
-Anchor and momentum are equal on all replicas, since they only ever see means. With no momentum and rate 1, x = m.
+Anchor and momentum depend only on means, so they are equal on all replicas. With no momentum and a rate of 1, x = m.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ ANCHOR = "anchor"
 
 
 class OuterRule(Protocol):
-    """(anchor, mean, momentum, learning rate of the local steps) -> (x, momentum), all (n,) and new memory.
+    """An outer update: (anchor, mean, momentum, inner learning rate) -> new tensors (x, momentum), all (n,).
 
-    `momentum_name` is the momentum's in a checkpoint: that of one rule means nothing to another.
+    `momentum_name` is the momentum's checkpoint key; the rules' momenta are not interchangeable.
     """
 
     @property
@@ -45,7 +45,7 @@ class SlowMo:
     momentum_name: ClassVar[str] = "slowmo_momentum"
 
     def __call__(self, anchor: Tensor, mean: Tensor, momentum: Tensor, learning_rate: float) -> tuple[Tensor, Tensor]:
-        if learning_rate == 0:  # nobody moved, and 0 / 0 is no direction
+        if learning_rate == 0:  # avoid 0 / 0
             return mean.clone(), momentum * self.beta
         u = momentum * self.beta + (anchor - mean) / learning_rate
         return anchor - self.alpha * learning_rate * u, u
@@ -69,7 +69,7 @@ class DiLoCo:
 
 
 class OuterOptimiser:
-    """Anchor and momentum of one stage, moved by `rule` at every mean; the first mean without an anchor becomes it."""
+    """Holds one stage's anchor and momentum, and applies `rule` to every mean. Without an anchor, the mean becomes it."""
 
     def __init__(self, rule: OuterRule) -> None:
         self._rule = rule
@@ -78,17 +78,19 @@ class OuterOptimiser:
         self._weights: int | None = None
 
     def begin(self, x: Tensor, weights: int | None = None) -> None:
-        """All replicas have this x; the entries after the first `weights` are statistics and are left alone."""
+        """Set the anchor to x, which all replicas share. Entries after the first `weights` are statistics, and are
+        skipped.
+        """
         self._weights = x.numel() if weights is None else weights
         self._anchor = x[: self._weights].clone()
         self._momentum = torch.zeros_like(self._anchor)
 
     def restart(self, x: Tensor) -> None:
-        """All replicas have this x after a mean or a copy that was no outer step."""
+        """Reset the anchor and momentum after an average or broadcast that was not an outer step."""
         self.begin(x, self._weights)
 
     def step(self, mean: Tensor, learning_rate: float) -> Tensor:
-        """The x to go on with, in new memory."""
+        """Apply one outer step, and return the weights to continue with as a new tensor."""
         if self._anchor is None or self._momentum is None:
             self.restart(mean)
             return mean.clone()
@@ -107,7 +109,7 @@ class OuterOptimiser:
         return {ANCHOR: self._anchor, self._rule.momentum_name: self._momentum}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """Takes over another replica's; without an anchor it has not begun, without a momentum it has none yet."""
+        """Load `state`; a missing anchor means not started, and a missing momentum means zero."""
         if ANCHOR not in tensors:
             self._anchor = self._momentum = None
             return

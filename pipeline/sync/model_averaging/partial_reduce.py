@@ -1,4 +1,5 @@
-"""Partial reduce: after every update average with those who are ready, and never wait for more.
+"""Partial reduce: after every update, average the weights with the replicas that are ready, without waiting for the
+rest.
 
 Miao et al., "Heterogeneity-Aware Distributed Machine Learning Training via Partial Reduce", SIGMOD 2021;
 with pipelines: "SDPipe", VLDB 2023.
@@ -17,6 +18,6 @@ from pipeline.sync.timing import Timing
 
 @dataclass(frozen=True, kw_only=True)
 class PartialReduce(GroupMean):
-    """Averages after every update with a group of whoever is ready."""
+    """Averages the weights after every update, within a group of ready replicas."""
 
     timing: Timing = "blocking"

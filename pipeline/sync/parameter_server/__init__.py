@@ -1,0 +1,1 @@
+"""Synchronisers that push to and pull from parameter servers, and their client."""

@@ -1,6 +1,6 @@
-"""What synchronisers have in common whose weights, or gradients, lie on servers.
+"""Base class of the synchronisers that keep weights or gradients on parameter servers.
 
-x    | weights: the servers' | all else: a mean over the replicas |        at a stop
+x    | weights: read from the servers | the rest: averaged over the replicas |        at a sync point
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from pipeline.sync.protocol import BaseSynchroniser, Part, Slice
 
 
 class ParameterServerSynchroniser(BaseSynchroniser):
-    """A synchroniser that remembers what its `ParameterServerClient` do, and nothing else."""
+    """A synchroniser whose only persistent state is that of its `ParameterServerClient`."""
 
     uses_servers: bool = True
 
     def __init__(self, served: ParameterServerClient) -> None:
         self._served = served
-        self._count = 0  # weights among the numbers of x
+        self._count = 0  # how many leading elements of x are weights
         self._begun = False
-        self._changes = 0  # that servers have made for this pipeline since it took over a state
+        self._changes = 0  # server updates for this pipeline since `load_state`
 
     @property
     def remembers(self) -> frozenset[str]:
@@ -42,13 +42,13 @@ class ParameterServerSynchroniser(BaseSynchroniser):
         self._served.begin(parts)
 
     def _start(self, like: Tensor) -> CommGenerator[None]:
-        """The first time, shows servers what they are to keep, (weights,): they take it where they have nothing yet."""
+        """On the first call, offer the servers initial values, (weights,); they keep any that they already have."""
         if not self._begun:
             yield from self._served.start(like)
             self._begun = True
 
     def _settled(self, x: Tensor, group: Group) -> CommGenerator[tuple[Tensor, Tensor]]:
-        """The servers' weights, and the mean of all else."""
+        """Return the servers' weights, and the group's mean of the rest of x."""
         rest = x[self._count :]
         if rest.numel():
             rest = yield from average(group, rest)

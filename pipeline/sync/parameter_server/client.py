@@ -1,12 +1,11 @@
-"""Weights that servers keep: how a stage's vector is cut, and the dialogues by which its replicas use them.
+"""Parameter-server client: how a stage's vector is sharded, and the requests that push and pull it.
 
-    the weights of a stage, (n,)    | 0 | 1 | 2 | 3 | 4 | 5 |     slices: what is asked, and answered, in one piece
-    the server that keeps it          0   1   0   1   0   1       each has its share (`ReplicaContext.shares`)
+    the weights of a stage, (n,)    | 0 | 1 | 2 | 3 | 4 | 5 |     slices: the unit of a request and its reply
+    the server that stores it         0   1   0   1   0   1       in proportion to `ReplicaContext.shares`
 
-A question is (heading, factor, tensors ...), an answer one tensor; its stream says what is to be done with them
-(`pipeline.replicas.parameter_server.shard_store` does it). What a question changes it changes once, however often it
-arrives. Where
-others have copies of a slice, they are asked the same (`fan_out`).
+A request is (`SliceHeading`, tensors ...), and its stream names the operation, which
+`pipeline.replicas.parameter_server.shard_store` carries out. Requests are idempotent. If a slice is replicated, every
+copy gets the same request (`fan_out`).
 """
 
 from __future__ import annotations
@@ -30,15 +29,18 @@ from pipeline.sync.compression.per_parameter import check_finite
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import ERROR, Part, Slice
 
-ALIGNED = 16  # numbers: no word of a packed payload, and no vector of a fused rule, lies on two slices
+ALIGNED = 16  # elements; no word of a packed payload and no SIMD vector of a fused step spans two slices
 MOST_SLICE_BYTES, LEAST_SLICE_BYTES, SLICES = 4 << 20, 128 << 10, 16
-SMALLER, SMALLEST_BYTES = 8, 64 << 10  # times are the first ones, but not smaller than this; nor are the last ones
+SMALLER, SMALLEST_BYTES = 8, 64 << 10  # the first slices are this much smaller; the floor for first and last slices
 
 
 class SliceHeading(NamedTuple):
-    """What every question says: of which slice, and in which life of its pipeline, counting what changes something.
+    """The header of every request: the slice, the sender's generation, and a sequence number for deduplication.
 
-    answered: 0 where another copy answers, and this one only does the same.
+    Attributes:
+        life: the generation of the sending pipeline.
+        number: counts the requests that change something.
+        answered: 0 if another copy of the slice replies, and this server only applies the request.
     """
 
     stage: int
@@ -51,17 +53,17 @@ class SliceHeading(NamedTuple):
 def cut(
     count: int, shares: Sequence[float], most: int, *, first: int | None = None, last: int | None = None
 ) -> tuple[Slice, ...]:
-    """A vector of `count` numbers in slices of about `most`.
+    """Split a vector of `count` elements into slices of about `most`.
 
-    Every server has its share of each stretch, so that all are at work on whatever part is pushed or pulled.
+    Each stripe of the vector is divided among all servers, so that all are busy whichever part is pushed or pulled.
 
     Args:
-        first: so long are about those of the first stretch. last: at the end each stretch is half of what is left, down
-            to slices of this length: the answer to the last one alone comes when everything has been pushed.
+        first: the approximate length of the first stripe's slices.
+        last: towards the end each stripe is half of the remainder, down to slices of this length, so that little is
+            left to pull once everything has been pushed.
 
-    >>> cut(100, (0.5, 0.5), 32)
-    (Slice(server=0, start=0, stop=32), Slice(server=1, start=32, stop=64), Slice(server=0, start=64, stop=80), \
-Slice(server=1, start=80, stop=100))
+    >>> [tuple(each) for each in cut(100, (0.5, 0.5), 32)]
+    [(0, 0, 32), (1, 32, 64), (0, 64, 80), (1, 80, 100)]
     >>> [each.stop - each.start for each in cut(400, (1,), 128, last=32)]
     [128, 128, 64, 32, 48]
     """
@@ -86,7 +88,7 @@ Slice(server=1, start=80, stop=100))
 
 
 def dealt(slices: Sequence[Slice], shares: Sequence[float]) -> tuple[Slice, ...]:
-    """The same slices, the largest first, each with the server that is furthest below its share then."""
+    """Reassign the slices, largest first, each to the server that is furthest below its share."""
     lacks = [share * sum(each.stop - each.start for each in slices) for share in shares]
     servers = dict[Slice, int]()
     for each in sorted(slices, key=lambda each: each.start - each.stop):
@@ -96,7 +98,7 @@ def dealt(slices: Sequence[Slice], shares: Sequence[float]) -> tuple[Slice, ...]
 
 
 def align_to_parameters(slices: Sequence[Slice], parts: Sequence[Part], count: int) -> tuple[Slice, ...]:
-    """The same with every end where a parameter begins that is near: none lies on two slices."""
+    """Move each slice's end to the nearest parameter boundary, so that no parameter spans two slices."""
     starts = [part.start for part in parts] + [count]
     found, begin = [], 0
     for each in slices:
@@ -111,9 +113,9 @@ def align_to_parameters(slices: Sequence[Slice], parts: Sequence[Part], count: i
 def fan_out(
     questions: Sequence[tuple[Peer, Payload]], ring: ServerRing
 ) -> tuple[list[tuple[Peer, Payload]], list[int]]:
-    """Questions to the servers that slices belong to, as they go to all copies; and which of these bring the answers.
+    """Address each request to all copies of its slice; also return the indices of those that get the replies.
 
-    Also what only reads goes to all: it tells them who was lost, and what this pipeline has seen.
+    Reads go to all copies too: they carry which pipelines were lost, and what this pipeline has seen.
     """
     told: list[tuple[Peer, Payload]] = []
     first = []
@@ -130,19 +132,20 @@ def _unanswered(question: Payload) -> Payload:
 
 
 class ParameterServerClient:
-    """The weights of one stage on the servers, for one replica; every method but `begin` is a dialogue.
+    """One replica's client for one stage's vector on the servers; methods that communicate are `CommGenerator`s.
 
-    What is pushed belongs to an update, whose number decides what a compressor draws.
+    Every push carries its update number, which seeds a random compressor.
 
     Args:
-        compressor: makes small what is pushed; what it leaves out is pushed with the next. seed: of one that draws.
-        slice_bytes: at most; a 16th of what a server keeps by default, between 128 KiB and 4 MiB.
-        rules: what servers must know, as JSON.
-        keys: what the servers' optimiser remembers of every weight. whole: it measures whole parameters, so that none
-            may lie on two slices.
+        compressor: compresses pushes, with error feedback if it is biased.
+        seed: seeds a random compressor.
+        slice_bytes: the largest slice; by default 1/16 of a server's share, between 128 KiB and 4 MiB.
+        rules: the servers' configuration, as JSON values.
+        keys: the per-weight state keys of the servers' optimiser.
+        whole: that optimiser needs whole parameters (layer-wise norms), so none may span two slices.
 
     Attributes:
-        slices: of the whole vector, once anything was asked.
+        slices: the slices of the whole vector; empty before the first request.
     """
 
     def __init__(
@@ -162,17 +165,17 @@ class ParameterServerClient:
         self.slices: tuple[Slice, ...] = ()
         self._cut_for: object = None
         self._number = 0
-        self._gone_from: float = inf  # of the gradient that is being pushed, the servers have the rest
+        self._gone_from: float = inf  # the current gradient has been pushed from this element on
         self._coders: dict[Slice, ErrorFeedbackCodec] = {}
-        self._error: Tensor | None = None  # what was left out, in units of what was pushed, (n,), before there are any
-        self._theirs: Mapping[str, Tensor] = {}  # what the optimiser remembers, as it was at the last `read`
+        self._error: Tensor | None = None  # the residual in pushed units, (n,), until the codecs exist
+        self._theirs: Mapping[str, Tensor] = {}  # the servers' optimiser state at the last `read`
 
     def begin(self, parts: Sequence[Part]) -> None:
-        """Hears which parameters lie in the vector; forgets what has been pushed."""
+        """Set the parameter layout, and reset the compression state."""
         self._parts, self._coders, self._error, self._cut_for = parts, {}, None, None
 
     def start(self, x: Tensor) -> CommGenerator[Tensor]:
-        """The servers' weights; x, where they have none yet."""
+        """Initialise the servers with x unless they already have weights, and return their weights."""
         known = [self._theirs.get(key, torch.zeros_like(x)) for key in self._keys] if self._theirs else []
         rules = {**self._rules, "parts": [[part.start, *part.shape] for part in self._parts]}
         told = torch.frombuffer(bytearray(json.dumps(rules).encode()), dtype=torch.uint8)
@@ -180,7 +183,7 @@ class ParameterServerClient:
         return answer[0]
 
     def read(self, like: Tensor) -> CommGenerator[Tensor]:
-        """The servers' weights; from now on they do not listen to those who have been lost."""
+        """Return the servers' weights, and have the servers fence off the pipelines that were lost."""
         lives = (yield from locate()).generations
         known = torch.tensor([number for pair in lives.items() for number in pair], dtype=torch.int64)
         weights, *theirs = yield from self._asked("read", like, lambda each: (known,))
@@ -188,12 +191,12 @@ class ParameterServerClient:
         return weights
 
     def note(self, like: Tensor, segment: int, wave: int) -> CommGenerator[None]:
-        """Says that servers have all of this pipeline's waves up to this one; for `waves`."""
+        """Record that the servers have this pipeline's waves up to this one; `waves` reads it."""
         numbers = torch.tensor([segment, wave])
         yield from self._asked("note", like, lambda each: (numbers,))
 
     def waves(self, like: Tensor) -> CommGenerator[Mapping[int, tuple[int, int, int]]]:
-        """What each pipeline has noted last about every slice, (life, segment, wave); the weights contain it."""
+        """Return each pipeline's (generation, segment, wave) that every slice is known to contain."""
         (rows,) = yield from self._asked("waves", like, lambda each: ())
         noted: dict[int, list[tuple[int, int, int]]] = {}
         for pipeline, life, segment, wave in rows.tolist():
@@ -204,7 +207,10 @@ class ParameterServerClient:
     def add(
         self, delta: Tensor, *, factor: float, unit: float = 1.0, reply: bool = True, update: int = 0
     ) -> CommGenerator[Tensor]:
-        """The servers' weights after `factor` delta was added; delta without `reply`. Compression sees delta / unit."""
+        """Add `factor * delta` on the servers; return their weights, or delta without `reply`.
+
+        The compressor sees delta / unit.
+        """
         return self._push("add" if reply else "add only", delta, factor=factor, unit=unit, reply=reply, update=update)
 
     def step(
@@ -217,9 +223,9 @@ class ParameterServerClient:
         update: int = 0,
         unused: Sequence[Part] = (),
     ) -> CommGenerator[Tensor]:
-        """Lets the servers' optimiser make an update with what it has not had yet of a gradient, at this learning rate.
+        """Have the servers' optimiser step on the part of the gradient that has not been pushed yet.
 
-        Returns the weights of that stretch afterwards, (m,). `start` as for `offer`; `unused` parameters are skipped.
+        Returns the updated weights of that range, (m,). `start` is as for `offer`; `unused` parameters are skipped.
         """
         left = yield from self._not_yet_there(gradient, start)
         if not left:
@@ -239,10 +245,10 @@ class ParameterServerClient:
         update: int = 0,
         unused: Sequence[Part] = (),
     ) -> CommGenerator[None]:
-        """Leaves what is not there yet of a gradient with the servers, for `mean`.
+        """Push the part of the gradient that has not been pushed yet, for `mean`.
 
         Args:
-            start: so far it is final from there on; None: all of it is, and the next one is another gradient.
+            start: the gradient is final from this element on; None: all of it is, and the next call starts a new one.
             unused: the parameters that have no gradient, for `unused_by_all`.
         """
         left = yield from self._not_yet_there(gradient, start)
@@ -252,20 +258,20 @@ class ParameterServerClient:
             )
 
     def _not_yet_there(self, gradient: Tensor, start: int | None) -> CommGenerator[list[Slice]]:
-        """The slices from `start` on that have not left; from now on they count as gone."""
+        """Return the unpushed slices from `start` on, and mark them as pushed."""
         slices = self._slices((yield from locate()), gradient)
         left = [each for each in slices if (start or 0) <= each.start < self._gone_from]
         self._gone_from = inf if start is None else min([self._gone_from, *(each.start for each in left)])
         return left
 
     def mean(self, group: Group, like: Tensor) -> CommGenerator[Tensor]:
-        """The mean of what the group's members have offered, added up in their order; the same bits for all."""
+        """Return the mean of the members' offers, summed in member order, so bit-identical on all."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
         questions = yield from self._questions(like, lambda each: (members,))
         return (yield from ask_for_vector(questions, "mean", like))
 
     def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> CommGenerator[list[Part]]:
-        """Those of this replica's `unused` parameters that no member of the group used; after `mean`."""
+        """Return those of this replica's `unused` parameters that no member of the group used; call it after `mean`."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
         answers = yield from ask((yield from self._questions(like, lambda each: (members,))), "unused")
         starts = {start for (answer,) in answers for start in answer.tolist()}
@@ -284,7 +290,7 @@ class ParameterServerClient:
         reply: bool = True,
         unused: Sequence[Part] = (),
     ) -> CommGenerator[Tensor]:
-        """Pushes these slices of x, which are neighbours, or all; what servers have there, or x without `reply`."""
+        """Push these adjacent slices of x (default: all); return the servers' values there, or x without `reply`."""
         self._number += 1
         standing = yield from locate()
         slices = slices or self._slices(standing, x)
@@ -294,7 +300,7 @@ class ParameterServerClient:
         numbers = torch.tensor([factor * scale, rate], dtype=torch.float64)
 
         def question(each: Slice) -> Payload:
-            """Factor, rate and the starts of the unused parameters in this slice; then its payload."""
+            """Return [factor, learning rate, offsets of the unused parameters in this slice], then the slice's payload."""
             starts = [part.start for part in unused if each.overlaps(part)]
             return (torch.cat((numbers, numbers.new_tensor(starts))) if starts else numbers, *payloads[each])
 
@@ -323,9 +329,10 @@ class ParameterServerClient:
         return payloads
 
     def _slices(self, standing: ReplicaContext, x: Tensor) -> tuple[Slice, ...]:
-        """The first ones are small: so answers begin before what is pushed fills the way that their receipts take.
+        """Return the slices of x, which are cached.
 
-        So are the last ones, after which there is nothing left to push while answers come.
+        The first ones are small, so that replies start before pushes saturate the link that carries their
+        acknowledgements. The last ones are small, since no push overlaps with their replies.
         """
         if self._cut_for == (x.nbytes, standing.shares):
             return self.slices
@@ -342,7 +349,7 @@ class ParameterServerClient:
         return self.slices
 
     def _asked(self, stream: str, like: Tensor, question: Callable[[Slice], Payload]) -> CommGenerator[list[Tensor]]:
-        """Asks about all slices; the answers put together, (n,) each, or `like` where they, or it, are empty."""
+        """Send a request for every slice; return the joined replies, (n,) each, or [like] if they are empty."""
         answers = yield from ask((yield from self._questions(like, question)), stream)
         if not answers or not all(answers):
             return [like]
@@ -351,7 +358,7 @@ class ParameterServerClient:
     def _questions(
         self, like: Tensor, question: Callable[[Slice], Payload], slices: Sequence[Slice] = ()
     ) -> CommGenerator[list[tuple[Peer, Payload]]]:
-        """That about each of these slices, or of all, as it goes to whoever keeps it."""
+        """Build the addressed request for each of these slices (default: all)."""
         standing = yield from locate()
         life = standing.generations.get(standing.pipeline, 0)
         slices = slices or self._slices(standing, like)
@@ -359,7 +366,7 @@ class ParameterServerClient:
         pairs = zip(headings.unbind(), slices, strict=True)
         return [(server(each.server), (heading, *question(each))) for heading, each in pairs]
 
-    # --- what is to be remembered
+    # --- state
 
     @property
     def remembers(self) -> frozenset[str]:
@@ -367,14 +374,14 @@ class ParameterServerClient:
         return frozenset({*self._keys, *([ERROR] if keeps else [])})
 
     def state(self) -> dict[str, Tensor]:
-        """As `Synchroniser.state`."""
+        """Return the state tensors, as `HasState.state`."""
         errors = [coder.error() for _, coder in sorted(self._coders.items(), key=lambda item: item[0].start)]
         known = [error for error in errors if error is not None]
         error = torch.cat(known) if known else self._error
         return {**self._theirs, **({} if error is None else {ERROR: error})}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """What the optimiser remembers is told to servers that have no weights yet."""
+        """Load the state; `start` passes the optimiser's part on to servers that have no weights yet."""
         known = {key: tensor.clone() for key, tensor in tensors.items()}
         self._coders, self._error, self._gone_from = {}, known.pop(ERROR, None), inf
         self._theirs = known

@@ -1,12 +1,12 @@
-"""Asynchronous data parallelism: servers make an update with every gradient at once, and nobody waits for anybody.
+"""Asynchronous parameter server: servers apply each gradient on arrival, and no replica waits for another.
 
 MXNet's kvstore `dist_async`; Dean et al., "Large Scale Distributed Deep Networks", NeurIPS 2012 (Downpour SGD):
 
     replica   g = gradient at its x          x <- w
-    servers   w <- update(w, g, rate)        the optimiser, with one state for all replicas, is there
+    servers   w <- update(w, g, lr)          the optimiser runs there, with one state for all replicas
 
-The rate travels with the gradient. The last layers' go there, and their weights come back, while the backward still
-runs; they are used when it is over. What is known against stale gradients is a rule of the servers'
+The learning rate is sent with the gradient. The last layers' gradients are pushed, and their weights pulled, while the
+backward still runs; the weights are used once it is over. Staleness compensation is done by the servers
 (`pipeline.replicas.parameter_server.optimizer`).
 """
 
@@ -22,17 +22,17 @@ from pipeline.sync.parameter_server.base import ParameterServerSynchroniser
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.protocol import Part, Partners
 
-SQUARES = "squares"  # what the rule dc-asgd-adaptive remembers of every weight
+SQUARES = "squares"  # state key of dc-asgd-adaptive's mean squared gradient
 
 
 class DistAsync(ParameterServerSynchroniser):
-    """One stage of one pipeline; x is | weights | their gradient | all else.
+    """Asynchronous parameter-server worker of one stage; x is laid out as | weights | their gradient | the rest |.
 
     Args:
         batch_size: as for `DistSync`.
 
     Attributes:
-        unused: gives the parameters that had no gradient in the last update; the servers' optimiser skips them.
+        unused: returns the parameters that had no gradient in the last update; the servers' optimiser skips them.
     """
 
     partners: Partners = "none"
@@ -44,26 +44,26 @@ class DistAsync(ParameterServerSynchroniser):
         super().__init__(weights)
         self._batch_size = batch_size
         self.unused: Callable[[], Sequence[Part]] = tuple
-        self._came: list[Tensor] = []  # the end of the next weights, from its last stretch to its first
+        self._pulled: list[Tensor] = []  # weights pulled during the backward, last range first
 
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
-        if self._begun:  # else servers may have no weights yet
-            self._came.append((yield from self._step(gradient, start, step, learning_rate)))
+        if self._begun:  # otherwise the servers may have no weights yet
+            self._pulled.append((yield from self._step(gradient, start, step, learning_rate)))
 
     def _step(self, gradient: Tensor, start: int | None, step: int, rate: float) -> CommGenerator[Tensor]:
-        unused = self.unused() if start is None else ()  # what leaves during the backward has a gradient
+        unused = self.unused() if start is None else ()  # parameters pushed early all have gradients
         return self._served.step(gradient, rate, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        n, came, self._came = self._count, self._came, []
+        n, pulled, self._pulled = self._count, self._pulled, []
         yield from self._start(x[:n])
-        came.append((yield from self._step(x[n : 2 * n], None, step, learning_rate)))
-        if sum(map(len, came)) != n:  # this pipeline was declared lost during the backward
+        pulled.append((yield from self._step(x[n : 2 * n], None, step, learning_rate)))
+        if sum(map(len, pulled)) != n:  # this pipeline was declared lost during the backward
             return x
         self._changes += 1
-        return cat([*reversed(came), x[n:]])
+        return cat([*reversed(pulled), x[n:]])
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
-        """The servers' weights, and the mean of all else."""
+        """Return the servers' weights, and the group's mean of the rest of x."""
         yield from self._start(x[: self._count])  # it may have made no update
         return cat((yield from self._settled(x, group)))

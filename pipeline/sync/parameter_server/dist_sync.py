@@ -1,11 +1,11 @@
-"""Synchronous data parallelism through servers: they add the gradients up, and every replica makes the same update.
+"""Synchronous parameter server: servers average the gradients, and every replica makes the same update.
 
-MXNet's kvstore `dist_sync`, with the optimiser where the gradient is used, as in BytePS (Jiang et al., OSDI 2020):
+MXNet's kvstore `dist_sync`, with the optimiser on the workers as in BytePS (Jiang et al., OSDI 2020):
 
-    x <- x - lr mean(g_i)        g_i ── offer ──► servers        join: all who live have offered
-                                 mean(g_i) ◄── mean ── servers   added up in the order of pipelines
+    x <- x - lr mean(g_i)        g_i ── offer ──► servers        join: all live replicas have pushed
+                                 mean(g_i) ◄── mean ── servers   summed in pipeline order
 
-Who is lost before all have joined is no longer waited for; whoever joined counts, whatever becomes of it.
+A replica that is lost before it joins is not waited for. Once it has joined, its gradient counts even if it is lost.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.sync.protocol import ActsOn, Part, Partners
 
 
 class DistSync(ParameterServerSynchroniser):
-    """`batch_size`: in units of its inverse compression looks at gradients, which are then sums over the batch."""
+    """Synchronous parameter-server worker. The compressor sees gradients times `batch_size`: sums over the batch."""
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
     partners: Partners = "all"
@@ -41,21 +41,21 @@ class DistSync(ParameterServerSynchroniser):
     def _offer(
         self, gradient: Tensor, start: int | None, step: int, unused: Sequence[Part] = ()
     ) -> CommGenerator[None]:
-        """Leaves with the servers what is final of the gradient and not there yet."""
-        yield from self._start(gradient)  # which tells them what a payload is
+        """Push the part of the gradient that is final and not yet on the servers."""
+        yield from self._start(gradient)  # also tells the servers the compressor
         yield from self._served.offer(gradient, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
-        together = yield from self._offer_and_join(gradient, step)
-        return (yield from self._served.mean(together, gradient))
+        group_joined = yield from self._offer_and_join(gradient, step)
+        return (yield from self._served.mean(group_joined, gradient))
 
     def combine_without(
         self, gradient: Tensor, step: int, unused: Sequence[Part]
     ) -> CommGenerator[tuple[Tensor, list[Part]]]:
         """`combine` for a replica that did not use these parameters; also returns those that no replica used."""
-        together = yield from self._offer_and_join(gradient, step, unused)
-        mean = yield from self._served.mean(together, gradient)
-        return mean, (yield from self._served.unused_by_all(together, gradient, unused))
+        group_joined = yield from self._offer_and_join(gradient, step, unused)
+        mean = yield from self._served.mean(group_joined, gradient)
+        return mean, (yield from self._served.unused_by_all(group_joined, gradient, unused))
 
     def _offer_and_join(self, gradient: Tensor, step: int, unused: Sequence[Part] = ()) -> CommGenerator[Group]:
         yield from self._offer(gradient, None, step, unused)

@@ -1,15 +1,15 @@
-"""HetPipe: pipelines push the updates of a wave to servers at once, and run ahead of the slowest by D waves at most.
+"""HetPipe: pipelines push each wave's summed updates to servers, and run at most D waves ahead of the slowest.
 
 Park et al., "HetPipe: Enabling Large DNN Training on (Whimpy) Heterogeneous GPU Clusters through Integration of
-Pipelined Model Parallelism and Data Parallelism", ATC 2020, section 4. N micro-batches are a wave, S stages; c is the
-clock: the waves that every pipeline has pushed.
+Pipelined Model Parallelism and Data Parallelism", ATC 2020, section 4. A wave is N micro-batches, S is the number of
+stages, and the clock c counts the waves that every pipeline has pushed.
 
     wave of a pipeline    1 1 2 2 3 3 4 4        w <- w + factor (sum of the wave's N updates)       on the servers
-    pushed after            ^   ^   ^   ^        x <- w + what is not pushed yet                     here, at a pull
+    pushed after            ^   ^   ^   ^        x <- w + the updates not yet pushed                 here, at a pull
 
-Micro-batch p, from 1, begins when  p <= N (c + D + 1) + s_local,  s_local = S - 1: those in flight before it. So its
-weights contain all but the last  s_global = (D + 1) N + s_local - 1  micro-batches of every pipeline, at the least.
-`factor` is 1 in the paper, and 1 / P for the mean of P pipelines.
+Micro-batch p (from 1) may start when  p <= N (c + D + 1) + s_local,  where s_local = S - 1 are in flight before it. So
+its weights lack at most the last  s_global = (D + 1) N + s_local - 1  micro-batches of any pipeline. `factor` is 1 in
+the paper, and 1 / P for the mean over P pipelines. A segment is the part of a run between two sync points.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.protocol import Part, Partners
 from pipeline.sync.timing import Timing
 
-NO_MORE = 1 << 40  # what a pipeline without work notes as its wave
+NO_MORE = 1 << 40  # the wave that a pipeline records when it has no work left
 
 
 @dataclass(frozen=True, kw_only=True)
 class Waves:
-    """How far pipelines of so many stages may run ahead; `length` is N, `staleness` D, which may be infinite.
+    """The staleness bounds for pipelines of this many stages; `length` is N, and `staleness` is D, possibly infinite.
 
     >>> waves = Waves(stages=4, length=4, staleness=1)
     >>> waves.local, waves.bound
@@ -45,16 +45,16 @@ class Waves:
 
     @property
     def local(self) -> int:
-        """s_local: micro-batches of the own pipeline whose updates a forward may lack."""
+        """s_local: how many of its own pipeline's updates a forward may lack."""
         return self.stages - 1
 
     @property
     def bound(self) -> float:
-        """s_global: micro-batches of each other pipeline that it may lack."""
+        """s_global: how many micro-batches of any other pipeline a forward may lack."""
         return (self.staleness + 1) * self.length + self.local - 1
 
     def needed(self, microbatch: int) -> float:
-        """What the clock must say before this micro-batch, from 1, begins; its weights contain so many waves.
+        """Return the clock that this micro-batch (from 1) waits for: the number of waves that its weights must contain.
 
         >>> [Waves(stages=2, length=2, staleness=0).needed(p) for p in range(1, 8)]
         [-1, 0, 0, 1, 1, 2, 2]
@@ -65,15 +65,16 @@ class Waves:
 
 
 class HetPipe(ParameterServerSynchroniser):
-    """One stage of one pipeline.
+    """HetPipe's wave synchronous parallel (WSP) protocol, for one stage of one pipeline.
 
     Args:
-        length: micro-batches of a wave; default the number of stages. staleness: D.
-        mean: whether each wave counts as one of P; else the servers add all up.
-        push_every: updates after which they are pushed, where that is not the wave (the SDPipe reference pushes each).
-        batch_size: in units of which compression looks at updates, which are then sums of gradients.
-        checks: whether the servers are asked, before every pull, if they have the waves that the clock says; and what
-            the weights of every forward lack is held against the bound.
+        length: micro-batches per wave; the number of stages by default.
+        staleness: D.
+        mean: whether the servers scale each wave by 1 / P instead of summing.
+        push_every: updates between pushes, if not one wave (SDPipe pushes every update).
+        batch_size: the compressor sees updates in units of lr / batch_size, that is, as sums of gradients.
+        checks: verify before every pull that the servers have the waves that the clock claims, and check the staleness
+            of every forward against the bound.
     """
 
     partners: Partners = "none"
@@ -97,9 +98,9 @@ class HetPipe(ParameterServerSynchroniser):
         self.timing, self._checks = timing, checks
         self._stage = 0
         self.waves = self._waves_of(1)
-        self._lacked = 0.0  # micro-batches of another pipeline, by the weights of any forward, at the most
-        self._rate = 0.0  # of the last push
-        self._pushed: Tensor | None = None  # the weights without what is still to be pushed; None: not known yet
+        self._lacked = 0.0  # the largest staleness of any forward, in micro-batches
+        self._rate = 0.0  # learning rate of the last push
+        self._pushed: Tensor | None = None  # the weights without unpushed updates; None before the first pull
         self._begin_segment(clock=None)
 
     def _waves_of(self, stages: int) -> Waves:
@@ -110,7 +111,7 @@ class HetPipe(ParameterServerSynchroniser):
         bound = "unbounded" if waves.bound == inf else f"{waves.bound:g}"
         return f"waves of {waves.length}, D = {self._staleness:g}: s_local {waves.local}, s_global {bound}"
 
-    # --- where it stands
+    # --- segments
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         super().begin(x, parts, standing)
@@ -119,14 +120,14 @@ class HetPipe(ParameterServerSynchroniser):
         self._begin_segment(clock=None)
 
     def _begin_segment(self, *, clock: int | None) -> None:
-        """All is counted anew; `clock`: what it says, if that is known, and the weights here contain."""
+        """Reset the counters. `clock` is the wave clock, which the local weights contain, or None if it is unknown."""
         self._base = self._clock = self._contains = self._coming = clock
-        self._first: int | None = None  # micro-batch, and the updates before its own
+        self._first: int | None = None  # the segment's first micro-batch
         self._made: int | None = None
-        self._forwards = 0  # of this segment
-        self._needs: float = -inf  # the clock of the last of them
-        self._renewed = False  # for the forward that comes, which begins when the weights are there
-        self._pushed_after = 0  # updates of this segment
+        self._forwards = 0  # forwards in this segment
+        self._needs: float = -inf  # the clock that the last forward needs
+        self._renewed = False  # the next forward starts once the pulled weights are adopted
+        self._pushed_after = 0  # updates in this segment at the last push
 
     # --- before forwards
 
@@ -156,14 +157,14 @@ class HetPipe(ParameterServerSynchroniser):
             yield from self._end_wave(x, self._base + made // self.waves.length, begun)
         if (self._stage == 0 or self._checks) and self._needs > self._clock:
             self._clock = yield from read_clock(int(self._needs))
-        self._clock = max(self._clock, int(self._needs))  # the first stage has waited for that
+        self._clock = max(self._clock, int(self._needs))  # the first stage has already waited for it
         yield from self._check(x, self._clock, begun)
         pulled = self._pulled(x, (yield from self._served.read(x[: self._count])), clock=self._clock)
         self._renewed = True
         return pulled
 
     def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
-        """The servers' weights, which contain all waves before `clock`, and what is not pushed yet."""
+        """Return x with the servers' weights, which contain the waves before `clock`, plus the updates not yet pushed."""
         own = x[: self._count]
         pending = None if self._pushed is None else own - self._pushed
         self._pushed, self._coming = weights, clock
@@ -176,7 +177,7 @@ class HetPipe(ParameterServerSynchroniser):
             self._forward_begins()
 
     def notes(self) -> Mapping[str, float]:
-        """The waves that servers have of this stage, those that its last forward had to contain, and those it did."""
+        """Add the waves pushed by this stage, and those that its last forward needed and contained."""
         known = super().notes()
         if self._base is None or self._contains is None:
             return known
@@ -198,8 +199,8 @@ class HetPipe(ParameterServerSynchroniser):
         known, begun, made = self._clock, self._made, step - self._made
         ends = made % self.waves.length == 0
         next_wave = self._base + self.waves.needed(self._forwards + self.waves.length)
-        if ends and self._staleness > 0 and known < next_wave:  # one of its forwards would have to pull all once more
-            known = yield from read_clock()  # which has gone on since
+        if ends and self._staleness > 0 and known < next_wave:  # avoids a second pull during the next wave
+            known = yield from read_clock()  # it may have advanced
         if ends and self._staleness > 0:
             yield from self._check(x, known, begun)
         weights = yield from self._push(x, made, learning_rate, reply=ends and self._staleness > 0)
@@ -209,7 +210,7 @@ class HetPipe(ParameterServerSynchroniser):
         return x if weights is None else self._pulled(x, weights, clock=known)
 
     def _push(self, x: Tensor, made: int, rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
-        """Pushes what is not pushed yet of the updates made in this segment; the servers' weights, with a reply."""
+        """Push this segment's unpushed updates; with `reply`, return the servers' weights."""
         own = x[: self._count]
         assert self._pushed is not None
         update, self._pushed = own - self._pushed, own.clone()
@@ -222,17 +223,17 @@ class HetPipe(ParameterServerSynchroniser):
         return weights if reply else None
 
     def _end_wave(self, x: Tensor, wave: int, begun: int) -> CommGenerator[int]:
-        """Servers have this wave; the clock as it is then."""
+        """Report that the servers have this wave, and return the clock."""
         yield from self._note(x, wave, begun=begun)
         return (yield from wave_done(wave))
 
-    # --- whether all that is so
+    # --- staleness checks
 
     def _forward_begins(self) -> None:
-        """With the weights as they are.
+        """Check the staleness of the weights that a forward starts with.
 
         Raises:
-            RuntimeError: they are older than they may be.
+            RuntimeError: it exceeds the bound.
         """
         if not self._checks or self._base is None or self._contains is None:
             return
@@ -242,15 +243,15 @@ class HetPipe(ParameterServerSynchroniser):
         self._lacked = max(self._lacked, lacking)
 
     def _note(self, x: Tensor, wave: int, *, begun: int) -> CommGenerator[None]:
-        """`begun`: the step before this segment, the same for all."""
+        """Record this wave on the servers, for `_check`; `begun` is the step before the segment, equal on all replicas."""
         if self._checks:
             yield from self._served.note(x[: self._count], begun, wave)
 
     def _check(self, x: Tensor, clock: int, begun: int) -> CommGenerator[None]:
-        """Servers have so many waves of everybody who lives and has work.
+        """Check that the servers have `clock` waves of every live pipeline that has work.
 
         Raises:
-            RuntimeError: they have not: forwards would run with older weights than they may.
+            RuntimeError: they do not, so forwards would exceed the staleness bound.
         """
         if not self._checks or not self._count:
             return
@@ -258,32 +259,32 @@ class HetPipe(ParameterServerSynchroniser):
         for pipeline in standing.live:
             life, segment, wave = noted.get(pipeline, (0, -1, 0))
             if segment != begun or life != standing.generations.get(pipeline, 0):
-                wave = clock if standing.generations.get(pipeline, 0) else 0  # who comes back begins where the clock is
+                wave = clock if standing.generations.get(pipeline, 0) else 0  # a rejoined pipeline starts here
             if pipeline != standing.pipeline and wave < clock:
                 raise RuntimeError(f"the clock says {clock}, and servers have {wave} waves of pipeline {pipeline}")
 
-    # --- at stops
+    # --- sync points
 
     def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        """Pushes an unfinished wave, and notes that this pipeline has no more work, even if it got no batch at all."""
+        """Push an unfinished wave, and record that this pipeline has no more work, even if it got no batch at all."""
         made = 0 if self._made is None else step - self._made
         if made > self._pushed_after and self._pushed is not None:
             yield from self._push(x, made, learning_rate, reply=False)
-        if self._pushed is None:  # it has not pulled yet, and whoever got the batches may be lost before doing so
+        if self._pushed is None:  # the replicas that got batches may be lost before they initialise the servers
             yield from self._served.start(x[: self._count])
         yield from self._note(x, NO_MORE, begun=step - made)
         return x
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
-        """The servers' weights, and the mean of all else."""
+        """Return the servers' weights, and the group's mean of the rest of x."""
         self._pushed, rest = yield from self._settled(x, group)
         self._begin_segment(clock=0)
         return cat([self._pushed, rest])
 
-    # --- what it remembers
+    # --- state
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """The weights are another replica's by now."""
+        """Load the state and restart the segment, since the weights have been replaced."""
         super().load_state(tensors)
         self._pushed = None
         self._begin_segment(clock=None)

@@ -1,0 +1,1 @@
+"""Tensor operations and CPU kernels that the compressors share."""
