@@ -28,9 +28,9 @@ from typing import IO, Any, NamedTuple
 
 from heturun.agent import mpi_cleanup
 from heturun.agent.send_queue import SendQueue
-from heturun.launch import hosts
 from pipeline.cluster import channel as wire
 from pipeline.cluster import cpu_limits
+from pipeline.cluster.addresses import resolve
 from pipeline.cluster.version_check import version_info
 
 GRACE_S = 2.0  # between SIGTERM and SIGKILL
@@ -248,7 +248,7 @@ def advertised_address(address: str | None, interface: str | None, connected: st
     leads to the launcher."""
     if interface is not None:
         return interface_address(interface)
-    found = hosts.resolve(address) if address is not None else None
+    found = resolve(address) if address is not None else None
     if found is not None and (address == LOOPBACK or not found.is_loopback):  # its own name may well mean 127.0.1.1
         return str(found)
     return connected

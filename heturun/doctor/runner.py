@@ -6,7 +6,6 @@ import json
 import secrets
 import shlex
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -24,7 +23,7 @@ from heturun.doctor.link_benchmark import TOKEN_BYTES, LinkSpeed, rounds
 from heturun.doctor.probe import MARK
 from heturun.launch import hosts
 from heturun.launch.backends import ssh
-from heturun.launch.backends.launchers import PACKAGE_PARENT
+from heturun.launch.backends.launchers import isolated_command
 from heturun.launch.cluster_config import Cluster, Node
 from pipeline.core.clock_offset import HostClock, compared
 from pipeline.errors import UserError
@@ -32,7 +31,6 @@ from pipeline.errors import UserError
 CONNECT_S = 5  # for ssh
 LINK_S = 6.0  # for one link: two connections, echoes and a moment of full speed
 CLOCKS = 3
-BOOT = f"import sys; sys.path.insert(0, {PACKAGE_PARENT!r}); from heturun.doctor.probe import main; main()"
 
 
 class ProbeError(Exception):
@@ -158,7 +156,7 @@ def _ending(probes: Mapping[str, Probe]) -> Iterator[None]:
 
 def _argv(config: Path | None, node: Node) -> list[str]:
     """Starts a probe; `config`: of ssh, for another host."""
-    python = [sys.executable, "-I", "-c", BOOT]
+    python = isolated_command("heturun.doctor.probe")
     if config is None:
         return python
     program, *rest = ssh.command(config, node, shlex.join(["exec", *python]))

@@ -17,10 +17,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple, TextIO
 
+from heturun.launch.events import ProgressUpdate, RankOutput
 from heturun.launch.nonblocking_writer import NonBlockingWriter, write_to
 from heturun.launch.process_plan import Process
 from heturun.launch.roles import Helper
-from heturun.launch.supervisor.root_cause import ProgressUpdate, RankOutput
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:

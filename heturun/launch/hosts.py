@@ -7,10 +7,10 @@ import socket
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from pipeline.cluster.addresses import Address, resolve
 from pipeline.errors import UserError
 
 LOCAL = "localhost"
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def local_names() -> frozenset[str]:
@@ -30,16 +30,6 @@ def is_here(host: str, address: str | None = None) -> bool:
 def is_local_without_dns(host: str, address: str | None = None) -> bool:
     """As `is_here`, but the network is asked only about hosts with an address: for looking without touching."""
     return is_here(host, address) if address is not None else host in local_names()
-
-
-def resolve(host: str) -> Address | None:
-    """The first address of a name that is not on the loopback, else a loopback one, else None."""
-    try:
-        entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (socket.gaierror, UnicodeError):
-        return None
-    found = [ipaddress.ip_address(str(entry[4][0]).partition("%")[0]) for entry in entries]
-    return next((address for address in found if not address.is_loopback), found[0] if found else None)
 
 
 def can_bind(address: Address) -> bool:

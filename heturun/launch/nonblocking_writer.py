@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from heturun.launch.supervisor.root_cause import ProgressUpdate
+from heturun.launch.events import ProgressUpdate
 
 MAX_QUEUED_BYTES = 4 << 20  # that wait
 BATCH_LINES = 64

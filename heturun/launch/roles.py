@@ -15,13 +15,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from heturun.launch.cluster_config import Cluster
+from heturun.launch.cluster_config import Cluster
 
 LAST_CHECKPOINT_S = 60.0  # for the workers to write a checkpoint when the coordinator is lost
-Places = Callable[["Cluster", str], Sequence[str]]  # (cluster, the launcher's host) -> a host for each helper
+Places = Callable[[Cluster, str], Sequence[str]]  # (cluster, the launcher's host) -> a host for each helper
 
 
 def all_servers(cluster: Cluster, here: str) -> Sequence[str]:

@@ -9,12 +9,14 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from heturun.launch.supervisor.snapshot import JobSnapshot
 from heturun.launch.supervisor.status_server import FILE
-from heturun.top.snapshot import JobSnapshot
 from pipeline.cluster import channel
+from pipeline.cluster.cipher import CIPHER_NAME
 from pipeline.errors import UserError
 
 CONNECT_S = 5.0
+OTHER_VERSION = "that job was started with another version of heturun; run `heturun top` of that version"
 
 
 class JobEndpoint(NamedTuple):
@@ -24,6 +26,7 @@ class JobEndpoint(NamedTuple):
     command: str
     address: str
     key: bytes
+    cipher: str | None
 
 
 def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
@@ -43,7 +46,8 @@ def _read(folder: Path) -> JobEndpoint | None:
         if folder.lstat().st_uid != os.geteuid():
             return None
         values = json.loads((folder / FILE).read_text(encoding="utf-8"))
-        return JobEndpoint(int(values["pid"]), values["command"], values["address"], bytes.fromhex(values["key"]))
+        key = bytes.fromhex(values["key"])
+        return JobEndpoint(int(values["pid"]), values["command"], values["address"], key, values.get("cipher"))
     except (OSError, ValueError, KeyError, TypeError):  # it has just ended, or is a folder of another kind
         return None
 
@@ -57,6 +61,8 @@ class StatusClient:
 
     def poll(self) -> JobSnapshot | None:
         """The job as it is now; None when it has ended."""
+        if self.job.cipher != CIPHER_NAME:  # its launcher would hang up, as if the job had ended
+            raise UserError(OTHER_VERSION)
         try:
             self._channel.send({"type": "look"})
         except OSError:
@@ -67,7 +73,7 @@ class StatusClient:
         try:
             return JobSnapshot.from_values(answer)
         except (KeyError, TypeError, ValueError):
-            raise UserError("that job was started with another version of heturun; use that one's top") from None
+            raise UserError(OTHER_VERSION) from None
 
     def close(self) -> None:
         self._channel.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from html import escape
 
-from heturun.top.snapshot import JobSnapshot, WorkerSnapshot
+from heturun.launch.supervisor.snapshot import JobSnapshot, WorkerSnapshot
 from heturun.top.table import COLUMNS, TableRow, head, losses, notes, select_rows
 
 MOST_ROWS = 200

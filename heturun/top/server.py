@@ -11,9 +11,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
 from urllib.parse import parse_qs, urlsplit
 
+from heturun.launch.supervisor.snapshot import JobSnapshot
 from heturun.top.discovery import StatusClient
 from heturun.top.html_view import page, render_body
-from heturun.top.snapshot import JobSnapshot
 from pipeline.cluster.channel import join_address, split_address
 from pipeline.errors import UserError
 

@@ -14,7 +14,8 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import NamedTuple
 
-from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot
+from heturun.launch.supervisor.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot
+from pipeline.core.io.formatting import align_columns, human_bytes
 
 NARROW = 80
 
@@ -51,14 +52,6 @@ def short_time(seconds: float) -> str:
     return f"{seconds * 1e3:.1f} ms" if seconds < 0.00995 else f"{seconds * 1e3:.0f} ms"
 
 
-def short_bytes(count: float) -> str:
-    """
-    >>> short_bytes(1_270_000_000), short_bytes(763e6)
-    ('1.27 GB', '763 MB')
-    """
-    return f"{count / 1e9:.3g} GB" if count >= 999.5e6 else f"{count / 1e6:.0f} MB"
-
-
 def _partners(row: TableRow) -> str:
     """The others of the last group; of many, their number."""
     others = [str(number) for number in row.worker.together if number != row.pipeline.number]
@@ -88,7 +81,7 @@ COLUMNS = (
     ),
     TableColumn("with", "pipelines with which it averaged last", _partners, numbers=False),
     TableColumn("loss", "of the pipeline alone, when it was last read", lambda row: _maybe(row.worker.loss, _loss)),
-    TableColumn("memory", "the most that it has used", lambda row: _maybe(row.worker.memory_bytes, short_bytes)),
+    TableColumn("memory", "the most that it has used", lambda row: _maybe(row.worker.memory_bytes, human_bytes)),
 )
 
 
@@ -190,13 +183,7 @@ def _aligned(rows: Sequence[TableRow], width: int | None) -> list[str]:
         wide[device] = max(len("device"), wide[device] - max(0, sum(wide) + gap * (len(wide) - 1) - width))
     for line in cells:
         line[device] = line[device][-wide[device] :]
-    return [
-        (" " * gap).join(
-            cell.rjust(size) if column.numbers else cell.ljust(size)
-            for cell, size, column in zip(line, wide, COLUMNS, strict=True)
-        )
-        for line in cells
-    ]
+    return align_columns(cells, right=[i for i, column in enumerate(COLUMNS) if column.numbers], gap=gap)
 
 
 def cut(line: str, width: int) -> str:

@@ -7,8 +7,8 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
+from heturun.launch.supervisor.snapshot import JobSnapshot
 from heturun.top.discovery import StatusClient
-from heturun.top.snapshot import JobSnapshot
 from heturun.top.table import render_lines
 from pipeline.core.io.encoding import write_line
 

@@ -51,8 +51,8 @@ class Channel:
         """Sends one message; raises `OSError` when the connection is gone."""
         data = json.dumps(message).encode()
         with self._sending:
-            sealed = self._sends.close(data)
-            self._sock.sendall(struct.pack(">I", len(sealed)) + sealed)
+            frame = self._sends.encrypt(data)
+            self._sock.sendall(struct.pack(">I", len(frame)) + frame)
 
     def receive(self) -> ControlMessage | None:
         """The next message; None when the other end went away, however it went, or somebody meddles."""
@@ -60,7 +60,7 @@ class Channel:
             (length,) = struct.unpack(">I", _read(self._sock, 4))
             if length > MAX_FRAME_BYTES:
                 return None
-            message = json.loads(self._receives.open(_read(self._sock, length)))
+            message = json.loads(self._receives.decrypt(_read(self._sock, length)))
         except (OSError, EOFError, ValueError, RecursionError):
             return None
         return message if isinstance(message, dict) else None

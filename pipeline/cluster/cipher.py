@@ -1,59 +1,56 @@
-"""Messages that nobody on the way can read or change, with what the standard library has.
+"""Authenticated encryption of the control channel with ChaCha20-Poly1305 (RFC 8439).
 
-    both ends hold the job's key and, from the handshake, the nonces s and c
-    direction ──► K = HMAC(key, "cipher" direction s c)      M = HMAC(key, "seal" direction s c)
-    n-th text ──► text XOR SHAKE-256(K n)   ──►  HMAC(M, n | that) in front of it
+    key   = HKDF-SHA256(job key, salt = both handshake nonces, info = label + direction)
+    nonce = the message's sequence number, as 96 bits
 
-Every connection has new nonces and every message a new number, so no key stream is used twice, and a message that is
-left out, repeated, moved or sent back does not open.
+Each direction of each connection has its own key, so no (key, nonce) pair is used twice. The sequence number is not
+sent: both ends count, so a message that is replayed, reordered, reflected or follows a dropped one fails to decrypt.
 """
 
 from __future__ import annotations
 
-import hashlib
-import hmac
+from itertools import count
 
-TAG_BYTES = 32
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+CIPHER_NAME = "chacha20-poly1305"
+TAG_BYTES = 16
+_KEY_BYTES, _NONCE_BYTES = 32, 12
 
 
 class Cipher:
-    """One direction of one connection; both ends have one like it and count the same messages.
+    """Cipher state for one direction of one connection. The sender only encrypts, the receiver only decrypts.
+
+    Not thread-safe: messages must be sent in the order in which they were encrypted.
 
     Args:
-        key: the job's.
-        direction: "c" for what the client sends, "s" for what the server sends.
-        nonces: of this connection, from both ends.
+        key: the job's key.
+        direction: b"c" for messages from the client, b"s" for messages from the server.
+        nonces: the random handshake nonces of both ends.
     """
 
     def __init__(self, key: bytes, direction: bytes, nonces: bytes) -> None:
-        self._cipher_key = hmac.digest(key, b"cipher" + direction + nonces, "sha256")
-        self._seal_key = hmac.digest(key, b"seal" + direction + nonces, "sha256")
-        self._count = 0
+        kdf = HKDF(algorithm=SHA256(), length=_KEY_BYTES, salt=nonces, info=b"heturun control channel " + direction)
+        self._aead = ChaCha20Poly1305(kdf.derive(key))
+        self._sequence = count()
 
-    def close(self, text: bytes) -> bytes:
-        """The next message, sealed: TAG_BYTES longer."""
-        number = self._next()
-        hidden = self._cipher(number, text)
-        return self._seal(number, hidden) + hidden
+    def encrypt(self, plaintext: bytes) -> bytes:
+        """Encrypt the next message and append its authentication tag of `TAG_BYTES`."""
+        return self._aead.encrypt(self._next_nonce(), plaintext, None)
 
-    def open(self, message: bytes) -> bytes:
-        """The text of the next message.
+    def decrypt(self, ciphertext: bytes) -> bytes:
+        """Verify and decrypt the next message.
 
         Raises:
-            ValueError: it is not the next message of the other end.
+            ValueError: this is not the peer's next message. The connection must then be closed.
         """
-        number, seal, hidden = self._next(), message[:TAG_BYTES], message[TAG_BYTES:]
-        if not hmac.compare_digest(seal, self._seal(number, hidden)):
-            raise ValueError("a message was changed on its way")
-        return self._cipher(number, hidden)
+        try:
+            return self._aead.decrypt(self._next_nonce(), ciphertext, None)
+        except InvalidTag:
+            raise ValueError("a message was changed, replayed or reordered in transit") from None
 
-    def _next(self) -> bytes:
-        self._count += 1
-        return self._count.to_bytes(8, "big")
-
-    def _seal(self, number: bytes, hidden: bytes) -> bytes:
-        return hmac.digest(self._seal_key, number + hidden, "sha256")
-
-    def _cipher(self, number: bytes, text: bytes) -> bytes:
-        stream = hashlib.shake_256(self._cipher_key + number).digest(len(text))
-        return (int.from_bytes(text, "little") ^ int.from_bytes(stream, "little")).to_bytes(len(text), "little")
+    def _next_nonce(self) -> bytes:
+        return next(self._sequence).to_bytes(_NONCE_BYTES, "big")

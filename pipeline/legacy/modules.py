@@ -132,7 +132,7 @@ MOVED_MODULES = {
     "heturun.top.finding": "heturun.top.discovery",
     "heturun.top.page": "heturun.top.html_view",
     "heturun.top.screen": "heturun.top.terminal",
-    "heturun.top.sight": "heturun.top.snapshot",
+    "heturun.top.sight": "heturun.launch.supervisor.snapshot",
     "pipeline.cluster.control": "pipeline.cluster.launcher_client",
     "pipeline.cluster.cores": "pipeline.cluster.cpu_limits",
     "pipeline.cluster.edition": "pipeline.cluster.version_check",

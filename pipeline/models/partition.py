@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
+from pipeline.core.io.formatting import human_bytes, numeric_table
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
 from pipeline.models.profile_file import BlockCost
@@ -225,7 +226,7 @@ def stage_costs(
 
 def block_table(costs: Sequence[BlockCost]) -> str:
     """The measured blocks, as aligned plain text."""
-    return aligned(_block_rows(costs))
+    return numeric_table(_block_rows(costs))
 
 
 def partition_table(
@@ -239,12 +240,20 @@ def partition_table(
         (f"{i}: {s.first} .. {s.last}", str(count), _ms(s.compute_s), _ms(s.transfer_s), _ms(s.total_s))
         for i, (s, count) in enumerate(zip(stages, counts, strict=True))
     ]
-    return f"{aligned(blocks)}\n\n{aligned(rows)}\nimbalance (slowest stage / mean): {imbalance(stages):.2f}"
+    return (
+        f"{numeric_table(blocks)}\n\n{numeric_table(rows)}\nimbalance (slowest stage / mean): {imbalance(stages):.2f}"
+    )
 
 
 def _block_rows(costs: Sequence[BlockCost]) -> list[tuple[str, ...]]:
     rows = [
-        (c.name, format_bytes(c.parameter_bytes), format_bytes(c.output_bytes), _ms(c.forward_s), _ms(c.backward_s))
+        (
+            c.name,
+            human_bytes(c.parameter_bytes, binary=True),
+            human_bytes(c.output_bytes, binary=True),
+            _ms(c.forward_s),
+            _ms(c.backward_s),
+        )
         for c in costs
     ]
     return [("block", "parameters", "output", "forward", "backward"), *rows]
@@ -256,24 +265,5 @@ def imbalance(stages: Sequence[StageCost]) -> float:
     return max(stage.total_s for stage in stages) * len(stages) / total if total > 0 else 1.0
 
 
-def aligned(rows: Sequence[tuple[str, ...]]) -> str:
-    """Rows of cells as plain text: the first column to the left, the others to the right."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for first, *rest in rows:
-        cells = [first.ljust(widths[0])] + [c.rjust(w) for c, w in zip(rest, widths[1:], strict=True)]
-        lines.append("  ".join(cells))
-    return "\n".join(lines)
-
-
 def _ms(seconds: float) -> str:
     return f"{seconds * 1e3:.2f} ms"
-
-
-def format_bytes(num_bytes: float) -> str:
-    """In the unit that fits: 2 KiB, 3.5 GiB."""
-    for unit in ("B", "KiB", "MiB"):
-        if num_bytes < 1024:
-            return f"{num_bytes:.4g} {unit}"
-        num_bytes /= 1024
-    return f"{num_bytes:.4g} GiB"

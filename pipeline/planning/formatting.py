@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pipeline.models.partition import format_bytes
+from pipeline.core.io.formatting import human_bytes
 from pipeline.planning.problem import Proposal, Question
 
 
@@ -55,9 +55,10 @@ def table(plans: Sequence[Judged]) -> str:
     for number, plan in enumerate(plans, 1):
         proposal, way = plan.proposal, plan.proposal.way
         split = f" of {way.microbatches} micro-batches" if way.microbatches > 1 else ""
+        memory = human_bytes(max(plan.memory_bytes), binary=True)
         what = f"{proposal.num_stages} x {proposal.num_pipelines}, {','.join(map(str, proposal.counts))}"
         lines.append(
-            f"{number:>2} {plan.samples_per_s:>10.4g} {plan.busy:>5.0%} {format_bytes(max(plan.memory_bytes)):>9}  "
+            f"{number:>2} {plan.samples_per_s:>10.4g} {plan.busy:>5.0%} {memory:>9}  "
             f"{what}, {way.schedule}{split}, {way.synchroniser}"
         )
     return "\n".join(lines)

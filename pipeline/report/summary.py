@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, replica_seconds
+from pipeline.core.io.formatting import human_bytes
 from pipeline.core.trace import (
     Span,
     bubble_fraction,
@@ -115,15 +116,6 @@ def totals(reports: Sequence[RankReport]) -> dict[str, float]:
         "peak_bytes": sum(report.peak_bytes for report in reports),
         "bytes_sent": sum(report.bytes_sent for report in reports),
     }
-
-
-def human_bytes(count: float) -> str:
-    """Bytes in the unit that suits them: 1.23 GB."""
-    for unit in ("B", "kB", "MB", "GB", "TB"):
-        if abs(count) < 999.5 or unit == "TB":
-            break
-        count /= 1000
-    return f"{count:.0f} {unit}" if unit == "B" else f"{count:.3g} {unit}"
 
 
 def summary_table(reports: Sequence[RankReport]) -> Table:

@@ -18,6 +18,7 @@ from heturun.launch.backends import mpi, ssh
 from heturun.launch.backends.launchers import LaunchCommands, Routes, start_message
 from heturun.launch.backends.mpi import find_mpirun
 from heturun.launch.cluster_config import this_machine
+from heturun.launch.events import Closed, Elastic, Exited, Failed, HostUnresponsive, JobEvent, Lost, Published, Started
 from heturun.launch.process_plan import ProcessPlan, plan_job
 from heturun.launch.roles import LAST_CHECKPOINT_S, ROLES, Helper
 from heturun.launch.supervisor.elastic_policy import (
@@ -32,19 +33,7 @@ from heturun.launch.supervisor.elastic_policy import (
     SupervisorState,
     TooFewPipelines,
 )
-from heturun.launch.supervisor.root_cause import (
-    SETTLE_S,
-    Closed,
-    Elastic,
-    Exited,
-    Failed,
-    HostUnresponsive,
-    JobEvent,
-    Lost,
-    Published,
-    RootCause,
-    Started,
-)
+from heturun.launch.supervisor.root_cause import SETTLE_S, RootCause
 from pipeline.cluster.channel import LOST_S, OUTAGE_S, Channel, listen
 from pipeline.cluster.cipher import Cipher
 from pipeline.placement import Placement, cpu
@@ -429,19 +418,19 @@ rows = [[rcpu("w0", 0), rcpu("w1", 0)], [rcpu("w0", 1), rcpu("w1", 1)]]  # ranks
 """
 # it passes on what it is told, so that the workers can wait for it
 COORDINATE = """
-from pipeline.cluster.launcher_client import Control
+from pipeline.cluster.launcher_client import LauncherClient
 def pushed(message):
     print('PUSHED', time.monotonic(), message, flush=True)
     control.publish(f"lost {message['pipeline']} {message['incarnation']}", 'yes')
-control = Control.from_environment(on_push=None)
+control = LauncherClient.from_environment(on_push=None)
 control.on_push = pushed
 print('COORDINATOR', rank, os.getpid(), os.environ['HETURUN_ADDRESS'], os.environ['WORLD_SIZE'], flush=True)
 control.publish('coordinator', 'somewhere')
 time.sleep(100)
 """
 WORK = """
-from pipeline.cluster.launcher_client import Control
-control = Control.from_environment()
+from pipeline.cluster.launcher_client import LauncherClient
+control = LauncherClient.from_environment()
 pipeline, again = int(os.environ['HETURUN_PIPELINE']), int(os.environ['HETURUN_INCARNATION'])
 assert control.lookup('coordinator', timeout_s=20) == 'somewhere'
 control.elastic(1)
@@ -561,7 +550,8 @@ def test_a_coordinator_that_cannot_start_is_the_error() -> None:
 
 def test_the_real_coordinator_listens_where_it_says_and_ends_with_the_job(folder: Path) -> None:
     code = (
-        "import socket\nfrom pipeline.cluster.launcher_client import Control; control = Control.from_environment()\n"
+        "import socket\nfrom pipeline.cluster.launcher_client import LauncherClient\n"
+        "control = LauncherClient.from_environment()\n"
         "host, port = control.lookup('coordinator', timeout_s=30).split(':')\n"
         "socket.create_connection((host, int(port)), timeout=10).close(); print('FOUND', host, flush=True)\n"
         f"while not os.path.exists({str(folder / 'seen')!r}): time.sleep(0.01)"

@@ -8,8 +8,8 @@ import shutil
 import signal
 from pathlib import Path
 
+from heturun.launch.events import Closed, Elastic, Exited, Started
 from heturun.launch.supervisor.elastic_policy import END_S, AbandonPipeline, FaultPolicy, SupervisorState
-from heturun.launch.supervisor.root_cause import Closed, Elastic, Exited, Started
 from pipeline.train.checkpointing import dcp
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import agreed, same_bits, tiny_job

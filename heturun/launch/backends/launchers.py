@@ -17,6 +17,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,12 +30,11 @@ from pipeline.cluster import channel
 from pipeline.errors import UserError
 
 PACKAGE_PARENT = str(Path(__file__).resolve().parents[3])
-# -I: neither the user's directory nor PYTHONPATH can put a json.py of its own under the agent
+AGENT_DEPENDENCIES = ("cryptography", "_cffi_backend")  # all that an agent imports beyond the standard library
 TIED = (
     "import ctypes, os, sys; sys.platform == 'linux' and ctypes.CDLL(None).prctl(1, 15, 0, 0, 0); "
     "os.execvp(sys.argv[1], sys.argv[1:])"
 )
-BOOT = "import sys; sys.path.insert(0, {!r}); from heturun.{} import main; sys.exit(main())"
 FAR_PARENT = Path("/tmp")  # on other hosts, for what a launcher's TMPDIR has here
 
 
@@ -170,7 +170,7 @@ class LaunchCommands:
 
     def _delivering(self, world: Sequence[Process], far: Sequence[str], remote_dir: str) -> list[str]:
         """What becomes mpirun once the key is on these hosts."""
-        argv = [sys.executable, "-I", "-c", BOOT.format(PACKAGE_PARENT, "launch.backends.key_delivery")]
+        argv = isolated_command("heturun.launch.backends.key_delivery")
         argv += ["--ssh-config", str(self.routes.ssh_config), "--folder", remote_dir]
         for host in far:
             ranks = ",".join(str(process.rank) for process in world if process.host == host)
@@ -181,10 +181,22 @@ class LaunchCommands:
         return hosts.LOCAL if host in self.routes.here else ssh.alias(self.plan.node(host))
 
 
+def isolated_command(module: str) -> list[str]:
+    """Return the command that runs `module.main()` with `python -I`, on any host with the same installation paths.
+
+    Isolated mode keeps a user's json.py, in the working directory or on PYTHONPATH, from shadowing the standard
+    library. It also hides the user's site-packages, so the directories of the dependencies go last on `sys.path`.
+    """
+    origins = [Path(spec.origin) for name in AGENT_DEPENDENCIES if (spec := find_spec(name)) and spec.origin]
+    directories = sorted({str(path.parents[1] if path.name == "__init__.py" else path.parent) for path in origins})
+    search = f"sys.path[:] = [{PACKAGE_PARENT!r}, *sys.path, *{directories!r}]"
+    return [sys.executable, "-I", "-c", f"import sys; {search}; from {module} import main; sys.exit(main())"]
+
+
 def agent_command(address: str, ranks: Sequence[int], incarnation: int, *, lost_s: int) -> list[str]:
     """Starts an agent, on any host that has this Python and heturun in the same places."""
     whose = ["--connect", address, "--ranks", ",".join(map(str, ranks)), "--incarnation", str(incarnation)]
-    return [sys.executable, "-I", "-c", BOOT.format(PACKAGE_PARENT, "agent.main"), "--lost-after", str(lost_s), *whose]
+    return [*isolated_command("heturun.agent.main"), "--lost-after", str(lost_s), *whose]
 
 
 def tied(argv: Sequence[str]) -> list[str]:

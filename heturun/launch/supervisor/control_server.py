@@ -14,9 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from heturun.launch.supervisor.hang_report import HangReporter
-from heturun.launch.supervisor.root_cause import (
-    USER_ERROR_STATUS,
+from heturun.launch.events import (
     AgentJoined,
     Closed,
     Elastic,
@@ -31,6 +29,8 @@ from heturun.launch.supervisor.root_cause import (
     RankOutput,
     Started,
 )
+from heturun.launch.supervisor.hang_report import HangReporter
+from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS
 from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections, raise_file_limit

@@ -19,18 +19,9 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import NamedTuple
 
+from heturun.launch.events import Elastic, HostUnresponsive, JobEvent, Lost, Published, Signalled
 from heturun.launch.roles import Helper
-from heturun.launch.supervisor.root_cause import (
-    SETTLE_S,
-    Elastic,
-    HostUnresponsive,
-    JobEvent,
-    Lost,
-    Published,
-    RankStates,
-    RootCause,
-    Signalled,
-)
+from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED
 from pipeline.core.server_ring import ServerRing
 

@@ -11,10 +11,10 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from heturun.launch.dryrun import aligned
+from heturun.launch.events import HangReport
 from heturun.launch.process_plan import Process
-from heturun.launch.supervisor.root_cause import HangReport
 from heturun.launch.supervisor.status_poll import StatusPoller
+from pipeline.core.io.formatting import align_columns
 from pipeline.core.worker_status import WorkerStatus
 
 PATIENCE_S = 1.0  # for answers; less than processes wait for their "noted"
@@ -72,4 +72,4 @@ def format_hang_report(stood: HangReport, processes: Sequence[Process]) -> list[
         else:
             told = ("no answer: frozen, ended or cut off" if rank in stood.told else "not yet training", "-", "-", "-")
         rows.append((str(rank), where.get(rank, "-"), *told))
-    return [f"a deadline has passed at rank {stood.rank}; where everybody stood:", *aligned(rows)]
+    return [f"a deadline has passed at rank {stood.rank}; where everybody stood:", *align_columns(rows)]

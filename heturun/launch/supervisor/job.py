@@ -12,6 +12,7 @@ import contextlib
 import os
 import re
 import secrets
+import shlex
 import shutil
 import signal
 import subprocess
@@ -21,6 +22,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from typing import Any
 
 from heturun.agent.main import die_with_parent
 from heturun.launch.backends.launchers import (
@@ -39,6 +41,17 @@ from heturun.launch.backends.mpi import Mpirun, ssh_errors_last
 from heturun.launch.backends.mpi import environment as mpi_environment
 from heturun.launch.console import Console
 from heturun.launch.error_hints import hint_for
+from heturun.launch.events import (
+    AgentJoined,
+    HangReport,
+    JobEvent,
+    KeyRequested,
+    Lost,
+    ProgressUpdate,
+    Published,
+    RankOutput,
+    Signalled,
+)
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
@@ -55,19 +68,9 @@ from heturun.launch.supervisor.elastic_policy import (
     TooFewPipelines,
 )
 from heturun.launch.supervisor.hang_report import format_hang_report
-from heturun.launch.supervisor.root_cause import (
-    AgentJoined,
-    HangReport,
-    JobEvent,
-    KeyRequested,
-    Lost,
-    ProgressUpdate,
-    Published,
-    RankOutput,
-    RootCause,
-    Signalled,
-)
-from heturun.launch.supervisor.status_server import start_status_server
+from heturun.launch.supervisor.root_cause import RootCause
+from heturun.launch.supervisor.snapshot import build_snapshot
+from heturun.launch.supervisor.status_server import StatusServer
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
 
@@ -175,6 +178,26 @@ class Job:
                 process.stdin.write(f"{self.key.hex()}\n".encode())
                 process.stdin.flush()
         return running
+
+    def serve_status(self, folder: Path) -> None:
+        """Answer `heturun top` until this process exits. The job also runs if the status server cannot start."""
+        command, started_at = shlex.join(self.plan.command), time.monotonic()
+
+        def snapshot() -> dict[str, Any]:
+            replies, now, bar = self.control.poller.poll(), time.monotonic(), self.console.bar
+            return build_snapshot(
+                self.plan.processes,
+                self.job_state,
+                replies,
+                now=now,
+                command=command,
+                seconds=now - started_at,
+                progress="" if bar is None else f"{bar.text}, {bar.done} of {bar.total} batches",
+                notes=list(self.console.notes),
+            ).to_values()
+
+        with contextlib.suppress(OSError):
+            StatusServer(folder, {"pid": os.getpid(), "command": command}, snapshot)
 
     def run(self) -> int:
         """From the first event to the last word; the exit status."""
@@ -467,7 +490,7 @@ def run_job(
         try:
             signals.forward = job.events
             job.start()
-            start_status_server(job, folder)
+            job.serve_status(folder)
             return job.run()
         finally:
             job.kill_all()

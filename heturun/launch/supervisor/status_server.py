@@ -12,21 +12,16 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import shlex
 import socket
 import threading
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from heturun.top.snapshot import build_snapshot
 from pipeline.cluster import channel as wire
+from pipeline.cluster.cipher import CIPHER_NAME
 from pipeline.cluster.pending_connections import PendingConnections
-
-if TYPE_CHECKING:
-    from heturun.launch.supervisor.job import Job
 
 FILE = "window.json"
 
@@ -46,7 +41,7 @@ class StatusServer:
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
         self._pending = PendingConnections(listener)
         threading.Thread(target=self._accept, name="window", daemon=True).start()
-        text = json.dumps({**about, "address": address, "key": self._key.hex()})
+        text = json.dumps({**about, "address": address, "key": self._key.hex(), "cipher": CIPHER_NAME})
         file = os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(file, "w", encoding="utf-8") as opened:
             opened.write(text)
@@ -71,25 +66,3 @@ class StatusServer:
             while channel.receive() is not None:
                 channel.send(self._picture())
         channel.close()
-
-
-def start_status_server(job: Job, folder: Path) -> None:
-    """For as long as this process lives; without a window the job is as good."""
-    command, began = shlex.join(job.plan.command), time.monotonic()
-
-    def picture() -> dict[str, Any]:
-        told, now, bar = job.control.poller.poll(), time.monotonic(), job.console.bar
-        snapshot = build_snapshot(
-            job.plan.processes,
-            job.job_state,
-            told,
-            now=now,
-            command=command,
-            seconds=now - began,
-            progress="" if bar is None else f"{bar.text}, {bar.done} of {bar.total} batches",
-            notes=list(job.console.notes),
-        )
-        return snapshot.to_values()
-
-    with suppress(OSError):
-        StatusServer(folder, {"pid": os.getpid(), "command": command}, picture)

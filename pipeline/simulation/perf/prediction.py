@@ -16,8 +16,8 @@ from dataclasses import asdict, dataclass
 from statistics import mean
 from typing import Any
 
+from pipeline.core.io.formatting import human_bytes
 from pipeline.placement import Placement
-from pipeline.report.summary import human_bytes
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.run import TimedRun
 

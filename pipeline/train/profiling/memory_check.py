@@ -20,8 +20,8 @@ from torch import nn
 from pipeline.cluster.cpu_limits import host_memory
 from pipeline.cluster.malloc_tuning import FRAGMENTATION_HEADROOM, give_back_freed_memory
 from pipeline.cluster.world import World
+from pipeline.core.io.formatting import human_bytes, numeric_table
 from pipeline.errors import UserError, attempt
-from pipeline.models.partition import aligned, format_bytes
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import block_sizes, blocks_and_sizes, guessed_sizes, tied_size
 from pipeline.placement import Place
@@ -79,9 +79,9 @@ def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], N
             check_fits(found, world, say)
     if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _here(world)[0]:
         say(
-            f"memory is scarce on {world.host}: workers need about {format_bytes(_of_host(found, world))} of "
-            f"{format_bytes(host_memory())}, and give back what they free, which can halve their speed; for more room, "
-            f"{REMEDY}"
+            f"memory is scarce on {world.host}: workers need about "
+            f"{human_bytes(_of_host(found, world), binary=True)} of {human_bytes(host_memory(), binary=True)}, "
+            f"and give back what they free, which can halve their speed; for more room, {REMEDY}"
         )
 
 
@@ -176,9 +176,13 @@ def memory_table(found: Sequence[WorkerMemory]) -> str:
     rows: list[tuple[str, ...]] = [("stage", *COLUMNS, "total")]
     for worker, memory in enumerate(found):
         rows.append(
-            (str(worker), *(format_bytes(getattr(memory, name)) for name in COLUMNS), format_bytes(memory.total))
+            (
+                str(worker),
+                *(human_bytes(getattr(memory, name), binary=True) for name in COLUMNS),
+                human_bytes(memory.total, binary=True),
+            )
         )
-    return aligned(rows)
+    return numeric_table(rows)
 
 
 def device_memory(device: torch.device) -> int:
@@ -210,4 +214,5 @@ def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0
         what, where = f"{len(_here(world))} worker(s) need", world.host
     if needed <= there * (1 + error):
         return ""
-    return f"{what} about {format_bytes(needed)} of memory, and {where} has {format_bytes(there)}; {REMEDY}"
+    need, have = human_bytes(needed, binary=True), human_bytes(there, binary=True)
+    return f"{what} about {need} of memory, and {where} has {have}; {REMEDY}"

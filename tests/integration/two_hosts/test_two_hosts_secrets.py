@@ -183,10 +183,10 @@ def test_the_cause_of_a_failed_start_comes_last(launch: Launch, launcher: str) -
 def test_other_sources_on_the_second_host_are_said_in_one_line(launch: Launch, launcher: str) -> None:
     code = (
         "import os, time\n"
-        "from pipeline.cluster import edition\n"
-        "from pipeline.cluster.launcher_client import Control\n"
-        "if os.environ['HETURUN_HOST'] == 'w1':\n    time.sleep(1)\n    edition.VERSION = '0.0.9'\n"
-        "Control.from_environment()\n"
+        "from pipeline.cluster import version_check\n"
+        "from pipeline.cluster.launcher_client import LauncherClient\n"
+        "if os.environ['HETURUN_HOST'] == 'w1':\n    time.sleep(1)\n    version_check.VERSION = '0.0.9'\n"
+        "LauncherClient.from_environment()\n"
         "time.sleep(60)"
     )
     status, lines = launch.run(launcher, code, layout="pair")

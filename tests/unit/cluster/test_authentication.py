@@ -20,10 +20,11 @@ from heturun import __version__
 from heturun.launch import hosts
 from heturun.launch.backends import key_delivery as deliver
 from heturun.launch.backends import mpi, ssh
+from heturun.launch.backends.launchers import isolated_command
 from heturun.launch.backends.mpi import find_mpirun
 from heturun.launch.cluster_config import Node
+from heturun.launch.events import Failed, JobEvent, Lost, RankOutput
 from heturun.launch.supervisor.control_server import ControlServer
-from heturun.launch.supervisor.root_cause import Failed, JobEvent, Lost, RankOutput
 from pipeline.cluster import channel, pending_connections
 from pipeline.cluster.cipher import TAG_BYTES, Cipher
 from pipeline.cluster.launcher_client import LauncherClient
@@ -44,32 +45,46 @@ def pair(direction: bytes = b"c", nonces: bytes = b"n") -> tuple[Cipher, Cipher]
 def test_what_was_sealed_opens_again(text: bytes) -> None:
     here, there = pair()
     for _ in range(2):
-        sealed = here.close(text)
+        sealed = here.encrypt(text)
         assert len(sealed) == len(text) + TAG_BYTES
-        assert there.open(sealed) == text
+        assert there.decrypt(sealed) == text
 
 
 def test_equal_texts_look_different_every_time_and_on_every_connection_and_way() -> None:
     ways = [Cipher(KEY, direction, nonces) for direction in (b"c", b"s") for nonces in (b"1", b"2")]
-    sealed = [way.close(b"\0" * 64)[TAG_BYTES:] for way in ways for _ in range(3)]
+    sealed = [way.encrypt(b"\0" * 64)[:-TAG_BYTES] for way in ways for _ in range(3)]
     assert len(set(sealed)) == len(sealed) == 12
     assert b"\0" * 8 not in b"".join(sealed)
 
 
 def test_a_message_that_was_changed_repeated_left_out_or_sent_back_does_not_open() -> None:
     here, there = pair()
-    first, second = here.close(b"first"), here.close(b"second")
+    first, second = here.encrypt(b"first"), here.encrypt(b"second")
     with pytest.raises(ValueError, match="changed"):
-        there.open(second)  # the first was left out
+        there.decrypt(second)  # the first was left out
     for bad in (first[:-1] + bytes([first[-1] ^ 1]), bytes([first[0] ^ 1]) + first[1:], first[:10], b""):
         with pytest.raises(ValueError, match="changed"):
-            pair()[1].open(bad)
+            pair()[1].decrypt(bad)
     with pytest.raises(ValueError, match="changed"):
-        Cipher(KEY, b"s", b"n").open(first)  # sent back to its sender
+        Cipher(KEY, b"s", b"n").decrypt(first)  # sent back to its sender
     _, there = pair()
-    assert there.open(first) == b"first"
+    assert there.decrypt(first) == b"first"
     with pytest.raises(ValueError, match="changed"):
-        there.open(first)
+        there.decrypt(first)
+
+
+def test_a_message_from_another_connection_or_job_does_not_decrypt() -> None:
+    message = Cipher(KEY, b"c", b"n").encrypt(b"first")
+    for other in (Cipher(KEY, b"c", b"m"), Cipher(b"j" * 32, b"c", b"n")):
+        with pytest.raises(ValueError, match="changed"):
+            other.decrypt(message)
+
+
+def test_an_isolated_agent_finds_cryptography_where_the_launcher_does() -> None:
+    """With -S there is no site-packages, just as -I hides the packages of `pip install --user`."""
+    python, *arguments = isolated_command("heturun.agent.main")
+    done = subprocess.run([python, "-S", *arguments, "--help"], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0 and "--connect" in done.stdout, done.stderr
 
 
 @contextmanager
@@ -293,9 +308,11 @@ def test_mpirun_is_told_no_secret_and_its_own_pages_come_before_the_cause() -> N
 @pytest.mark.parametrize("dismissed", [True, False])
 def test_an_heir_settles_only_what_was_not_left_in_order(dismissed: bool, tmp_path: Path) -> None:
     code = (
-        "import os, signal, sys; from pathlib import Path; from heturun.agent.mpi_cleanup import Heir, track_leftovers\n"
+        "import os, signal, sys; from pathlib import Path\n"
+        "from heturun.agent.mpi_cleanup import CleanupProcess, track_leftovers\n"
         "estate = track_leftovers(os.getppid(), sys.argv[1], far=True, parent=Path(sys.argv[1]).parent)\n"
-        "heir = Heir(estate.settle)\n" + ("heir.dismiss()" if dismissed else "os.kill(os.getpid(), signal.SIGKILL)")
+        "heir = CleanupProcess(estate.settle)\n"
+        + ("heir.dismiss()" if dismissed else "os.kill(os.getpid(), signal.SIGKILL)")
     )
     folder = tmp_path / "job"
     folder.mkdir()

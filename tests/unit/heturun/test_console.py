@@ -14,8 +14,8 @@ import pytest
 
 from heturun.agent.send_queue import IN_FLIGHT_BYTES, MAX_QUEUED_BYTES, SendQueue
 from heturun.launch.console import PLAIN_EVERY_S, PlainLines
+from heturun.launch.events import ProgressUpdate
 from heturun.launch.nonblocking_writer import Backlog, NonBlockingWriter
-from heturun.launch.supervisor.root_cause import ProgressUpdate
 from pipeline.cluster.channel import ControlMessage
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, job, program
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
+from heturun.launch.events import HangReport
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.hang_report import HangReporter, format_hang_report
-from heturun.launch.supervisor.root_cause import HangReport
 from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.actions import parse
 from pipeline.core.worker_status import LAST, WorkerStatus
@@ -81,10 +81,10 @@ def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all
 
 
 STUCK = """
-from pipeline.cluster.launcher_client import Control
-from pipeline.core.worker_status import Whereabouts
-control = Control.from_environment()
-control.add_status_provider(lambda: {"rank": rank, "standing": Whereabouts("RG7", 3.0, "stage 1", ("F7", "SA7"))})
+from pipeline.cluster.launcher_client import LauncherClient
+from pipeline.core.worker_status import WorkerStatus
+control = LauncherClient.from_environment()
+control.add_status_provider(lambda: {"rank": rank, "standing": WorkerStatus("RG7", 3.0, "stage 1", ("F7", "SA7"))})
 control.publish(str(rank), "here")
 control.lookup(str(1 - rank), timeout_s=60)
 if rank == 0:

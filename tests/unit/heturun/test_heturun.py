@@ -13,6 +13,7 @@ import pytest
 from heturun.__main__ import main
 from heturun.agent.main import with_threads
 from heturun.launch.cluster_config import Cluster, Node, load_cluster, this_machine
+from heturun.launch.events import Closed, Exited, Failed, JobEvent, Lost, Started
 from heturun.launch.hosts import num_gpus
 from heturun.launch.process_plan import (
     common_environment,
@@ -22,18 +23,7 @@ from heturun.launch.process_plan import (
     on_cluster,
     plan_job,
 )
-from heturun.launch.supervisor.root_cause import (
-    EXIT_S,
-    SETTLE_S,
-    Closed,
-    Exited,
-    Failed,
-    JobEvent,
-    Lost,
-    RankStates,
-    RootCause,
-    Started,
-)
+from heturun.launch.supervisor.root_cause import EXIT_S, SETTLE_S, RankStates, RootCause
 from pipeline.cluster.cpu_limits import cgroup_cpu_quota, share, threads_per_worker
 from pipeline.errors import UserError
 from pipeline.placement import Placement, load_placement, rcpu, rgpu

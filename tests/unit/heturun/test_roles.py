@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from heturun.launch.cluster_config import this_machine
+from heturun.launch.events import Closed, Elastic, Exited, Failed, JobEvent, Lost, Published, Started
 from heturun.launch.process_plan import plan_job
 from heturun.launch.roles import ROLES, Helper, Role
 from heturun.launch.supervisor.elastic_policy import (
@@ -19,18 +20,7 @@ from heturun.launch.supervisor.elastic_policy import (
     SupervisorAction,
     SupervisorState,
 )
-from heturun.launch.supervisor.root_cause import (
-    SETTLE_S,
-    Closed,
-    Elastic,
-    Exited,
-    Failed,
-    JobEvent,
-    Lost,
-    Published,
-    RootCause,
-    Started,
-)
+from heturun.launch.supervisor.root_cause import SETTLE_S, RootCause
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED
 from pipeline.errors import UserError
 from tests.helpers.heturun_jobs import MARKER, clean_environment, job, program, with_roles
@@ -170,15 +160,15 @@ def test_helpers_of_all_roles_have_names_and_ranks_of_their_own(monkeypatch: pyt
 # --- real processes
 
 TOY = """
-from pipeline.cluster.launcher_client import Control
-control, name = Control.from_environment(), os.environ['HETURUN_HELPER']
+from pipeline.cluster.launcher_client import LauncherClient
+control, name = LauncherClient.from_environment(), os.environ['HETURUN_HELPER']
 print('HELPS', os.environ['HETURUN_INCARNATION'], flush=True)
 control.publish(name, 'here')
 """
 WAIT = "time.sleep(100)"
 WORK = """
-from pipeline.cluster.launcher_client import Control
-control = Control.from_environment()
+from pipeline.cluster.launcher_client import LauncherClient
+control = LauncherClient.from_environment()
 for name in ('toy0', 'toy1'): control.lookup(name, timeout_s=30)
 print('WORKS', flush=True)
 """

@@ -14,22 +14,22 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from heturun.launch.events import Closed, Elastic, Exited, Published, Started
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
-from heturun.launch.supervisor.root_cause import Closed, Elastic, Exited, Published, Started
+from heturun.launch.supervisor.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, build_snapshot
 from heturun.launch.supervisor.status_poll import StatusPoller, StatusReply
 from heturun.launch.supervisor.status_server import StatusServer
 from heturun.top.discovery import StatusClient, attach, find_jobs
 from heturun.top.html_view import page, render_body
 from heturun.top.server import PageServer
-from heturun.top.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, build_snapshot
 from heturun.top.table import render_lines, select_rows
 from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
@@ -283,6 +283,11 @@ def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path
             attach(1, find_jobs([str(tmp_path)]))
         with pytest.raises(PermissionError):
             StatusClient(job._replace(key=bytes(32)))
+        with (
+            closing(StatusClient(job._replace(cipher=None))) as older,
+            pytest.raises(UserError, match="another version"),
+        ):
+            older.poll()
 
 
 def test_who_does_not_answer_is_not_asked_again() -> None:
@@ -422,8 +427,8 @@ def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
 
 def test_top_finds_a_job_and_prints_what_its_processes_say(tmp_path: Path) -> None:
     words = row(0, device="cpu", together=[0], live=[0])
-    code = f"""from pipeline.cluster.launcher_client import Control
-control = Control.from_environment()
+    code = f"""from pipeline.cluster.launcher_client import LauncherClient
+control = LauncherClient.from_environment()
 control.add_status_provider(lambda: {words})
 print('ready', flush=True)
 time.sleep(100)"""

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from pipeline.core.io.formatting import human_bytes
 from pipeline.core.trace import Span, busy_fraction, chrome_trace
 from pipeline.errors import UserError
 from pipeline.report.plots import draw_losses, draw_timeline, smooth
 from pipeline.report.summary import (
     RankReport,
-    human_bytes,
     mixing_text,
     peak_memory_bytes,
     summary_text,

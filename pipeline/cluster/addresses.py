@@ -1,0 +1,18 @@
+"""Host name resolution, shared by the launcher and its agents."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+
+Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+
+def resolve(host: str) -> Address | None:
+    """The first address of a name that is not on the loopback, else a loopback one, else None."""
+    try:
+        entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (socket.gaierror, UnicodeError):
+        return None
+    found = [ipaddress.ip_address(str(entry[4][0]).partition("%")[0]) for entry in entries]
+    return next((address for address in found if not address.is_loopback), found[0] if found else None)

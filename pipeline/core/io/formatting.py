@@ -1,0 +1,35 @@
+"""Plain-text tables and byte counts for console output."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+
+
+def align_columns(rows: Sequence[Sequence[str]], *, right: Container[int] = (), gap: int = 2) -> list[str]:
+    """Return one line per row, each column padded to its widest cell. `right` has the indices of right-aligned columns.
+
+    >>> align_columns([("block", "size"), ("a", "7")], right=[1])
+    ['block  size', 'a         7']
+    """
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    padded = ([(cell.rjust if i in right else cell.ljust)(widths[i]) for i, cell in enumerate(row)] for row in rows)
+    return [(" " * gap).join(cells).rstrip() for cells in padded]
+
+
+def numeric_table(rows: Sequence[Sequence[str]]) -> str:
+    """Return a table with left-aligned labels in the first column and right-aligned numbers in the others."""
+    return "\n".join(align_columns(rows, right=range(1, len(rows[0]))))
+
+
+def human_bytes(count: float, *, binary: bool = False) -> str:
+    """Format a byte count with a decimal unit and three digits, or with a binary unit and four.
+
+    >>> human_bytes(1_234_000_000), human_bytes(3.5 * 2**30, binary=True)
+    ('1.23 GB', '3.5 GiB')
+    """
+    base, limit, digits = (1024, 1024.0, 4) if binary else (1000, 999.5, 3)
+    for unit in ("B", "KiB", "MiB", "GiB", "TiB") if binary else ("B", "kB", "MB", "GB", "TB"):
+        if abs(count) < limit or unit.startswith("T"):
+            break
+        count /= base
+    return f"{count:.0f} B" if unit == "B" else f"{count:.{digits}g} {unit}"
