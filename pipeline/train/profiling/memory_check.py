@@ -58,7 +58,7 @@ def log_memory_estimate(
         UserError: more is needed than this host has, as far as the workers are on it.
     """
     costs, by = _costs(plan.settings, task, profile)
-    found = estimate_memory(plan, task, costs)
+    found = estimate_workers(plan, task, costs)
     say(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
     if world.device.type == "cpu":
         say(f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster")
@@ -75,7 +75,7 @@ def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], N
         if costs is None or isinstance(costs, UserError):  # measured of something else, which others complain of
             found = _check_unmeasured(plan, task, world, say)
         else:
-            found = estimate_memory(plan, task, costs)
+            found = estimate_workers(plan, task, costs)
             check_fits(found, world, say)
     if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _here(world)[0]:
         say(
@@ -92,15 +92,15 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[st
     """
     settings = plan.settings
     guessed = guessed_sizes(task.model, batch=microbatch_size(settings))
-    at_most = estimate_memory(plan, task, guessed)
+    at_most = estimate_workers(plan, task, guessed)
     if not _shortage(at_most, world) and not _is_scarce(at_most, world):
         return at_most
-    at_least = estimate_memory(plan, task, [replace(cost, activation_bytes=None) for cost in guessed])
+    at_least = estimate_workers(plan, task, [replace(cost, activation_bytes=None) for cost in guessed])
     check_fits(at_least, world, say)
     sizes = _by_shapes(settings, task)
     if sizes is None:
         return at_least
-    found = estimate_memory(plan, task, sizes)
+    found = estimate_workers(plan, task, sizes)
     shortage = _shortage(found, world, error=ERROR_OF_SHAPES)
     if shortage and world.device.type == "cpu" and not settings.compile:
         raise UserError(shortage)
@@ -147,7 +147,7 @@ def _costs(settings: Settings, task: Task, profile: ProfileCache) -> tuple[Seque
     return plain, "without activations, which only heturun profile can tell of this model"
 
 
-def estimate_memory(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[WorkerMemory]:
+def estimate_workers(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[WorkerMemory]:
     """Of every worker of a pipeline."""
     settings = plan.settings
     inputs, moments = task.model.sample(1), num_moments(settings)
