@@ -198,8 +198,8 @@ def simulate_proposal(
         input_bytes=question.input_bytes // way.microbatches,
     )
     job = build_job(settings, placement, costs, pace=pace)
-    estimate_memory = worker_memories(settings, job, costs, placement)
-    memory_bytes = tuple(each.total for each in estimate_memory)
+    memories = worker_memories(settings, job, costs, placement)
+    memory_bytes = tuple(each.total for each in memories)
     timed = replace(job, seconds_by_worker=_seconds(question, proposal))
     seen = predict_job(timed, placement, memory_bytes=memory_bytes)
     return Judged(
@@ -207,7 +207,7 @@ def simulate_proposal(
         samples_per_s=seen.samples_per_s,
         busy=mean(worker.busy for worker in seen.workers),
         memory_bytes=memory_bytes,
-        memory=memory_table(estimate_memory),
+        memory=memory_table(memories),
     )
 
 

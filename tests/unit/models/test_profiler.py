@@ -304,7 +304,7 @@ def test_what_a_synchroniser_remembers_counts_where_there_are_replicas(tmp_path:
     def copies(pipelines: int) -> float:
         settings, counts = tiny_settings(tmp_path, sync="motef"), (len(costs),)
         plan = plan_run(settings, task, counts, pipelines=pipelines, say=print, elastic=pipelines > 1)
-        (memory,) = memory_check.estimate_memory(plan, task, costs)
+        (memory,) = memory_check.worker_memories(plan, task, costs)
         return memory.communication / memory.weights
 
     assert copies(1) == 0 and copies(2) >= 6 + 3
@@ -368,7 +368,7 @@ def test_a_dry_run_of_heturun_asks_the_training_for_its_memory(tmp_path: Path) -
 BLOCK = BlockCost("b", 1.0, 2.0, output_bytes=10, parameter_bytes=1000, activation_bytes=30, workspace_bytes=1000)
 
 
-def estimate_memory(schedule: str, stages: int, block: BlockCost = BLOCK, **known: Any) -> list[WorkerMemory]:
+def memories(schedule: str, stages: int, block: BlockCost = BLOCK, **known: Any) -> list[WorkerMemory]:
     """Of every worker of a pipeline of stages of two blocks."""
     shape = PipelineSpec(stages=stages, **known)
     costs, counts = [block] * 2 * stages, [2] * stages
@@ -377,14 +377,14 @@ def estimate_memory(schedule: str, stages: int, block: BlockCost = BLOCK, **know
 
 
 def test_older_versions_are_kept_by_pipedream_alone_and_by_early_stages_more() -> None:
-    assert [each.versions for each in estimate_memory("pipedream", 4)] == [6000, 4000, 2000, 0]
-    assert [each.versions for each in estimate_memory("1f1b", 4, microbatches=8)] == [0] * 4
+    assert [each.versions for each in memories("pipedream", 4)] == [6000, 4000, 2000, 0]
+    assert [each.versions for each in memories("1f1b", 4, microbatches=8)] == [0] * 4
 
 
 def test_gpipe_keeps_all_micro_batches_and_1f1b_as_many_as_there_are_stages_behind() -> None:
     one = 10 + 2 * 30  # the inputs, and two blocks
     for name, in_flight in (("gpipe", [8] * 4), ("1f1b", [4, 3, 2, 1])):
-        found = estimate_memory(name, 4, replace(BLOCK, parameter_bytes=0, workspace_bytes=0), microbatches=8)
+        found = memories(name, 4, replace(BLOCK, parameter_bytes=0, workspace_bytes=0), microbatches=8)
         assert [each.activations // one for each in found] == in_flight
 
 
@@ -414,7 +414,7 @@ def test_a_tied_parameter_is_trained_once_and_sent_between_two_workers() -> None
 @pytest.mark.parametrize(("microbatches", "more"), [(1, 0), (2, 700)])
 def test_a_gradient_that_is_added_to_an_earlier_one_lies_beside_it(microbatches: int, more: int) -> None:
     blocks = (replace(BLOCK, largest_bytes=largest) for largest in (0, 700))
-    small, large = (estimate_memory("1f1b", 1, block, microbatches=microbatches)[0].total for block in blocks)
+    small, large = (memories("1f1b", 1, block, microbatches=microbatches)[0].total for block in blocks)
     assert large - small == more
 
 
