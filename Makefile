@@ -1,20 +1,27 @@
-# make train   sets up .venv and trains a ResNet on handwritten digits: 2 pipelines x 2 stages on this machine
-# make test    sets up .venv and runs the tests
-# make test-all   and the long ones among them: a minute of chaos under every synchroniser, and more
-# make test-gpu   training jobs on this machine's GPUs against its CPUs, then bench/gpu.py: out/gpu-report.md;
-#              GPU_ARGS=--quick runs fewer jobs, GPU_ARGS=--help lists the options
-# make check   formatting, lint, types
-# make tables  writes the tables that are read off the code into the pages of docs/
-# make search  ten thousand random jobs on a virtual clock, killed, frozen and cut off, held against laws (some minutes);
-#              and a hundred thousand orders in which HetPipe's pipelines may get on, against its bound
-# make compare   ways to keep replicas together on this machine, in some minutes: out/compare/index.html
-# make references   the commands of five other systems, as their READMEs have them, shortened, a line each (half an hour);
-#              interrupted, it goes on where it was. DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' runs some
-# make bench   the benchmarks of docs/benchmarks.md
-# make clean   removes .venv and caches; results (runs, out, checkpoints) stay
+# The targets create .venv and install the package into it when needed.
 #
-# PYTHON=python3.12 chooses the Python that .venv is made with; VENV=DIR another place for it;
-# TRAIN_ARGS='...' other arguments for train_resnet.py; TEST_ARGS='-k mpi' for pytest, which runs TESTS_AT_ONCE (2).
+# make train        train a small ResNet on handwritten digits: 2 stages x 2 pipelines on this machine
+# make test-unit    run the tests that start no Python process
+# make test         run those and the integration tests
+# make test-all     also run the long tests, such as a minute of random faults under each synchroniser
+# make test-gpu     compare training jobs on this machine's GPUs with its CPUs, then run bench/gpu.py; writes
+#                   out/gpu-report.md. GPU_ARGS=--quick runs fewer jobs, GPU_ARGS=--help lists the options
+# make check        check formatting, lint and types
+# make tables       regenerate the tables in docs/ from the code
+# make search       fuzz 10,000 simulated jobs with kills, freezes and network partitions against invariants, and
+#                   100,000 interleavings of HetPipe against its staleness bound (several minutes)
+# make compare      compare synchronisers on this machine; writes out/compare/index.html (several minutes)
+# make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
+#                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
+# make bench        run the benchmarks of docs/benchmarks.md
+# make clean        remove .venv and caches; keeps runs/, out/ and checkpoints/
+#
+# PYTHON=python3.12   the interpreter for .venv
+# VENV=DIR            another location for .venv
+# TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
+# TEST_ARGS='-k mpi'  further arguments for pytest
+# TESTS_AT_ONCE=N     the number of pytest workers
+# FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/forking)
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -22,18 +29,22 @@ TRAIN_ARGS ?= --dataset digits --placement local_2x2 --pipeline pipedream --batc
     --learning-rate 0.03 --lr-schedule cosine --epochs 5
 TEST_ARGS ?=
 TESTS_AT_ONCE ?= 2
+FORK_SERVER ?= --fork-server
 
 STAMP := $(VENV)/.installed
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 
-.PHONY: train test test-all test-gpu check tables search compare references bench clean env host
+.PHONY: train test-unit test test-all test-gpu check tables search compare references bench clean env bytecode host
 .DELETE_ON_ERROR:
 
-train: env
+train: bytecode
 	heturun -c config/local.yml python3 train_resnet.py $(TRAIN_ARGS)
 
-test: env host
-	python3 -m pytest -n $(TESTS_AT_ONCE) --dist loadgroup $(TEST_ARGS)
+test-unit: bytecode
+	python3 -m pytest -n $(TESTS_AT_ONCE) -m 'not integration' $(TEST_ARGS)
+
+test: bytecode host
+	python3 -m pytest -n $(TESTS_AT_ONCE) --dist loadgroup $(FORK_SERVER) $(TEST_ARGS)
 
 test-all: export HETURUN_THOROUGH = 1
 test-all: export HETURUN_CHAOS_S ?= 60
@@ -54,7 +65,7 @@ search: env
 	python3 -m pipeline.simulation.fuzz.jobs --jobs 10000
 	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 
-# Speeds are of emulated devices, so that four replicas have room on two cores; losses are those of handwritten digits.
+# Throughput is measured on emulated devices, so that four replicas fit on two cores; losses come from real training.
 compare: env
 	heturun compare -w 4 --launcher threads --run allreduce --run preduce --run preduce:overlap-sync --run adpsgd \
 	    --run hetpipe:staleness=1 --run ef_sgd:compressor=sign --hetero 0 --hetero slow:pipeline=3,factor=5 \
@@ -83,22 +94,26 @@ env: $(STAMP)
 
 $(STAMP): pyproject.toml
 	@test -x $(VENV)/bin/python3 || $(PYTHON) -m venv $(VENV) || \
-	    { echo "make: $(PYTHON) cannot make a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
+	    { echo "make: $(PYTHON) cannot create a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	$(VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off -e '.[dev]'
 	@touch $@
 
-# The tests of two hosts need sshd and ip, and a root who may make network namespaces; without them they are skipped.
+# pip does not compile an editable install. Under PYTHONDONTWRITEBYTECODE, every process would compile it again.
+bytecode: env
+	@python3 -m compileall -q heturun pipeline bench tests/helpers tests/simulated_gpu
+
+# The two-host tests need sshd, ip and permission to create network namespaces, and are skipped without them.
 host:
 	@if [ "$$(id -u)" = 0 ]; then \
 	    if ! { [ -x /usr/sbin/sshd ] && command -v ip >/dev/null && command -v rsync >/dev/null; } && command -v apt-get >/dev/null; then \
 	        { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq openssh-server iproute2 rsync; } \
-	            || echo "make: no sshd or ip could be installed: the tests of two hosts will be skipped" >&2; \
+	            || echo "make: could not install sshd and ip; the two-host tests will be skipped" >&2; \
 	    fi; \
 	    mkdir -p /run/sshd; \
 	fi
 
 clean:
 	@test ! -e $(VENV) || test -f $(VENV)/pyvenv.cfg || \
-	    { echo "make: VENV=$(VENV) is no virtual environment, so it stays; remove it by hand" >&2; exit 1; }
+	    { echo "make: VENV=$(VENV) is not a virtual environment and was not removed; remove it by hand" >&2; exit 1; }
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

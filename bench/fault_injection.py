@@ -84,7 +84,7 @@ class FaultyJob:
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "HETURUN_DIARY": str(self.folder / "diary")}
         environment |= {
             **self._environment,
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         }
         with self.output.open("w") as output:

@@ -1,42 +1,69 @@
-"""What every test may use: the real data, one thread per process, and random numbers that are the same each time."""
+"""Shared test setup: one thread per process, seeded generators, the order of the tests, and the real data sets."""
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import signal
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
 import pytest
-import torch
+
+pytest_plugins = ("tests.helpers.integration_marker", "tests.helpers.forking.plugin")
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it, and so would ours
+# A shell's background jobs ignore SIGINT, and the jobs that tests start would inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# The whole of a family of long tests, of which `make test` runs some: make test-all sets it.
+# Marks the long tests that only `make test-all` runs. `make test` runs a sibling of each.
 thorough = pytest.mark.skipif("HETURUN_THOROUGH" not in os.environ, reason="long; HETURUN_THOROUGH=1 runs it")
 
 ROOT = Path(__file__).resolve().parent.parent
-# The scripts of tests/helpers import each other.
+# Scripts that tests start import this checkout, tests.helpers included.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Collect without garbage collection, and cache the rewritten test modules even under PYTHONDONTWRITEBYTECODE."""
+    dont_write_bytecode, sys.dont_write_bytecode = sys.dont_write_bytecode, False
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        sys.dont_write_bytecode = dont_write_bytecode
+        gc.freeze()  # later collections skip everything that was imported
+        gc.enable()
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start long tests first, so that xdist's workers finish together: those with a timeout of their own, then jobs."""
+    items.sort(key=lambda item: (not item.get_closest_marker("timeout"), not item.get_closest_marker("integration")))
+
+
 @pytest.fixture(autouse=True)
-def same_random_numbers_each_time() -> None:
-    """A test that draws from a global generator sees the same, whatever ran before it and on which worker."""
+def seed_global_generators() -> None:
+    """Give each test the same random numbers, whatever ran before it and on whichever worker."""
+    import numpy as np  # here, because xdist's controller loads this file too and needs neither
+    import torch
+
     random.seed(0)
     np.random.seed(0)
-    torch.manual_seed(0)
+    torch.default_generator.manual_seed(0)
+    if torch.cuda.is_available():  # without a GPU, seeding one only formats and queues a traceback
+        torch.cuda.manual_seed_all(0)
 
 
 def data_directory() -> Path:
-    """Where the real data lies: $HETURUN_TEST_DATA, or shared/data beside the checkout."""
+    """Return the directory of the real data sets: $HETURUN_TEST_DATA, or shared/data beside the checkout."""
     return Path(os.environ.get("HETURUN_TEST_DATA", ROOT.parent / "shared" / "data"))
 
 
 def shared_data(name: str) -> Path:
-    """The folder of a real data set; skips the test, saying so, where it is absent."""
+    """Return the directory of a real data set, or skip the test if it is absent."""
     path = data_directory() / name
     if not path.exists():
         pytest.skip(f"no real data at {path}; set HETURUN_TEST_DATA")

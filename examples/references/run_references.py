@@ -160,7 +160,7 @@ def environment(data: Path) -> dict[str, str]:
         **{"DATA": str(data), "IMGNET_DIR": str(data), "DATASET_DIR": str(data)},
         **{"PORT": port, "PET_MASTER_PORT": port},  # the second is read by torch.distributed.launch
         "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath))),
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
     }
 
 

@@ -21,6 +21,8 @@ from pipeline.models import make_model
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 
+pytestmark = pytest.mark.forkable
+
 
 def test_the_gradients_are_as_many_and_as_large_as_those_of_mxnet() -> None:
     shapes = shapes_of(make_model("mxnet-resnet200", num_classes=1000, image_size=224))
@@ -51,6 +53,7 @@ def test_the_error_is_relative_to_what_is_right() -> None:
     assert relative_error([array * 0.75 for array in exact], exact) == pytest.approx(0.25)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("store", "right"),
     [

@@ -18,6 +18,8 @@ import small_data
 from reference_commands import REFERENCES, Reference
 from run_references import Outcome, complaint
 
+pytestmark = pytest.mark.forkable
+
 SYSTEMS = {reference.system for reference in REFERENCES}
 
 
@@ -77,6 +79,7 @@ def test_a_run_goes_on_with_what_has_not_gone_well(
     assert results() == ["ok", "ok", "2"], "with other inputs it is another run"
 
 
+@pytest.mark.integration
 def test_nothing_of_a_command_outlives_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_references, "GONE_S", 0.5)
     outcome = run_references.run(
@@ -94,6 +97,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "reference",
     [pytest.param(each, id=each.name, marks=() if each.always else thorough) for each in REFERENCES],

@@ -54,6 +54,7 @@ def _train_rnn(kind, device, batches):
     return {name: tensor.cpu() for name, tensor in state.items()}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
 def test_an_rnn_gets_the_updates_of_the_cpu_across_weight_versions(kind):
     early, expected = (_train_rnn(kind, torch.device("cpu"), batches) for batches in (2, 6))
@@ -76,6 +77,7 @@ def _copies_per_message(num_parameters):
     return found
 
 
+@pytest.mark.integration
 def test_a_compressed_payload_crosses_pcie_once_however_many_parameters_it_has():
     found = simulated_gpu.run(_copies_per_message, 7)
     assert found == {name: (tensors, 0, tensors) for name, (_, _, tensors) in found.items()}
@@ -102,6 +104,7 @@ def _round_over_tcp(operation):
     return found
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("operation, directions", [("average", ("D2H", "H2D")), ("exchange", ("D2H",))])
 def test_tcp_copies_a_tensor_once_with_pinned_memory_on_a_side_stream(operation, directions):
     pcie, waits = simulated_gpu.run(_round_over_tcp, operation)
@@ -133,6 +136,7 @@ def _errors_behind_a_hanging_kernel():
     return errors
 
 
+@pytest.mark.integration
 def test_waits_for_a_hanging_gpu_end_and_say_who_waited():
     errors = simulated_gpu.run(_errors_behind_a_hanging_kernel)
     assert all(error.startswith("stage 0 of pipeline 3 waited 0.05 s for its GPU") for error in errors.values())

@@ -24,6 +24,7 @@ def cpu_runs():
     return {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("job", [pytest.param(job, id=job.name, marks=() if job.quick else thorough) for job in JOBS])
 def test_a_job_on_gpus_has_the_losses_of_the_cpu(job, tmp_path, cpu_runs):
     results = job.run(partial(simulated_gpu.train, machine=MACHINE), tmp_path / "gpu")
@@ -52,6 +53,7 @@ def per_update(tmp_path, *flags):
 MODEL_BYTES = 312_192
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "flags, most_waits, most_bytes",
     [
@@ -69,6 +71,7 @@ def cpu_losses(tmp_path_factory):
     return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *CUT, devices="cpu").check().losses
 
 
+@pytest.mark.integration
 @thorough
 @pytest.mark.parametrize("launcher, flags", [("mpi", ("--backend", "mpi")), ("threads", ())])
 def test_other_launchers_carry_device_tensors_between_stages(tmp_path, launcher, flags, cpu_losses):
@@ -77,6 +80,7 @@ def test_other_launchers_carry_device_tensors_between_stages(tmp_path, launcher,
     assert any("host_staging.py" in key for key in job.pcie) == (launcher == "mpi")
 
 
+@pytest.mark.integration
 @thorough
 def test_stages_on_the_gpus_of_two_hosts_have_the_losses_of_the_cpu(tmp_path, cpu_losses):
     flags = arguments(tmp_path, "resnet", "2x1", "gpu", CUT)
@@ -91,6 +95,7 @@ def test_stages_on_the_gpus_of_two_hosts_have_the_losses_of_the_cpu(tmp_path, cp
     assert difference(job.losses, cpu_losses) <= 1e-5
 
 
+@pytest.mark.integration
 @thorough
 def test_a_killed_pipeline_rejoins_with_the_weights_of_a_live_gpu(tmp_path):
     flags = ("--preduce", "--epochs", "1000", "--validate-every", "0", "--heartbeat-timeout", "20")

@@ -26,6 +26,7 @@ def add_across(first, second):
     return (torch.ones(2, device=first) + torch.ones(2, device=second)).tolist()
 
 
+@pytest.mark.integration
 def test_tensors_of_two_devices_do_not_mix():
     assert run(add_across, "cuda:1", "cuda:1") == [2, 2]
     for other in ("cpu", "cuda:0"):
@@ -45,6 +46,7 @@ def use_on_side_stream(wait, record):
         return doubled.tolist()
 
 
+@pytest.mark.integration
 def test_a_missing_stream_wait_and_a_missing_record_stream_are_found():
     assert run(use_on_side_stream, True, True) == [2, 2]
     with pytest.raises(RankFailed, match=r"RACE: mul at tests/test_simulated_gpu\.py"):
@@ -63,6 +65,7 @@ def read_pinned():
     return host.tolist(), counters
 
 
+@pytest.mark.integration
 def test_pinned_memory_is_read_only_after_a_wait_and_both_are_counted():
     values, counted = run(read_pinned)
     assert values == [1, 1, 1, 1]
@@ -84,6 +87,7 @@ def rnn_on_both_devices(kind):
     return before, {weight.untyped_storage().data_ptr() for weight in on_gpu.parameters()}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
 def test_rnns_have_the_gradients_of_the_cpu_and_flattening_moves_their_weights(kind):
     before, after = run(rnn_on_both_devices, kind)
@@ -126,6 +130,7 @@ def cross(how, deadlocks):
     dist.barrier()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "how, serial, deadlocks",
     [("batched", True, False), ("one group", False, True), ("two groups", False, False), ("two groups", True, True)],
@@ -149,6 +154,7 @@ def compute_behind_a_blocked_send():
     dist.barrier()
 
 
+@pytest.mark.integration
 def test_a_new_kernel_and_a_device_wait_deadlock_behind_a_blocked_send():
     run_ranks(2, compute_behind_a_blocked_send)
 
@@ -185,6 +191,7 @@ def abort_and_rebuild():
     dist.barrier()
 
 
+@pytest.mark.integration
 def test_an_aborted_receive_leaves_garbage_and_a_new_communicator_works():
     run_ranks(2, abort_and_rebuild)
 
@@ -200,6 +207,7 @@ def wait_for_a_lost_peer():
         return str(work.exception())
 
 
+@pytest.mark.integration
 def test_the_watchdog_ends_the_process_unless_told_to_abort_only():
     assert launch(2, wait_for_a_lost_peer)[0].status == WATCHDOG_STATUS
     assert "timeout" in run_ranks(2, wait_for_a_lost_peer, env={"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"})[0]
@@ -209,6 +217,7 @@ def hang():
     time.sleep(600)
 
 
+@pytest.mark.integration
 def test_a_rank_that_hangs_is_killed():
     assert launch(1, hang, timeout_s=0.5)[0].status is None
 

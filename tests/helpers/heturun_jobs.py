@@ -14,6 +14,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from tests.helpers.forking.plugin import python_path
+
 ROOT = Path(__file__).resolve().parents[2]
 HETURUN = (sys.executable, "-m", "heturun")
 MARKER = "THE MARKER"  # stands for that of the job in what starts it
@@ -23,7 +25,7 @@ LIMIT_S = 60.0
 def clean_environment(**extra: str) -> dict[str, str]:
     """Ours, with heturun importable and without what a launcher around the tests may have set."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("OMPI_", "PMIX_", "HETURUN_C"))}
-    return {**kept, "PYTHONPATH": str(ROOT), **extra}
+    return {**kept, "PYTHONPATH": python_path(), **extra}
 
 
 def heturun(*arguments: str, cwd: Path | None = None, **extra: str) -> subprocess.CompletedProcess[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 
 import numpy as np
 import torch
@@ -27,10 +28,21 @@ def gradients(x: Rows, step: int) -> Rows:
     """Of every replica at its own x."""
     found = []
     for replica, own in enumerate(x):
-        fixed, noise = np.random.default_rng(replica), np.random.default_rng((replica, step))
-        a = fixed.standard_normal((WEIGHTS, WEIGHTS))
-        found.append(a.T @ a @ own / WEIGHTS - fixed.standard_normal(WEIGHTS) + 0.1 * noise.standard_normal(WEIGHTS))
+        curvature, offset = _objective(replica)
+        found.append(curvature @ own / WEIGHTS - offset + _noise(replica, step))
     return np.stack(found)
+
+
+@cache
+def _objective(replica: int) -> tuple[Rows, Rows]:
+    generator = np.random.default_rng(replica)
+    a = generator.standard_normal((WEIGHTS, WEIGHTS))
+    return a.T @ a, generator.standard_normal(WEIGHTS)
+
+
+@cache
+def _noise(replica: int, step: int) -> Rows:
+    return 0.1 * np.random.default_rng((replica, step)).standard_normal(WEIGHTS)
 
 
 def ring(replicas: int = REPLICAS) -> Rows:

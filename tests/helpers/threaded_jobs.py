@@ -15,11 +15,10 @@ from pipeline.core.peers import server
 from pipeline.placement import cpu, grid
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
-from pipeline.report import summary
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run import train
-from tests.helpers.tiny_task import tiny_settings, tiny_task
+from tests.helpers.tiny_task import tiny_settings, tiny_task, without_plots
 from tests.unit.coordination.test_coordinator import KEY, coordinator
 
 WAIT_S = 60.0
@@ -56,11 +55,10 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
         launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",
         placement=layout, threads=True, servers=((SERVER, "localhost"),),
     )  # fmt: skip
-    no_picture = {name: lambda path, *_: path.touch() for name in ("draw_timeline", "draw_losses", "draw_reached")}
     with (
         coordinator() as serving,
         mock.patch.dict("os.environ", HETURUN_KEY=KEY.hex()),
-        mock.patch.multiple(summary, **no_picture),
+        without_plots(),
     ):
         line = Launcher({"coordinator": serving.address, SERVER: keeper.address})
         train(settings, task, World(me, layout, timeout_s=WAIT_S, control=cast(LauncherConnection, line)))

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor
@@ -107,10 +108,17 @@ def tiny_settings(folder: Path, **values: Any) -> Settings:
     return Settings(**{**defaults, **values})
 
 
-def run_here(folder: Path, *, task: dict[str, Any] | None = None, **values: Any) -> Settings:
-    """Trains in this process alone."""
+def without_plots() -> AbstractContextManager[Any]:
+    """Make the summary write empty files in place of its plots, which take longer to draw than these runs train."""
+    names = ("draw_timeline", "draw_losses", "draw_reached")
+    return mock.patch.multiple(summary, **dict.fromkeys(names, lambda path, *_: path.touch()))
+
+
+def run_here(folder: Path, *, task: dict[str, Any] | None = None, plots: bool = False, **values: Any) -> Settings:
+    """Train the tiny task in this process, as the only rank."""
     settings = tiny_settings(folder, **values)
-    train(settings, tiny_task(**(task or {})), join_world(None, timeout_s=60, directory=ROOT))
+    with nullcontext() if plots else without_plots():
+        train(settings, tiny_task(**(task or {})), join_world(None, timeout_s=60, directory=ROOT))
     return settings
 
 
@@ -123,8 +131,7 @@ def losses(folder: Path) -> list[float]:
 def main() -> None:
     folder, values, task = Path(sys.argv[1]), json.loads(sys.argv[2]), json.loads(sys.argv[3])
     torch.set_num_threads(1)
-    summary.draw_timeline = summary.draw_losses = summary.draw_reached = lambda path, *_: path.touch()  # a second less
-    with report_failures():
+    with report_failures(), without_plots():
         settings = tiny_settings(folder, **values)
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=ROOT)
         train(settings, tiny_task(**task), world)

@@ -19,6 +19,8 @@ import pytest
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, agreed, same_bits, tiny_job
 
+pytestmark = pytest.mark.forkable
+
 LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "4"))
 SEED = int(os.environ.get("HETURUN_CHAOS_SEED", "0"))
 EPOCHS = 3
@@ -39,6 +41,7 @@ SYNCHRONISERS: dict[str, dict[str, Any]] = {
     "dist_async": {"sync": "dist_async"},
     "dist_sync": {"sync": "dist_sync"},
 }
+UNFORKED = pytest.param("preduce", marks=pytest.mark.forkable(enabled=False))  # restarts take as long as for a user
 
 
 class Chaos:
@@ -89,7 +92,7 @@ class Chaos:
 
 
 @pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
-@pytest.mark.parametrize("name", ["preduce", *(pytest.param(name, marks=thorough) for name in [*SYNCHRONISERS][1:])])
+@pytest.mark.parametrize("name", [UNFORKED, *(pytest.param(name, marks=thorough) for name in [*SYNCHRONISERS][1:])])
 def test_chaos(tmp_path: Path, name: str) -> None:
     stages = 2 if name == "preduce" else 1
     options = {"stages": stages, "pipelines": 3, "restarts": 99, "epochs": EPOCHS, "epoch_s": LENGTH_S / EPOCHS}

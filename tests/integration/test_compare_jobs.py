@@ -16,6 +16,8 @@ import pytest
 
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, end, heturun, processes_with
 
+pytestmark = pytest.mark.forkable
+
 # What trains here: writes metrics as a trainer does, at the speed that it is told; --hetero makes it half of that.
 TRAINER = """
 import json, sys, time
@@ -88,6 +90,7 @@ def test_a_dry_run_prints_the_commands(folder: Path) -> None:
     assert "train.py --sync preduce --max-steps 40" in done.stdout
 
 
+@pytest.mark.forkable(enabled=False)  # looks for leftover processes by their command lines
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_whatever_ends_it_ends_the_job_and_what_was_done_is_kept(folder: Path, number: int) -> None:
     marker = f"job-{secrets.token_hex(8)}"

@@ -12,6 +12,8 @@ from tests.conftest import thorough
 from tests.helpers.tiny_task import losses
 from tests.integration.test_jobs import assert_close, final, heturun
 
+pytestmark = pytest.mark.forkable
+
 SYNCHRONISERS: dict[str, dict[str, Any]] = {
     "preduce": {"preduce": True},
     "overlapped": {"preduce": True, "overlap_sync": True},

@@ -17,6 +17,8 @@ from pipeline.train.checkpointing import dcp
 from tests.conftest import thorough
 from tests.helpers.tiny_task import even_cut, losses
 
+pytestmark = pytest.mark.forkable
+
 ROOT = Path(__file__).resolve().parents[2]
 TINY = ROOT / "tests/helpers/tiny_task.py"
 BIN = Path(sys.executable).parent
@@ -45,7 +47,7 @@ def heturun(
         sys.executable, str(TINY), str(folder), settings, json.dumps(task or {}),
         "--placement", layout if "local" not in layout else f"{ROOT / 'device_list.py'}:{layout}", *words,
     ]  # fmt: skip
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     environment["PATH"] = f"{BIN}:{environment['PATH']}"
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=150, cwd=ROOT)
     assert done.returncode == status, done.stdout[-3000:] + done.stderr[-3000:]

@@ -21,6 +21,8 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import HEARTBEAT_S, agreed, tiny_job
 
+pytestmark = pytest.mark.forkable
+
 SERVERS, EACH = 3, 32  # numbers that count for a pipeline
 SILENCE_S = 0.5  # that virtual jobs bear
 PATIENCE_S = 90.0  # for a busy machine

@@ -15,7 +15,9 @@ import pytest
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.tiny_task import losses
-from tests.integration.test_jobs import ROOT, TINY, assert_close, final, heturun
+from tests.integration.test_jobs import TINY, assert_close, final, heturun
+
+pytestmark = pytest.mark.forkable
 
 OPTIONS: dict[str, Any] = {
     "heartbeat_timeout": 60.0,
@@ -64,7 +66,7 @@ def test_under_torchrun_rank_0_starts_a_server(tmp_path: Path) -> None:
     values = {**settings, "microbatches": None}
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     command += [str(TINY), str(tmp_path), json.dumps(values), "{}"]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=150, cwd=tmp_path)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     assert final(tmp_path / "a")

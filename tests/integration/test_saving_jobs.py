@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from safetensors.torch import load_file
 
 from pipeline.train.checkpointing import dcp
 from pipeline.train.checkpointing.directory import checkpoints
 from tests.helpers.faulty_jobs import tiny_job
+
+pytestmark = pytest.mark.forkable
 
 PATIENCE_S = 90.0
 LONG_S = 120.0

@@ -22,6 +22,8 @@ from tests.conftest import thorough
 from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, agreed, same_bits, tiny_job
 from tests.integration.test_chaos import CALM_S, PATIENCE_S, SEED, SLOWER, Chaos
 
+pytestmark = pytest.mark.forkable
+
 LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "40"))
 EPOCH_S = 3.0  # a lost server comes back at the end of one
 SERVERS = 3

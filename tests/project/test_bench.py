@@ -15,6 +15,8 @@ import torch
 
 from tests.conftest import thorough
 
+pytestmark = pytest.mark.forkable
+
 BENCH = Path(__file__).resolve().parents[2] / "bench"
 
 
@@ -38,6 +40,7 @@ def gpu() -> Any:
     return module
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "name", ["pipeline_throughput.py", "transport.py", "gpu.py", "servers.py", "trace_accuracy.py"]
 )
@@ -46,16 +49,19 @@ def test_a_bench_says_how_it_is_used(name: str) -> None:
     assert f"bench/{name}" in text and "--rounds" in text
 
 
+@pytest.mark.integration
 def test_what_a_prediction_takes_is_measured_in_a_process_of_its_own() -> None:
     text = run("scale.py", "--only", "allreduce", "--pipelines", "4")
     assert re.search(r"simulate 4 x 4, 100 updates, allreduce +\d+\.\d +0\.\d+ GB", text), text
 
 
+@pytest.mark.integration
 def test_the_bench_of_the_coordinator_asks_a_real_one() -> None:
     text = run("coordinator.py", "--stages", "1", "--pipelines", "4", "--seconds", "0.2", "--rate", "200")
     assert "scheduler alone" in text and "200 asked for" in text
 
 
+@pytest.mark.integration
 def test_the_bench_of_servers_pushes_to_a_real_one() -> None:
     text = run("servers.py", "--parts", "loopback", "--sizes-mb", "0.1", "--rounds", "2")
     assert re.search(
@@ -63,11 +69,13 @@ def test_the_bench_of_servers_pushes_to_a_real_one() -> None:
     ), text
 
 
+@pytest.mark.integration
 def test_the_bench_for_gpus_says_so_in_one_line_where_there_is_none() -> None:
     text = run("gpu.py", CUDA_VISIBLE_DEVICES="")
     assert "no CUDA device" in text and len(text.splitlines()) == 1
 
 
+@pytest.mark.integration
 @thorough
 def test_the_bench_for_gpus_runs_all_its_ways_on_small_models() -> None:
     text = run("gpu.py", "--device", "cpu", "--tiny", "--models", "bert", "--rounds", "1")

@@ -29,6 +29,7 @@ def report(begin: float, end: float, groups: dict[int, int] | None, samples: int
     return {"stretches": [[begin, end]], "samples": samples, "mixing": mixing}
 
 
+@pytest.mark.integration
 def test_it_says_how_it_is_used() -> None:
     text = subprocess.run([sys.executable, str(BENCH), "--help"], capture_output=True, text=True, check=True).stdout
     assert "bench/hetero.py" in text and "--rounds" in text and "SUPPRESS" not in text

@@ -50,6 +50,7 @@ def job(folder, workers, *words):
     return python(folder, "-m", "heturun", "-w", workers, "--launcher", "local", sys.executable, *words)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
 def test_everything_that_a_release_s_programs_import_is_there(programs, release):
     imports = {
@@ -63,6 +64,7 @@ def test_everything_that_a_release_s_programs_import_is_there(programs, release)
     assert [each for each in sorted(imports) if not hasattr(__import__(each[0], fromlist=[each[1]]), each[1])] == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", ["caf1492", pytest.param("1cac1df", marks=thorough)])
 def test_train_bert_of_a_release_trains_to_the_weights_that_it_reached_then(programs, release, tmp_path):
     run = ROOT / "tests" / "releases" / release / "sgd"
@@ -71,6 +73,7 @@ def test_train_bert_of_a_release_trains_to_the_weights_that_it_reached_then(prog
     torch.testing.assert_close(load_file(result), load_file(run / result.name), rtol=0, atol=1e-5)
 
 
+@pytest.mark.integration
 @thorough
 @pytest.mark.parametrize("release", RELEASES)
 def test_train_resnet_of_a_release_trains(programs, release, tmp_path):
@@ -80,6 +83,7 @@ def test_train_resnet_of_a_release_trains(programs, release, tmp_path):
     assert len(curve) == 3 and curve[0] == pytest.approx(np.log(10), abs=1)
 
 
+@pytest.mark.integration
 @thorough
 def test_the_local_sgd_example_of_the_first_release_learns(programs, tmp_path):
     for part in ("train", "test"):
@@ -93,6 +97,7 @@ def test_the_local_sgd_example_of_the_first_release_learns(programs, tmp_path):
     )
 
 
+@pytest.mark.integration
 @thorough
 def test_the_own_model_data_schedule_and_synchroniser_of_the_second_release_learn(programs, tmp_path):
     own = {"model": "net", "dataset": "spirals", "pipeline": "deep", "sync": "HalfWay"}

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.helpers.heturun_jobs import clean_environment
+from tests.helpers.integration_marker import record_process
 from tests.simulated_gpu.faults import ROOT, Counters
 from tests.simulated_gpu.fork_server import Request
 from tests.simulated_gpu.machine import DEFAULT, Machine
@@ -83,6 +84,7 @@ def launch(
         preload: modules to import once before forking, and not in every rank.
     """
     require_support()
+    record_process("forked ranks with the simulated GPU")
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]

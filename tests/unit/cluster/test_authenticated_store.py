@@ -94,6 +94,7 @@ JOIN = """
 """
 
 
+@pytest.mark.integration
 def test_a_stranger_cannot_join_a_job_and_finds_it_on_its_interface_only(tmp_path: Path) -> None:
     zero, one = ranks_as_torchrun(2, HETURUN_KEY=KEY.hex())
     job, port = start(tmp_path, JOIN, **zero), int(one["MASTER_PORT"])

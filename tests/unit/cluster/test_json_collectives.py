@@ -20,6 +20,8 @@ from pipeline.cluster.json_collectives import _decoded as decoded
 from pipeline.core.io.safe_parse import parse_json, parse_yaml
 from pipeline.errors import UntrustedMessage, UserError
 
+pytestmark = pytest.mark.forkable
+
 ROOT = Path(__file__).resolve().parents[3]
 
 THREE = """
@@ -53,9 +55,10 @@ THREE = """
 """
 
 
+@pytest.mark.integration
 def test_three_processes_gather_broadcast_and_fail_together(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(textwrap.dedent(THREE))
-    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
     jobs = [subprocess.Popen([sys.executable, "job.py", str(r)], cwd=tmp_path, env=environment) for r in range(3)]
     try:
         assert [job.wait(timeout=60) for job in jobs] == [0, 0, 0]

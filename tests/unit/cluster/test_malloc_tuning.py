@@ -35,11 +35,13 @@ def faults(what: str, **environment: str) -> int:
     return int(done.stdout)
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc alone has these settings")
 def test_memory_of_a_step_is_that_of_the_next() -> None:
     assert faults("keep") < min(faults("as usual"), faults("keep, then give back")) / 10
 
 
+@pytest.mark.integration
 def test_the_environment_has_the_last_word() -> None:
     program = "from pipeline.cluster.malloc_tuning import keep_freed_memory; print(keep_freed_memory())"
     environment = {"MALLOC_TRIM_THRESHOLD_": "65536"}

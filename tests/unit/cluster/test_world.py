@@ -118,6 +118,7 @@ def check_two_by_two(directory: Path) -> list[dict[str, object]]:
     return everyone
 
 
+@pytest.mark.integration
 def test_four_processes_with_torchruns_variables_talk_along_rows_and_columns(tmp_path: Path) -> None:
     job = ranks_as_torchrun(4, HETURUN_KEY="ab" * 32)  # what they say in the store is sealed
     jobs = [start(tmp_path, TALK, LAYOUT="local_2x2", **each) for each in job]
@@ -125,6 +126,7 @@ def test_four_processes_with_torchruns_variables_talk_along_rows_and_columns(tmp
     assert {each["launcher"] for each in check_two_by_two(tmp_path)} == {"torchrun"}
 
 
+@pytest.mark.integration
 def test_real_torchrun_whose_store_is_its_own(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone", "--no-python"]
     status, errors = finish(start(tmp_path, TALK, command, LAYOUT="local_1x2"))
@@ -132,6 +134,7 @@ def test_real_torchrun_whose_store_is_its_own(tmp_path: Path) -> None:
     assert [each["sum"] for each in said(tmp_path, 2)] == [{"n": 0.2, "only": 1.0}] * 2
 
 
+@pytest.mark.integration
 def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
     status, errors = finish(start(tmp_path, TALK, mpirun(4), LAYOUT="local_2x2"))
     assert status == 0, errors
@@ -140,6 +143,7 @@ def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
     assert [each["comm"] for each in everyone] == [[0, 2, [0, 1]], [1, 2, [0, 1]], [0, 2, [2, 3]], [1, 2, [2, 3]]]
 
 
+@pytest.mark.integration
 def test_slurms_variables_are_enough(tmp_path: Path) -> None:
     job = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": free_port(), "SLURM_JOB_NODELIST": "here", "SLURM_TASKS_PER_NODE": "2"}
     place = [{**job, "SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank)} for rank in range(2)]
@@ -148,6 +152,7 @@ def test_slurms_variables_are_enough(tmp_path: Path) -> None:
     assert [each["last"] for each in said(tmp_path, 2)] == [["of", 1]] * 2
 
 
+@pytest.mark.integration
 def test_a_lone_process_is_one_stage_of_one_pipeline(tmp_path: Path) -> None:
     assert finish(start(tmp_path, TALK)) == (0, "")
     alone = said(tmp_path, 1)[0]
@@ -155,6 +160,7 @@ def test_a_lone_process_is_one_stage_of_one_pipeline(tmp_path: Path) -> None:
     assert alone["mpi"] is False and "comm" not in alone
 
 
+@pytest.mark.integration
 def test_whoever_does_not_join_is_named_with_its_host(tmp_path: Path) -> None:
     code = """
         import os
@@ -169,6 +175,7 @@ def test_whoever_does_not_join_is_named_with_its_host(tmp_path: Path) -> None:
     assert "PeerLost: ranks 2, 3 (w0, w1) have not joined after 2 s" in results[0][1]
 
 
+@pytest.mark.integration
 def test_rank_zero_missing_is_named_too(tmp_path: Path) -> None:
     code = """
         import os
@@ -182,6 +189,7 @@ def test_rank_zero_missing_is_named_too(tmp_path: Path) -> None:
     assert "PeerLost: waited 1 s for rank 0 (w0) at 127.0.0.1, port" in errors
 
 
+@pytest.mark.integration
 def test_a_rank_that_dies_later_is_named_by_those_who_wait_for_it(tmp_path: Path) -> None:
     code = """
         import os
@@ -207,6 +215,7 @@ def test_a_rank_that_dies_later_is_named_by_those_who_wait_for_it(tmp_path: Path
     )
 
 
+@pytest.mark.integration
 def test_the_wrong_number_of_processes_is_one_line_with_the_layouts_that_fit(tmp_path: Path) -> None:
     jobs = [start(tmp_path, TALK, LAYOUT="pipe_4_4", **each) for each in ranks_as_torchrun(2)]
     for status, errors in map(finish, jobs):
@@ -217,6 +226,7 @@ def test_the_wrong_number_of_processes_is_one_line_with_the_layouts_that_fit(tmp
         assert "local_2x1" in errors and errors.count("\n") == 1
 
 
+@pytest.mark.integration
 def test_an_mpi_rank_that_fails_takes_the_others_with_it(tmp_path: Path) -> None:
     code = """
         import os, time
@@ -343,6 +353,7 @@ FILES = """
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
 def test_under_heturun_rank_zero_publishes_where_it_listens(tmp_path: Path, address: str) -> None:
     if networks().owner(address) is None:
@@ -354,6 +365,7 @@ def test_under_heturun_rank_zero_publishes_where_it_listens(tmp_path: Path, addr
     assert json.loads((tmp_path / "store").read_text())[0] == address
 
 
+@pytest.mark.integration
 def test_a_rank_zero_that_never_publishes_is_named_and_not_our_fault(tmp_path: Path) -> None:
     job = start(tmp_path, FILES, **heturun_environment(2), HETURUN_ADDRESS="127.0.0.1", SECONDS="1")
     status, errors = finish(job)

@@ -52,6 +52,7 @@ def test_json_has_null_for_what_is_not_finite_wherever_it_stands() -> None:
     assert json.loads(to_json(values, indent=1), parse_constant=refuse) == finite(values)
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full, the disk that is always full")
 def test_a_full_disk_behind_stdout_ends_the_printing_and_not_the_job() -> None:
     script = (

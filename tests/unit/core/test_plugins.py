@@ -23,6 +23,8 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import is_elastic
 from tests.helpers.heturun_jobs import ROOT, heturun
 
+pytestmark = pytest.mark.forkable
+
 HEAD = """
 from functools import partial
 import torch
@@ -41,6 +43,7 @@ def write(text: str, name: str = "mine.py") -> None:
     Path(name).write_text(HEAD + text)
 
 
+@pytest.mark.integration
 def test_the_examples_are_trained_as_a_user_would(folder: Path) -> None:
     own = {"--model": "net", "--dataset": "spirals", "--pipeline": "deep", "--sync": "HalfWay"}
     named = [word for option, name in own.items() for word in (option, f"examples/own.py:{name}")]
@@ -51,6 +54,7 @@ def test_the_examples_are_trained_as_a_user_would(folder: Path) -> None:
     assert len(re.findall("EVAL", done.stdout)) == 3
 
 
+@pytest.mark.integration
 def test_a_mistake_in_a_file_ends_a_job_with_one_line_and_status_2(folder: Path) -> None:
     write("def net(num_classes):\n    return [nn.Linear(2, 2)\n")
     command = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "1x1"]

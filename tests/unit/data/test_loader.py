@@ -332,6 +332,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small /dev/shm needs root")
 def test_a_shared_memory_smaller_than_a_microbatch_changes_nothing() -> None:
     code = shlex.quote(READ_LARGE)
@@ -361,6 +362,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("state", ["", "locked", "locked and unheard"])
 def test_a_killed_worker_is_an_error_and_no_hang(state: str) -> None:
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}

@@ -183,6 +183,7 @@ print(hashlib.sha256(" ".join(tokens).encode()).hexdigest())
 """
 
 
+@pytest.mark.integration
 def test_the_same_text_gives_the_same_vocabulary_in_every_process() -> None:
     endings = ("", "ing", "ly", "er", "est", "\u00e9", "q")
     words = " ".join(word + ending for word in made_up_text(9).split() for ending in endings)
@@ -468,6 +469,7 @@ def test_a_full_disk_is_one_line_with_the_room_that_is_left(
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["vocab.txt"]
 
 
+@pytest.mark.integration
 def test_the_script_runs_from_anywhere(tmp_path: Path) -> None:
     run = [sys.executable, str(ROOT / "datasets" / "prepare_wiki.py"), "--help"]
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
@@ -493,6 +495,7 @@ def test_an_error_in_a_process_is_its_own_line(vocab: Path, tmp_path: Path) -> N
         prepare([path], tmp_path / "out", job, vocab=vocab, processes=2, console=QUIET)
 
 
+@pytest.mark.integration
 def test_real_text_through_the_command_line(tmp_path: Path) -> None:
     source = shared_data("wiki") / "wiki.test.raw"
     lines = source.read_text(encoding="utf-8").splitlines(keepends=True)[:400]

@@ -28,6 +28,8 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
 from tests.helpers.tiny_task import Column, Points, tiny_task
 
+pytestmark = pytest.mark.forkable
+
 HEAD = """
 import os, random, numpy, torch
 from torch import nn
@@ -315,6 +317,7 @@ def job(placement, *options, launcher="local", launcher_options=()):
     return heturun("-w", str(stages * pipelines), "--launcher", launcher, *launcher_options, *script, cwd=Path.cwd())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("launcher", "placement", "options"),
     [
@@ -334,6 +337,7 @@ def test_a_model_that_knows_every_answer_gets_them_all_right(launcher, placement
         assert line["acc"] == 1 and line["loss"] == pytest.approx(math.log(1 + 3 * math.exp(-4)), abs=1e-5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("placement", "options"), [("2x1", ()), pytest.param("1x2", ("--preduce",), marks=thorough)])
 def test_ranks_with_other_labels_stop_the_job_with_one_line(placement, options):
     write("TensorDataset(torch.zeros(64, 4), (torch.arange(64) + int(os.environ['RANK'])) % 4)")
@@ -343,6 +347,7 @@ def test_ranks_with_other_labels_stop_the_job_with_one_line(placement, options):
     assert "Traceback" not in done.stderr and "TRAIN" not in done.stdout
 
 
+@pytest.mark.integration
 @thorough
 def test_a_rank_that_rejoins_with_other_data_is_refused_and_does_not_hang():
     dying = """

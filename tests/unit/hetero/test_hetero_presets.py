@@ -174,6 +174,7 @@ def test_all_leaves_out_what_this_job_cannot_have(tmp_path: Path, capsys: pytest
     assert profiles("2x2", "--launcher", "threads") == here - {"spot"}  # it ends processes
 
 
+@pytest.mark.integration
 @thorough
 def test_a_job_on_spot_instances_loses_pipelines_takes_them_back_and_ends_well(tmp_path: Path) -> None:
     emulated = ("--placement", "1x3", "--preduce", "--pipeline", "dp", "--emulate", "5,10", "--dataset", "synthetic")

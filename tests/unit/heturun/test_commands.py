@@ -37,6 +37,7 @@ def test_a_subcommand_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytes
     assert capsys.readouterr().err.endswith("; did you mean tinker?\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("end", "status"), [(KeyboardInterrupt, 130), (BrokenPipeError, 141)])
 def test_who_is_interrupted_or_no_longer_read_ends_as_a_shell_has_it(end: type[BaseException], status: int) -> None:
     """In a process of its own: what is printed from there on leads nowhere."""
@@ -58,6 +59,7 @@ def test_run_may_be_said(capsys: pytest.CaptureFixture[str]) -> None:
     assert shown[0] == shown[1] != ""
 
 
+@pytest.mark.integration
 def test_a_program_that_is_called_like_a_subcommand_can_be_started(tmp_path: Path) -> None:
     (tmp_path / "run").write_text(f"#!{sys.executable}\nimport sys\nprint('mine', sys.argv[1:])\n")
     (tmp_path / "run").chmod(0o755)
@@ -68,6 +70,7 @@ def test_a_program_that_is_called_like_a_subcommand_can_be_started(tmp_path: Pat
         assert (done.returncode, done.stdout) == (0, "[localhost/0/0] mine ['a']\n"), done.stderr
 
 
+@pytest.mark.integration
 def test_help_is_instant() -> None:
     """It loads neither torch nor what starts jobs."""
     code = "import sys; sys.argv = ['heturun', '--help']\nfrom heturun.__main__ import main\n"

@@ -79,6 +79,7 @@ def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(BROWSER is None, reason="no browser here (apt-get install chromium)")
 def test_a_browser_shows_the_page_with_its_pictures(tmp_path: Path) -> None:
     """A script, in this copy only, writes down how many pictures there are, and how wide the browser found them."""

@@ -41,6 +41,8 @@ from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts
 from tests.project.test_bench import run
 from tests.unit.stage.test_equivalence import trained
 
+pytestmark = pytest.mark.forkable
+
 # ---------------------------------------------------------------- the text
 
 
@@ -299,6 +301,7 @@ def test_what_does_not_go_with_reading_on_is_refused(flags: dict[str, object], p
         check_text_model(Settings(task="bert", **{"model": "lstm-2-200", "dataset": "wiki", **flags}), places=places)  # type: ignore[arg-type]
 
 
+@pytest.mark.integration
 @thorough
 def test_it_learns_more_of_wikipedia_than_how_often_words_come() -> None:
     text = str(shared_data("wiki") / "wiki.test.raw")

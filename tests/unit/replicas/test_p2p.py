@@ -30,7 +30,6 @@ from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.replicas.p2p.packing import pack
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.sync.comm_ops import SWAP, Payload
-from tests.conftest import ROOT
 
 KEY = b"0123456789abcdef"
 SOON_S = 5.0  # as good as at once on such a machine; on an idle one it is under 0.1 s
@@ -651,7 +650,7 @@ def test_a_giver_that_is_gone_is_named() -> None:
 @contextlib.contextmanager
 def averaging_process(made: Sequence[TcpCommunicator], size: int) -> Iterator[subprocess.Popen[str]]:
     """Pipeline len(made) in a process, averaging with all of `made` without end."""
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     members = list(range(len(made) + 1))
     with subprocess.Popen(
         [sys.executable, "-m", "tests.helpers.p2p_worker"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -686,6 +685,7 @@ def average_until_broken(p2p: TcpCommunicator, members: Sequence[int], size: int
     raise AssertionError
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("others", [1, 2])
 def test_survivors_hear_of_a_killed_member_at_once(others: int) -> None:
     size = 500_000
@@ -709,6 +709,7 @@ def test_survivors_hear_of_a_killed_member_at_once(others: int) -> None:
         assert reported.get(timeout=PATIENCE_S) == others
 
 
+@pytest.mark.integration
 def test_survivors_of_a_frozen_member_go_on_when_it_is_declared_lost() -> None:
     size = 500_000
     with communicators(2, timeout_s=60) as made, averaging_process(made, size) as process:

@@ -23,6 +23,8 @@ from tests.helpers.threaded_jobs import train_here, train_in_threads
 from tests.helpers.tiny_task import even_cut, losses, tiny_settings
 from tests.integration.test_jobs import heturun as tiny_job
 
+pytestmark = pytest.mark.forkable
+
 
 def trained(folder, x, labels, *, pipelines=2, stages=1, criterion=None, **values):
     weights = {}
@@ -129,6 +131,7 @@ def test_a_parameter_that_is_never_used_stays_as_it_was(tmp_path, options):
             assert not torch.equal(weights[name], initial), name
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stages", [1, pytest.param(2, marks=thorough)])
 def test_all_reduce_between_processes_equals_a_plain_loop(tmp_path, stages):
     values = {"batch_size": 8, "microbatches": 2, "placement": f"{stages}x2", "partition": "1,1" if stages > 1 else "2"}
@@ -139,6 +142,7 @@ def test_all_reduce_between_processes_equals_a_plain_loop(tmp_path, stages):
     assert_same(weights, plain_loop(*samples())[0])
 
 
+@pytest.mark.integration
 def test_all_reduce_does_not_depend_on_the_launcher(tmp_path):
     """Stale weights across epochs, dropout, BatchNorm, accumulation, and an epoch that ends with 5 samples."""
     task = {"train_size": 37, "dropout": 0.2, "batchnorm": True}

@@ -125,6 +125,7 @@ def _exchange_payloads(replica, *, on_device=(0, 1, 2)):
             assert got.device == expected.device or not {me, peer} <= set(on_device)
 
 
+@pytest.mark.integration
 @both_backends
 def test_rounds_equal_tcp_bit_for_bit_and_stay_on_the_device(tmp_path, gpu):
     assert run(_rounds_of_every_group, tmp_path, gpu) == [(2, 0, [])] * 3
@@ -170,6 +171,7 @@ def _lose_a_member(folder, gpu, how):
     return replica.reports
 
 
+@pytest.mark.integration
 @both_backends
 @pytest.mark.parametrize("how", ["killed", "frozen"])
 def test_a_loss_aborts_the_round_and_the_next_one_rebuilds_its_communicators(tmp_path, gpu, how):
@@ -213,6 +215,7 @@ def _fall_back(folder, gpu, cause):
     return replica.reports
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("cause", "gpu", "words"),
     [
@@ -234,6 +237,7 @@ def _inspect_a_backend():
     return backend._on_timeout, backend.options.config.blocking
 
 
+@pytest.mark.integration
 def test_communicators_are_non_blocking_and_their_watchdog_is_off_whatever_the_environment_says():
     assert simulated_gpu.run(_inspect_a_backend, env={"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}) == ("0", 0)
 
@@ -258,6 +262,7 @@ NCCL = ("--replica-transport", "nccl")
 FALLBACK = "falling back to TCP"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("shape", "flags"),
     [
@@ -276,11 +281,13 @@ def test_a_job_learns_the_same_over_nccl_with_less_traffic_over_pcie(tmp_path, s
     assert sum(nccl.pcie.values()) < sum(tcp.pcie.values())
 
 
+@pytest.mark.integration
 def test_partial_reduce_runs_over_nccl(tmp_path):
     job = simulated_gpu.train(tmp_path, "2x2", "--preduce", *NCCL, machine=STRICT).check()
     assert FALLBACK not in job.output and job.validation_losses
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("devices", "flags", "words"),
     [

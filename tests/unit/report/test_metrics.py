@@ -20,6 +20,8 @@ from pipeline.report.metrics_logger import Losses, RunLog, Window, WindowValues,
 from pipeline.report.training_log import mixed_since
 from pipeline.report.writers import JsonLines, TensorBoard
 
+pytestmark = pytest.mark.forkable
+
 
 def test_the_lines_are_the_references_to_the_letter() -> None:
     assert training_line(100, 390) == "Training 100 epoch, each epoch runs 390 iteration"
@@ -273,6 +275,7 @@ def test_a_run_without_a_name_is_called_by_the_time() -> None:
     assert run_name("mine", now=datetime(2024, 1, 2, 3, 4, 5)) == "mine"
 
 
+@pytest.mark.integration
 def test_tensorboard_is_imported_only_when_it_is_used() -> None:
     code = "import sys, pipeline.report.metrics_logger; print('tensorboard' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "False\n"

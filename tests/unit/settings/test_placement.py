@@ -148,6 +148,7 @@ def test_a_wrong_name_or_file_is_one_line(tmp_path: Path, text: str, spec: str |
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.integration
 def test_reading_layouts_loads_no_torch() -> None:
     code = "import sys, device_list, pipeline.placement; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=60).returncode == 0

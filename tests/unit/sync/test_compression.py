@@ -44,6 +44,8 @@ from tests.integration.test_jobs import heturun
 from tests.unit.replicas.test_mixer import Room, comm_context
 from tests.unit.train.test_stateful import stage_of
 
+pytestmark = pytest.mark.forkable
+
 
 def named(name: str) -> Compressor:
     return make_compressor(name, Settings())
@@ -321,6 +323,7 @@ def test_one_that_resumes_keeps_its_memory_and_hears_of_the_parameters() -> None
 # a job
 
 
+@pytest.mark.integration
 @thorough
 def test_a_job_outlives_a_pipeline_that_is_killed_and_comes_back(tmp_path: Path) -> None:
     with tiny_job(tmp_path, stages=2, pipelines=2, restarts=1, epoch_s=10.0, sync="ef_sgd") as job:
@@ -332,6 +335,7 @@ def test_a_job_outlives_a_pipeline_that_is_killed_and_comes_back(tmp_path: Path)
         same_bits(job)
 
 
+@pytest.mark.integration
 def test_replicas_of_a_job_stay_equal_send_less_and_go_on_from_a_checkpoint(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 160}, "batch_size": 4, "sync": "ef_sgd", "consensus_every": 1}
     options |= {"launcher": "threads", "pipeline": "dp", "microbatches": None}

@@ -23,6 +23,8 @@ from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
 from tests.unit.sync.test_compression import vector
 
+pytestmark = pytest.mark.forkable
+
 PARTS = (Part("weight", Size((5, 4)), 0), Part("bias", Size((10,)), 32))
 SIZE, M, KEPT = 48, 0.9, 0.1
 
@@ -148,6 +150,7 @@ def test_what_does_not_go_with_it_is_refused(options: dict[str, Any], words: str
         make_synchroniser(Settings(sync="dgc", **options))
 
 
+@pytest.mark.integration
 @thorough
 def test_replicas_of_a_job_stay_equal_and_send_less(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 80}, "batch_size": 4, "epochs": 1, "consensus_every": 1}

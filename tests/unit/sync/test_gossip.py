@@ -38,6 +38,8 @@ from tests.helpers.sync_harness import Replicas
 from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
 
+pytestmark = pytest.mark.forkable
+
 STEPS = 50
 W = ring()
 
@@ -280,6 +282,7 @@ def test_a_compressor_from_which_copies_would_run_away_is_refused(compressor: st
 # jobs
 
 
+@pytest.mark.integration
 def test_a_job_of_processes_gossips_in_a_ring(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "batch_size": 4, "pipeline": "dp", "microbatches": None}
     options |= {"epochs": 1, "consensus_every": 1}

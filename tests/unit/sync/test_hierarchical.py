@@ -24,6 +24,8 @@ from tests.helpers.faulty_jobs import tiny_job
 from tests.helpers.sync_harness import Replicas
 from tests.integration.test_jobs import assert_close, final, heturun
 
+pytestmark = pytest.mark.forkable
+
 TEAMS, WEIGHTS, STEPS, RATE = 4, 40, 12, 0.1
 HOW: dict[str, dict[str, Any]] = {
     "d_psgd": {},
@@ -92,6 +94,7 @@ def test_mates_get_the_same_batches_to_do_a_part_of() -> None:
     ]
 
 
+@pytest.mark.integration
 def test_a_job_of_teams_equals_one_of_single_workers(tmp_path: Path) -> None:
     """The second has twice the batch; each team, and each worker there, has samples of its own."""
     options: dict[str, Any] = {
@@ -152,6 +155,7 @@ def test_who_is_left_of_a_team_waits_for_its_mate_until_the_others_have_finished
     }
 
 
+@pytest.mark.integration
 @thorough
 def test_a_team_of_processes_comes_back_when_its_lost_member_is_started_again(tmp_path: Path) -> None:
     with tiny_job(tmp_path, pipelines=4, restarts=1, epoch_s=120.0, sync="d_psgd", team=2) as job:

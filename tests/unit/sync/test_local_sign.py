@@ -20,6 +20,8 @@ from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
 from tests.unit.sync.test_compression import vector
 
+pytestmark = pytest.mark.forkable
+
 PARTS = (Part("weight", Size((5, 4)), 0), Part("bias", Size((10,)), 32))
 SIZE, H = 48, 2
 NAMES = ("local_sign_sgd", "local_ef_sign_sgd")
@@ -119,6 +121,7 @@ def test_a_fingerprint_tells_the_last_bit(dtype: torch.dtype) -> None:
     assert fingerprint(x) == fingerprint(x.clone()) != fingerprint(other)
 
 
+@pytest.mark.integration
 @thorough
 def test_a_job_sends_less(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 160}, "batch_size": 4, "epochs": 1, "local_steps": 2}

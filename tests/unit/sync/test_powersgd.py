@@ -23,6 +23,8 @@ from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
 from tests.unit.sync.test_compression import vector
 
+pytestmark = pytest.mark.forkable
+
 PARTS = (Part("conv", Size((6, 2, 4)), 0), Part("bias", Size((6,)), 48), Part("linear", Size((7, 9)), 64))
 SIZE, RANK = 128, 2
 
@@ -150,6 +152,7 @@ def test_other_compressors_are_refused() -> None:
         make_synchroniser(Settings(sync="powersgd", compressor="sign"))
 
 
+@pytest.mark.integration
 @thorough
 def test_replicas_of_a_job_stay_equal_and_send_less(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 80}, "batch_size": 4, "epochs": 1, "consensus_every": 1}

@@ -17,6 +17,8 @@ from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
 from tests.unit.sync.test_gossip import apart
 
+pytestmark = pytest.mark.forkable
+
 STEPS = 50
 EYE = np.eye(REPLICAS)
 HEARD = {0: [1, 3], 1: [2], 2: [3], 3: [4, 6], 4: [5], 5: [6, 0], 6: [7], 7: [0]}  # who gives -> who hears it
@@ -137,6 +139,7 @@ def test_a_graph_in_which_news_does_not_reach_everybody_is_refused_in_one_line(t
     assert str(error.value) == f"--topology {file}: pipelines 0 and 2 do not hear of each other"
 
 
+@pytest.mark.integration
 def test_a_job_of_processes_pushes_beside_its_updates(tmp_path: Path) -> None:
     """In a graph where w does not stay 1; two updates for every push."""
     file = tmp_path / "edges.txt"

@@ -55,6 +55,8 @@ from pipeline.timelines.what_if import (
 from tests.integration.test_jobs import heturun
 from tests.unit.cluster.test_authentication import KEY, hub
 
+pytestmark = pytest.mark.forkable
+
 COSTS = {Op.FORWARD: 0.010, Op.BACKWARD: 0.020, Op.UPDATE: 0.001, Op.REDUCE: 0.003}
 TRAVEL_S = 0.002
 
@@ -307,6 +309,7 @@ def test_simulated_jobs_leave_the_same_files_and_stand_beside_each_other(
         assert path.stat().st_size > 1000
 
 
+@pytest.mark.integration
 def test_a_job_is_recorded_and_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     heturun(tmp_path, "local_2x2", launcher="local", epochs=4, trace=str(tmp_path / "trace"))
     assert main(["trace", str(tmp_path / "trace")]) == 0

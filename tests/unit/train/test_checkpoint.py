@@ -137,6 +137,7 @@ def replies(ranks: list) -> list[str]:
     return got
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("writers", [4, 2])
 def test_a_checkpoint_of_many_stages_is_read_by_two_and_by_one(tmp_path: Path, writers: int) -> None:
     folders = replies(start(save_a_stage, tmp_path, tmp_path / "c", writers))
@@ -216,6 +217,7 @@ def test_an_unfinished_folder_is_not_read_and_goes_at_the_next_save(tmp_path: Pa
     assert not unfinished.exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_kill_at_any_moment_leaves_the_last_good_one(tmp_path: Path, size: int) -> None:
     rng = random.Random(size)
@@ -310,6 +312,7 @@ def save_on_a_host_of_its_own(store: Path, directory: Path, rank: int, size: int
     save_a_stage(store, directory, rank, size, conn)
 
 
+@pytest.mark.integration
 def test_hosts_without_a_shared_file_system_are_told_so_by_all_ranks(tmp_path: Path) -> None:
     for rank in range(2):
         (tmp_path / "c" / str(rank)).mkdir(parents=True)
@@ -327,6 +330,7 @@ def die_while_saving(store: Path, directory: Path, rank: int, size: int, conn) -
     save_a_stage(store, directory, rank, size, conn)
 
 
+@pytest.mark.integration
 def test_a_stage_that_goes_away_is_a_lost_peer_and_no_checkpoint(tmp_path: Path) -> None:
     first, second = replies(start(die_while_saving, tmp_path, tmp_path / "c", 2))
     assert second == "dead" and first.startswith("PeerLost: checkpoint") and "another stage went away" in first

@@ -95,6 +95,7 @@ def test_every_process_of_the_job_has_it(lock: Make) -> None:
     assert lock("job").take("whatever") == "run"
 
 
+@pytest.mark.integration
 def test_the_lock_of_a_process_that_has_ended_is_taken_over(lock: Make, tmp_path: Path) -> None:
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()

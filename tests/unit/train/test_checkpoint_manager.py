@@ -113,6 +113,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(place)], check=True)
 
 
+@pytest.mark.integration
 def test_a_full_disk_is_named_with_its_free_bytes_and_tried_again(
     small_disk: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -132,6 +133,7 @@ def test_a_full_disk_is_named_with_its_free_bytes_and_tried_again(
         one.complain()
 
 
+@pytest.mark.integration
 def test_a_disk_that_is_full_from_the_start_is_found_then(small_disk: Path) -> None:
     with (small_disk / "filler").open("wb", buffering=0) as file, pytest.raises(OSError, match="No space"):
         while True:
@@ -141,6 +143,7 @@ def test_a_disk_that_is_full_from_the_start_is_found_then(small_disk: Path) -> N
     assert not list(small_disk.glob("ck/.lock"))
 
 
+@pytest.mark.integration
 def test_the_results_of_a_run_are_written_though_its_last_checkpoint_is_not(
     small_disk: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

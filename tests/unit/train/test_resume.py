@@ -24,12 +24,15 @@ from tests.conftest import thorough
 from tests.helpers.tiny_task import losses, run_here
 from tests.integration.test_jobs import final, heturun
 
+pytestmark = pytest.mark.forkable
+
 SYNCHRONISERS: dict[str, dict[str, Any]] = {
     "slowmo after initial steps": {"initial_steps": 4, "outer": "slowmo"},
     "diloco": {"outer": "diloco"},
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["diloco", pytest.param("slowmo after initial steps", marks=thorough)])
 def test_local_sgd_goes_on_where_it_was_with_another_number_of_stages(tmp_path: Path, name: str) -> None:
     """Resumed at update 6 it repeats no warm start, averages at 9 with its momentum, and drops out other numbers."""
@@ -51,6 +54,7 @@ def test_local_sgd_goes_on_where_it_was_with_another_number_of_stages(tmp_path: 
     assert all(torch.equal(one[key], two[key]) for key in one)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [
@@ -109,6 +113,7 @@ def samples_of_epochs(folder: Path) -> list[float]:
     return [event["samples"] for event in events if event["event"] == "train"]
 
 
+@pytest.mark.integration
 def test_one_two_and_again_two_pipelines_share_a_run_and_every_sample_is_seen_once(tmp_path: Path) -> None:
     """44 samples: 16 by two pipelines with all-reduce, 8 by one alone, the rest by two that mix their weights."""
     kept = str(tmp_path / "ck")
@@ -127,6 +132,7 @@ def test_one_two_and_again_two_pipelines_share_a_run_and_every_sample_is_seen_on
     assert dcp.read_values(last)["updates"] == 2 + 2 + 3, "of two pipelines: 20 and 44 samples"
 
 
+@pytest.mark.integration
 def test_what_is_left_of_an_epoch_ends_in_no_batch_that_is_too_small(tmp_path: Path) -> None:
     """42 samples, batches of 8: whole epochs end in 2 or 5 samples a pipeline, but 34 cut among two in a single one."""
     options: dict[str, Any] = {"pipeline": "dp", "microbatches": None, "epochs": 1, "checkpoint": str(tmp_path / "ck")}

@@ -125,7 +125,7 @@ def test_metrics_are_json_lines_with_one_event_each(tmp_path: Path) -> None:
 
 
 def test_the_last_checkpoints_are_kept_and_the_pictures_drawn(tmp_path: Path) -> None:
-    run_here(tmp_path, checkpoint=str(tmp_path / "kept"), checkpoint_every=1, keep=2)
+    run_here(tmp_path, checkpoint=str(tmp_path / "kept"), checkpoint_every=1, keep=2, plots=True)
     assert sorted(path.name for path in (tmp_path / "kept").glob("step-*")) == ["step-00000011", "step-00000012"]
     for name in ("timeline.png", "loss.png", "summary.txt", "trace.json"):
         assert (tmp_path / "out" / name).stat().st_size > 100

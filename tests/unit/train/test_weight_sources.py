@@ -22,6 +22,8 @@ from tests.helpers.tiny_task import ROOT, Column, Points, run_here, tiny_setting
 from tests.integration.test_jobs import heturun
 from tests.unit.train.test_foreign_weights import FORMATS, TIED, layered, perceptron, plain, thrice_tied
 
+pytestmark = pytest.mark.forkable
+
 X, Y = torch.randn(16, 6, generator=torch.Generator().manual_seed(1)), torch.arange(16) % 3
 DATA = Points(Column(X), Column(Y), len(Y))
 MODES = ("train", "evaluate", "measure", "dry-run")
@@ -130,6 +132,7 @@ def test_evaluate_exports_a_tied_parameter_under_all_its_names(tmp_path, monkeyp
     torch.testing.assert_close(load_file(tmp_path / "again.st"), dict(reference.state_dict()), rtol=0, atol=0)
 
 
+@pytest.mark.integration
 @thorough
 def test_two_stages_of_two_pipelines_evaluate_and_export_the_given_weights(tmp_path):
     given, again = tmp_path / "given.st", tmp_path / "again.st"

@@ -139,6 +139,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return outcome
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scenario", TOGETHER)
 @pytest.mark.parametrize(
     "backend", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("local", "staged", "mpi", "gloo")]
@@ -154,6 +155,7 @@ def test_contract(outcomes: Any, backend: str, scenario: str) -> None:
     assert all(each.get(scenario) == "passed" for each in results), "\n".join(failures)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "scenario", [pytest.param(name, marks=pytest.mark.xdist_group(of)) for name, of in OF_ONE_BACKEND.items()]
 )
@@ -161,17 +163,20 @@ def test_contract_of_one_backend(outcomes: Any, scenario: str) -> None:
     test_contract(outcomes, OF_ONE_BACKEND[scenario], scenario)
 
 
+@pytest.mark.integration
 def test_a_killed_peer_is_missed_at_once_over_gloo(tmp_path: Path) -> None:
     run_world("gloo", tmp_path, "a_killed_peer_is_missed")
     assert json.loads((tmp_path / "0.json").read_text()) == {"a_killed_peer_is_missed": "passed"}
 
 
+@pytest.mark.integration
 def test_a_killed_peer_ends_an_mpi_world(tmp_path: Path) -> None:
     status, printed = run_world("mpi", tmp_path, "a_killed_peer_is_missed")
     assert status != 0, printed
     assert not (tmp_path / "0.json").exists(), "the other stage came to its own deadline"
 
 
+@pytest.mark.integration
 def test_importing_the_package_loads_no_mpi() -> None:
     code = "import sys, pipeline.transport; assert not [m for m in sys.modules if 'mpi4py' in m]"
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True, timeout=LIMIT_S)

@@ -1,0 +1,21 @@
+"""Starts the Python scripts of a test's jobs as forks of a server that has already imported torch.
+
+Importing torch, torchvision and the rest takes a worker several seconds, far longer than a test's job trains. With
+`pytest --fork-server`, every `python FILE.py ...` that a test marked `forkable` starts, directly or through heturun,
+mpirun or a shell, is run like this:
+
+    launcher --starts--> proxy --arguments, environment, directory, open files--> server --forks--> script
+                           ^   ------------------------- signals ------------------------------->     |
+                           +-------------------------- exit status -----------------------------------+
+
+The proxy is the process that was started: `site/sitecustomize.py` takes it over before it has imported anything. It
+ends as the script ends, and the script is killed if the proxy is. The launcher, its agents, the coordinator and
+parameter servers are not scripts and stay ordinary processes. So does a script whose interpreter, namespaces or
+import-time environment differ from the server's.
+
+Do not mark a test `forkable` if it observes what forking changes:
+
+- The script has another process id than the one that its launcher knows, and is not the launcher's descendant.
+- SIGSTOP sent to the proxy does not stop the script.
+- Its imports are already done: it starts sooner and has more memory mapped.
+"""

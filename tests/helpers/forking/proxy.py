@@ -1,0 +1,119 @@
+"""The client of the fork server: stands in for a script that the server runs. Imports the standard library only."""
+
+import contextlib
+import marshal
+import os
+import resource
+import signal
+import socket
+import sys
+
+# Forks share their server's hash seed. With two servers, ranks that depend on the order of a set still disagree.
+SERVERS = 2
+MAX_MESSAGE_BYTES = 1 << 17
+MAX_FILES = 64
+# Prefixes of the variables that the interpreter or a preloaded library reads once, when it is loaded.
+READ_AT_IMPORT = (
+    "PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "HOME", "XDG_", "OMP_", "MKL_", "OPENBLAS_", "TORCH_",
+    "PYTORCH_", "HF_", "TRANSFORMERS_", "MPL", "NUMBA_",
+)  # fmt: skip
+APPLIED_AFTER_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONIOENCODING", "TORCH_CPP_LOG_LEVEL")
+LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
+CATCHABLE = sorted(map(int, signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
+
+
+def fingerprint() -> set:
+    """Return the properties of this process that a fork cannot take on, and that must equal the server's."""
+    with open("/proc/self/cgroup") as file:
+        cgroup = file.read()
+    return {
+        ("interpreter", sys.prefix, *sys.flags, *sys.warnoptions, *sys._xoptions),
+        ("user", os.getuid(), os.getgid()),
+        ("cgroup", cgroup),
+        *(os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt", "pid", "uts", "ipc", "user")),
+        *(
+            f"{name}={value}"
+            for name, value in os.environ.items()
+            if name.startswith(READ_AT_IMPORT) and name not in APPLIED_AFTER_FORK
+        ),
+    }
+
+
+def hand_over(directory: str) -> None:
+    """Have a server in `directory` run this process's script, and exit as the script does.
+
+    Returns if no server takes the script, which then runs in this process.
+    """
+    files = _open_files()
+    if not os.path.isfile(sys.argv[0]) or files[:3] != [0, 1, 2] or len(files) > MAX_FILES:
+        return
+    # Pipeline neighbours and the replicas of a stage mostly differ in the parity of their rank's bits.
+    rank = os.environ.get("RANK", "")
+    server = int(rank).bit_count() % SERVERS if rank.isdecimal() else 0
+    # heturun's agent signals a worker's whole process group, and kills the group when the worker has ended.
+    whole_group = "HETURUN_CONTROL" in os.environ
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, CATCHABLE)  # until they can be forwarded
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+        try:
+            connection.connect(os.path.join(directory, f"{server}.socket"))
+            request = {
+                **_describe_process(),
+                "files": files,
+                "whole_group": whole_group,
+                "blocked": [*map(int, blocked)],
+            }
+            socket.send_fds(connection, [marshal.dumps(request)], files)
+            reply = connection.recv(32)
+        except OSError:
+            reply = b""
+        if reply:
+            for number in files[3:]:
+                os.close(number)
+            _forward_signals(-int(reply) if whole_group else int(reply))
+            signal.pthread_sigmask(signal.SIG_SETMASK, ())
+            _exit_with(int(connection.recv(32) or -signal.SIGKILL))
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+def _open_files() -> list[int]:
+    listed = sorted(map(int, os.listdir("/proc/self/fd")))
+    return [number for number in listed if os.path.lexists(f"/proc/self/fd/{number}")]  # not the listing's own
+
+
+def _describe_process() -> dict:
+    umask = os.umask(0)
+    os.umask(umask)
+    streams = (sys.stdin, sys.stdout, sys.stderr)
+    return {
+        "fingerprint": fingerprint(),
+        "executable": sys.executable,
+        "argv": sys.argv,
+        "orig_argv": sys.orig_argv,
+        "path": sys.path,
+        "environment": dict(os.environb),
+        "directory": os.getcwd(),
+        "umask": umask,
+        "cores": os.sched_getaffinity(0),
+        "limits": {limit: resource.getrlimit(limit) for limit in LIMITS},
+        "ignored": [number for number in CATCHABLE if signal.getsignal(number) == signal.SIG_IGN],
+        "streams": [(each.encoding, each.errors, each.line_buffering, each.write_through) for each in streams],
+    }
+
+
+def _forward_signals(target: int) -> None:
+    def forward(number: int, _frame: object) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(target, number)
+
+    for number in CATCHABLE:
+        signal.signal(number, forward)
+
+
+def _exit_with(status: int) -> None:
+    """Exit with `status`, or die of the signal -`status`."""
+    if status < 0:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        if -status != signal.SIGKILL:
+            signal.signal(-status, signal.SIG_DFL)
+        os.kill(os.getpid(), -status)
+    os._exit(status)
