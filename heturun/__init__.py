@@ -1,4 +1,4 @@
-"""The launcher: reads a cluster file and a device list, starts the processes and ends them. Imports no torch."""
+"""The heturun launcher: reads a cluster file and a layout, then starts and supervises a job. Imports no torch."""
 
 from pipeline.core.version import VERSION as __version__
 

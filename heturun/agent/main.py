@@ -1,10 +1,12 @@
-"""What the launcher starts on every host: it runs the command, carries its output home and lets nothing outlive it.
+"""The per-host agent: runs the job's processes, forwards their output to the launcher and cleans up after them.
 
-    launcher <=== control channel ===> agent ---- the command, in a session of its own
-                                         |------- (over ssh and here: one agent per host; under mpirun: one per rank)
-    The connection breaks, "stop" arrives, mpirun says SIGTERM  ->  SIGTERM, GRACE_S later SIGKILL, for the whole group.
+    launcher <=== control channel ===> agent ----> the command, in its own session
 
-Needs the standard library only. It spawns from its main thread, for the kernel's "die with your parent" counts threads.
+There is one agent per host with the local and ssh launchers, and one per rank under mpirun. If the connection breaks,
+the launcher sends "stop" or mpirun sends SIGTERM, each process group gets SIGTERM and, after a grace period, SIGKILL.
+
+The agent needs only the standard library and `cryptography`. It spawns from its main thread, because PR_SET_PDEATHSIG
+fires when the spawning thread exits.
 """
 
 from __future__ import annotations
@@ -35,31 +37,31 @@ from pipeline.cluster.version_check import version_info
 
 GRACE_S = 2.0  # between SIGTERM and SIGKILL
 MPIRUN_GRACE_S = 0.4  # mpirun itself sends SIGKILL a second after its SIGTERM
-LAST_WORDS_S = 0.3  # a rank that calls MPI_Abort is given this long to end with its own status
-DRAIN_S = 0.5  # output is awaited this long after a process ended; a grandchild may hold the pipe open
-LOOPBACK = "127.0.0.1"  # what the launcher says when no other host takes part
+ABORT_GRACE_S = 0.3  # time for a rank that called MPI_Abort to exit with its own status
+DRAIN_S = 0.5  # time to drain output after an exit; a grandchild may keep the pipe open
+LOOPBACK = "127.0.0.1"  # the advertised address of a single-host job
 LONGEST_LINE_BYTES = 1 << 16
 CONNECT_S = 20.0
-FAREWELL_S = 5.0
+CLOSE_S = 5.0
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 
 
 class Ended(NamedTuple):
-    """A process ended (`status` as Popen has it), or its last output was sent (`status` None)."""
+    """A process has exited (`status` as from Popen), or all its output has been queued (`status` is None)."""
 
     rank: int
     status: int | None
 
 
 class StopRequest(NamedTuple):
-    """End the processes: "stop" or "kill" from the launcher, "lost" launcher, "signal" from whoever started us."""
+    """Request to end processes: "stop" or "kill" from the launcher, "lost" connection, or "signal" from the parent."""
 
     what: str
     ranks: frozenset[int] | None = None  # None: all
 
 
 class Child:
-    """One rank's process and the threads that read its output and wait for it."""
+    """One rank's process and its termination state."""
 
     def __init__(self, rank: int, process: subprocess.Popen[bytes]) -> None:
         self.rank, self.process = rank, process
@@ -67,23 +69,23 @@ class Child:
         self.kill_at: float | None = None
 
     def signal(self, number: int) -> None:
-        """Signals the whole group, even after its leader ended."""
-        for signum in (number, signal.SIGCONT):  # a stopped process would sit on its SIGTERM
+        """Signal the whole process group, even if its leader has exited."""
+        for signum in (number, signal.SIGCONT):  # a suspended process would not handle SIGTERM
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.process.pid, signum)
 
 
 class Agent:
-    """Carries out one start message; `run` returns when every process has ended and was reported."""
+    """Runs the processes of one start message; `run` returns when all have exited and been reported."""
 
     def __init__(self, channel: wire.Channel, address: str, key: str, *, lost_s: int) -> None:
         self.channel, self.address, self.key, self.lost_s = channel, address, key, lost_s
         self.send_queue = SendQueue(channel.send)
         self.events: SimpleQueue[Ended | StopRequest] = SimpleQueue()
         self.children: dict[int, Child] = {}
-        self.open: set[int] = set()  # ranks whose last word is not yet sent
-        self.gone = threading.Event()  # the launcher
-        self.abandoned = False  # the launcher went away before the processes had ended
+        self.open: set[int] = set()  # ranks not yet reported as closed
+        self.disconnected = threading.Event()  # set when the launcher disconnects
+        self.abandoned = False  # the launcher disconnected before the processes had exited
 
     def run(self, start: wire.ControlMessage) -> None:
         changes = {
@@ -93,23 +95,23 @@ class Agent:
             "HETURUN_LOST_AFTER": str(self.lost_s),
             "HETURUN_ADDRESS": advertised_address(start["address"], start["interface"], self.channel.local_address),
         }
-        begin = partial(_begin, start.get("ignored", ()))
+        prepare = partial(_prepare_worker, start.get("ignored", ()))
         for process in start["processes"]:
-            self._spawn(process, start["directory"], changes, begin)
+            self._spawn(process, start["directory"], changes, prepare)
         self.send_queue.start()
-        for child in self.children.values():  # threads only now: a fork beside running threads is unsafe
+        for child in self.children.values():  # start threads only now: forking with running threads is unsafe
             threading.Thread(target=self._follow, args=(child,), daemon=True).start()
-        listener = threading.Thread(target=self._obey, daemon=True)
+        listener = threading.Thread(target=self._receive_requests, daemon=True)
         listener.start()
         while self.open:
             self._handle(self._next_event())
-        self.send_queue.finish(self.gone)
-        self.abandoned = self.gone.is_set()
+        self.send_queue.finish(self.disconnected)
+        self.abandoned = self.disconnected.is_set()
         self.channel.finish()
-        listener.join(FAREWELL_S)  # leaving with something unread would cut off what was just sent
+        listener.join(CLOSE_S)  # closing with unread data would discard what was just sent
 
     def _next_event(self) -> Ended | StopRequest:
-        """What happened, or that the time of some processes is up."""
+        """Return the next event, or a "kill" request for the processes whose grace period has expired."""
         ends = {rank: child.kill_at for rank, child in self._living().items() if child.kill_at is not None}
         first = min(ends.values(), default=None)
         try:
@@ -129,27 +131,27 @@ class Agent:
             self.send_queue.put({"type": "exit", "rank": event.rank, "status": status, "killed": killed})
 
     def _living(self) -> dict[int, Child]:
-        """The processes that were started and are not through."""
+        """Return the started processes that are not yet closed, by rank."""
         return {rank: child for rank, child in self.children.items() if rank in self.open}
 
-    def _end(self, order: StopRequest) -> None:
-        """SIGTERM first, SIGKILL for whoever is still there later."""
-        if order.what == "signal":
-            self._wait_for_last_words()
-        grace_s = MPIRUN_GRACE_S if order.what == "signal" else GRACE_S
+    def _end(self, request: StopRequest) -> None:
+        """Send SIGTERM and schedule SIGKILL; for "kill", send SIGKILL at once."""
+        if request.what == "signal":
+            self._wait_for_abort()
+        grace_s = MPIRUN_GRACE_S if request.what == "signal" else GRACE_S
         for rank, child in self._living().items():
-            if order.ranks is None or rank in order.ranks:
+            if request.ranks is None or rank in request.ranks:
                 child.killed = child.killed or child.process.poll() is None
-                child.signal(signal.SIGKILL if order.what == "kill" else signal.SIGTERM)
-                child.kill_at = None if order.what == "kill" else time.monotonic() + grace_s
+                child.signal(signal.SIGKILL if request.what == "kill" else signal.SIGTERM)
+                child.kill_at = None if request.what == "kill" else time.monotonic() + grace_s
 
-    def _wait_for_last_words(self) -> None:
-        deadline = time.monotonic() + LAST_WORDS_S
+    def _wait_for_abort(self) -> None:
+        deadline = time.monotonic() + ABORT_GRACE_S
         while time.monotonic() < deadline and any(c.process.poll() is None for c in self.children.values()):
             time.sleep(0.01)
 
     def _spawn(
-        self, spec: wire.ControlMessage, directory: str, changes: dict[str, str | None], begin: Callable[[], None]
+        self, spec: wire.ControlMessage, directory: str, changes: dict[str, str | None], prepare: Callable[[], None]
     ) -> None:
         rank = int(spec["rank"])
         self.open.add(rank)
@@ -162,25 +164,26 @@ class Agent:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 start_new_session=True,
-                preexec_fn=begin,
+                preexec_fn=prepare,
             )
         except OSError as error:
-            self._refuse(rank, f"heturun: {explain_spawn_error(error, spec['command'], directory)}")
+            self._report_spawn_error(rank, f"heturun: {explain_spawn_error(error, spec['command'], directory)}")
             return
         self.children[rank] = Child(rank, process)
         self.send_queue.put({"type": "started", "rank": rank, "pid": process.pid})
 
-    def _refuse(self, rank: int, why: str) -> None:
-        """A command that cannot be started: as a shell says it, status 127."""
+    def _report_spawn_error(self, rank: int, why: str) -> None:
+        """Report a command that could not be started, with status 127 as a shell does."""
         self.send_queue.put({"type": "output", "rank": rank, "stream": "stderr", "lines": [why]})
         self.send_queue.put({"type": "exit", "rank": rank, "status": 127, "killed": False})
         self.events.put(Ended(rank, None))
 
     def _follow(self, child: Child) -> None:
-        """Reads both streams, waits for the process, and makes sure that nothing of its group stays."""
+        """Forward a process's output, wait for its exit, then kill the rest of its process group."""
         streams = {"stdout": child.process.stdout, "stderr": child.process.stderr}
         readers = [
-            threading.Thread(target=self._carry, args=(child.rank, *item), daemon=True) for item in streams.items()
+            threading.Thread(target=self._forward_output, args=(child.rank, *item), daemon=True)
+            for item in streams.items()
         ]
         for reader in readers:
             reader.start()
@@ -193,30 +196,30 @@ class Agent:
             reader.join(DRAIN_S)
         self.events.put(Ended(child.rank, None))
 
-    def _carry(self, rank: int, stream: str, pipe: IO[bytes]) -> None:
+    def _forward_output(self, rank: int, stream: str, pipe: IO[bytes]) -> None:
         for lines in whole_lines(pipe):
             self.send_queue.put({"type": "output", "rank": rank, "stream": stream, "lines": lines})
 
-    def _obey(self) -> None:
+    def _receive_requests(self) -> None:
         while (message := self.channel.receive()) is not None:
-            if message["type"] == "took":
+            if message["type"] == "output_ack":
                 self.send_queue.acknowledge()
                 continue
             ranks = message.get("ranks")
             self.events.put(StopRequest(str(message["type"]), None if ranks is None else frozenset(ranks)))
-        self.gone.set()
+        self.disconnected.set()
         self.events.put(StopRequest("lost"))
 
 
 def _merged(changes: dict[str, str | None]) -> dict[str, str]:
-    """This host's environment, changed as the launcher says; None takes a variable away."""
+    """Return this host's environment with `changes` applied; None removes a variable."""
     return {name: value for name, value in {**os.environ, **changes}.items() if value is not None}
 
 
 def with_threads(env: dict[str, str]) -> dict[str, str]:
-    """A process's environment with its share of this host's cores as OMP_NUM_THREADS, unless the user has set that.
+    """Return `env` with OMP_NUM_THREADS set to a worker's share of this host's cores, unless the user has set it.
 
-    Only the host itself knows its cores. The coordinator, which is none of the host's workers, gets one thread.
+    The agent does this because only the host knows its cores. Helpers such as the coordinator get one thread.
     """
     workers = env.get("LOCAL_WORLD_SIZE")
     threads = 1 if workers is None else cpu_limits.threads_per_worker(int(workers))
@@ -224,9 +227,9 @@ def with_threads(env: dict[str, str]) -> dict[str, str]:
 
 
 def whole_lines(pipe: IO[bytes]) -> Iterator[list[str]]:
-    """The text of a pipe as lists of whole lines, as soon as they are there.
+    """Yield the complete lines of a pipe in batches, as they arrive.
 
-    Of a line that was overwritten with carriage returns the last state is kept; one that grows beyond 64 KiB is cut.
+    Of a line rewritten with carriage returns only the last state is kept. A line longer than 64 KiB is split.
     """
     rest = b""
     while chunk := os.read(pipe.fileno(), 1 << 16):
@@ -244,18 +247,20 @@ def _text(line: bytes) -> str:
 
 
 def advertised_address(address: str | None, interface: str | None, connected: str) -> str:
-    """The address that this host's processes tell to other hosts: its interface's, as configured, or the one that
-    leads to the launcher."""
+    """Return the address to advertise to other hosts: that of `interface`, else `address`, else `connected`.
+
+    `connected` is the local address of the connection to the launcher.
+    """
     if interface is not None:
         return interface_address(interface)
     found = resolve(address) if address is not None else None
-    if found is not None and (address == LOOPBACK or not found.is_loopback):  # its own name may well mean 127.0.1.1
+    if found is not None and (address == LOOPBACK or not found.is_loopback):  # a host's own name may map to 127.0.1.1
         return str(found)
     return connected
 
 
 def interface_address(interface: str) -> str:
-    """The first IPv4 address of a network interface, else its first IPv6 address that is not link-local."""
+    """Return an interface's first IPv4 address, else its first IPv6 address that is not link-local."""
     import fcntl
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock, contextlib.suppress(OSError):
@@ -272,7 +277,7 @@ def interface_address(interface: str) -> str:
 
 
 def explain_spawn_error(error: OSError, command: Sequence[str], directory: str) -> str:
-    """Why this host cannot run the command, and what to do."""
+    """Explain why the command could not be started on this host, with the remedy."""
     host = socket.gethostname()
     if not os.path.isdir(directory):
         return f"{host} has no directory {directory}; make the working directory the same on every host"
@@ -285,19 +290,19 @@ def _prctl(option: int, value: int) -> None:
 
 
 def die_with_parent() -> None:
-    """For `preexec_fn`: the kernel ends the process, politely, when the thread that started it ends."""
+    """Have the kernel send SIGTERM to this process when the thread that started it exits. For `preexec_fn`."""
     _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
-def _begin(ignored: Sequence[int]) -> None:
-    """For `preexec_fn`: a worker ends at once with its agent, and ignores what the launcher was told to ignore."""
+def _prepare_worker(ignored: Sequence[int]) -> None:
+    """Tie a worker's life to its agent and ignore the signals that the launcher ignores. For `preexec_fn`."""
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     for number in ignored:
         signal.signal(number, signal.SIG_IGN)
 
 
-def _sweep() -> None:
-    """Ends what moved itself into another session: as their sub-reaper this process has become their parent."""
+def _kill_orphans() -> None:
+    """Kill descendants that moved to another session; as their subreaper, this process has adopted them."""
     for _ in range(100):
         children = [int(pid) for task in Path("/proc/self/task").glob("*/children") for pid in task.read_text().split()]
         if not children:
@@ -313,39 +318,39 @@ def _arguments(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--connect", required=True, help="address of the launcher")
     parser.add_argument("--ranks", required=True, help="ranks to run here, e.g. 0,3")
     parser.add_argument("--lost-after", type=int, default=wire.LOST_S, help="seconds of silence that end a connection")
-    parser.add_argument("--incarnation", type=int, default=0, help="how often they were started again")
-    parser.add_argument("--folder", help="the job's private directory here, to be removed if the launcher cannot")
+    parser.add_argument("--incarnation", type=int, default=0, help="how often these ranks have been restarted")
+    parser.add_argument("--folder", help="the job's temporary directory, removed if the launcher dies")
     parser.add_argument("--key-on-stdin", action="store_true", help="read the job's key from stdin, not HETURUN_KEY")
-    parser.add_argument("--key-file", help="read it from this file, and remove the file")
+    parser.add_argument("--key-file", help="read the job's key from this file, then delete the file")
     return parser.parse_args(argv)
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Connects, asks for its processes, runs them. Their exit statuses go to the launcher, not into this one's."""
+    """Connect to the launcher and run the assigned processes. Their exit statuses go to the launcher."""
     options = _arguments(argv)
-    starter = os.getppid()
+    parent_pid = os.getppid()
     try:
         key = _key(options)
         channel = wire.connect(options.connect, bytes.fromhex(key), timeout_s=CONNECT_S, lost_s=options.lost_after)
     except OSError as error:
         print(
             f"heturun: {socket.gethostname()} cannot reach the launcher at {options.connect}: {error}; "
-            "open that way in the firewall, or set `interface` of the launching host in the cluster file",
+            "open that port in the firewall, or set `interface` of the launching host in the cluster file",
             file=sys.stderr,
         )
         return 1
     agent = Agent(channel, options.connect, key, lost_s=options.lost_after)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN:  # SIGTERM is ours: PDEATHSIG
+        if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN:  # PDEATHSIG needs SIGTERM
             signal.signal(number, lambda *_: agent.events.put(StopRequest("signal")))
-    _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # mpirun or the ssh session may end without a word
+    _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # mpirun or the ssh session may die silently
     ranks = [int(rank) for rank in options.ranks.split(",")]
     channel.send({"type": "agent", "ranks": ranks, "incarnation": options.incarnation, **version_info()})
     start = channel.receive()
     if start is None or start["type"] != "start":
-        return 1  # the launcher ended, or stops, before this agent had begun
+        return 1  # the launcher has exited or is stopping the job
     try:
-        _run(agent, start, options, starter)
+        _run(agent, start, options, parent_pid)
     except ValueError as error:
         channel.send({"type": "broken", "message": f"heturun: {error}"})
         channel.finish()
@@ -357,10 +362,10 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _key(options: argparse.Namespace) -> str:
-    """The job's key; a file with it is removed, for others have one each.
+    """Return the job's key. A key file is deleted after reading; each rank has its own.
 
     Raises:
-        OSError: there is no such file.
+        OSError: the key file does not exist.
     """
     if options.key_file is not None:
         key = Path(options.key_file).read_text().strip()
@@ -369,25 +374,25 @@ def _key(options: argparse.Namespace) -> str:
     return sys.stdin.readline().strip() if options.key_on_stdin else os.environ["HETURUN_KEY"]
 
 
-def _run(agent: Agent, start: wire.ControlMessage, options: argparse.Namespace, starter: int) -> None:
-    """Nothing stays that the processes have started, nor what Open MPI has made for them."""
+def _run(agent: Agent, start: wire.ControlMessage, options: argparse.Namespace, parent_pid: int) -> None:
+    """Run the processes, then remove their descendants and Open MPI's leftovers."""
     if not mpi_cleanup.is_needed():
-        _run_swept(agent, start)
+        _run_as_subreaper(agent, start)
         return
-    leftovers = mpi_cleanup.track_leftovers(starter, options.folder, far=options.key_file is not None)
-    cleaner = mpi_cleanup.CleanupProcess(leftovers.settle)  # also if this agent is killed, or raises
-    _run_swept(agent, {**start, "env": {**leftovers.variables, **start["env"]}})
+    leftovers = mpi_cleanup.track_leftovers(parent_pid, options.folder, far=options.key_file is not None)
+    cleaner = mpi_cleanup.CleanupProcess(leftovers.clean_up)  # runs even if this agent is killed or raises
+    _run_as_subreaper(agent, {**start, "env": {**leftovers.variables, **start["env"]}})
     if not agent.abandoned:
         leftovers.remove_segments()
         cleaner.dismiss()
 
 
-def _run_swept(agent: Agent, start: wire.ControlMessage) -> None:
-    _prctl(PR_SET_CHILD_SUBREAPER, 1)  # from now on orphans are ours; an heir is not
+def _run_as_subreaper(agent: Agent, start: wire.ControlMessage) -> None:
+    _prctl(PR_SET_CHILD_SUBREAPER, 1)  # adopt orphans from now on, but not the cleanup process
     try:
         agent.run(start)
     finally:
-        _sweep()
+        _kill_orphans()
 
 
 def _load_libc() -> Any:

@@ -1,12 +1,14 @@
-"""What agents tidy up behind Open MPI, which leaves it where a process was killed: shared memory, files, daemons.
+"""Cleanup of what Open MPI leaves behind when a process is killed: shared memory, session files and daemons.
 
-    agent ──fork──► heir, in a session of its own              /dev/shm/heturun-XXXX   segments of this agent's ranks
-      │               waits at a pipe for its agent's end      DIR on another host     session files, see `deliver`
-      ├── in order: "go" ──► leaves                            prted                   mpirun's daemon there
-      └── killed, or its launcher is gone ──► the pipe closes ──► settles all of these
+    agent ──fork──► cleanup process, in its own session, blocked on a pipe from the agent
+      ├── normal exit: writes DISMISS ──► the cleanup process exits
+      └── killed, or launcher lost: the pipe closes ──► the cleanup process removes
+              /dev/shm/heturun-XXXX    shared-memory segments of this agent's ranks
+              the job's directory      session files on a remote host (see `key_delivery`)
+              prted                    mpirun's daemon on that host
 
-prted kills its agents a second after it has lost mpirun, and would wait long for a host that is gone: so an heir.
-Needs the standard library only.
+A separate process is needed because prted kills its agents one second after losing mpirun, and then waits long for the
+unreachable host. Standard library only.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 SHARED_MEMORY = Path("/dev/shm")
-BACKING = (  # who puts segments there: Open MPI 5, Open MPI 4, and their windows
+BACKING_VARIABLES = (  # segment directories of Open MPI 5, Open MPI 4 and one-sided windows
     "OMPI_MCA_btl_sm_backing_directory",
     "OMPI_MCA_btl_vader_backing_directory",
     "OMPI_MCA_osc_sm_backing_directory",
@@ -31,14 +33,17 @@ BACKING = (  # who puts segments there: Open MPI 5, Open MPI 4, and their window
 )
 DAEMONS = ("prted", "orted")
 REMOVE_S = 2.0
-GO = b"."
+DISMISS = b"."
 
 
 class Leftovers(NamedTuple):
-    """What has to go when an agent that mpirun started ends.
+    """Resources to remove when an agent under mpirun ends.
 
-    segments: None where there is no /dev/shm. starter: mpirun, or its daemon. folder: the job's on this host.
-    launcher: if it is on this host, the process that removes the folder as long as it is there.
+    Attributes:
+        segments: directory of shared-memory segments; None without /dev/shm.
+        starter: pid of mpirun or its daemon.
+        folder: the job's temporary directory on this host.
+        launcher: pid of the launcher if it is on this host; while it lives, it removes `folder` itself.
     """
 
     segments: Path | None
@@ -48,29 +53,29 @@ class Leftovers(NamedTuple):
 
     @property
     def variables(self) -> dict[str, str]:
-        """They lead Open MPI's segments to where they belong."""
-        return {} if self.segments is None else dict.fromkeys(BACKING, str(self.segments))
+        """Environment variables that make Open MPI put its segments in `segments`."""
+        return {} if self.segments is None else dict.fromkeys(BACKING_VARIABLES, str(self.segments))
 
     def remove_segments(self) -> None:
         if self.segments is not None:
             shutil.rmtree(self.segments, ignore_errors=True)
 
-    def settle(self) -> None:
-        """Everything, as nobody else will: the rank's pipeline is lost."""
+    def clean_up(self) -> None:
+        """Remove everything, after an abnormal end of the agent."""
         end_daemon(self.starter)
         self.remove_segments()
-        if self.folder is not None and (self.launcher is None or not _runs(self.launcher)):
+        if self.folder is not None and (self.launcher is None or not _is_running(self.launcher)):
             end_watcher(self.folder)
             remove(self.folder)
 
 
 def is_needed() -> bool:
-    """Whether mpirun has started this agent, on a system where the rest can be done."""
+    """Return whether mpirun started this agent on Linux, where the cleanup is supported."""
     return sys.platform == "linux" and ("PMIX_NAMESPACE" in os.environ or "OMPI_COMM_WORLD_SIZE" in os.environ)
 
 
 def track_leftovers(starter: int, folder: str | None, *, far: bool, parent: Path = SHARED_MEMORY) -> Leftovers:
-    """With a directory for segments in `parent`; `far`: the launcher is on another host."""
+    """Create a segment directory in `parent` and return what to clean up. `far`: the launcher is on another host."""
     there = os.access(parent, os.W_OK)
     segments = Path(tempfile.mkdtemp(prefix="heturun-", dir=parent)) if there else None
     return Leftovers(segments, starter, folder, None if far else _parent(starter))
@@ -80,52 +85,52 @@ def _parent(process: int) -> int:
     return int(_status(process)[1])
 
 
-def _runs(process: int) -> bool:
+def _is_running(process: int) -> bool:
     with contextlib.suppress(OSError):
         return _status(process)[0] != "Z"
     return False
 
 
 def _status(process: int) -> list[str]:
-    """State, parent, group, session ... of a process, as Linux tells them."""
+    """Return the fields of /proc/PID/stat after the name: state, parent, group, session and so on."""
     return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
 
 
 class CleanupProcess:
-    """A process that calls `settle` when this one ends without having dismissed it.
+    """A detached process that calls `clean_up` if this process exits without calling `dismiss`.
 
-    Made before any thread, and before this process becomes the parent of all orphans below it.
+    Create it before any thread, and before this process becomes a subreaper.
     """
 
-    def __init__(self, settle: Callable[[], None]) -> None:
-        waits, self._end = os.pipe()
+    def __init__(self, clean_up: Callable[[], None]) -> None:
+        read_end, self._write_end = os.pipe()
         child = os.fork()
         if child == 0:
-            _become_heir(waits, settle)
-        os.close(waits)
+            _run_detached(read_end, clean_up)
+        os.close(read_end)
         os.waitpid(child, 0)
 
     def dismiss(self) -> None:
-        os.write(self._end, GO)
-        os.close(self._end)
+        os.write(self._write_end, DISMISS)
+        os.close(self._write_end)
 
 
-def _become_heir(waits: int, settle: Callable[[], None]) -> NoReturn:
-    """In the child; its own child is nobody's, so that neither the agent nor mpirun ends it with theirs."""
+def _run_detached(read_end: int, clean_up: Callable[[], None]) -> NoReturn:
+    """Fork a second time and wait on the pipe; the orphaned grandchild survives both the agent and mpirun."""
     try:
         os.setsid()
         if os.fork() == 0:
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 signal.signal(number, signal.SIG_IGN)
-            _keep_only(waits)
-            if os.read(waits, 1) != GO:
-                settle()
+            _keep_only(read_end)
+            if os.read(read_end, 1) != DISMISS:
+                clean_up()
     finally:
         os._exit(0)
 
 
 def _keep_only(descriptor: int) -> None:
-    """Lets go of the agent's connections and streams, whose ends others wait for."""
+    """Close all other inherited descriptors, whose peers are waiting for EOF."""
     nothing = os.open(os.devnull, os.O_RDWR)
     for standard in (0, 1, 2):
         os.dup2(nothing, standard)
@@ -134,22 +139,22 @@ def _keep_only(descriptor: int) -> None:
 
 
 def end_daemon(starter: int) -> None:
-    """Ends mpirun's daemon on this host; at once, for it would take its time."""
-    with contextlib.suppress(OSError):  # it has gone already
+    """Kill mpirun's daemon on this host, which would be slow to exit by itself."""
+    with contextlib.suppress(OSError):  # already gone
         if Path(f"/proc/{starter}/comm").read_text().strip() in DAEMONS:
             os.kill(starter, signal.SIGKILL)
 
 
 def end_watcher(folder: str) -> None:
-    """Ends the shell that would remove the folder when the launcher says so, which it may never."""
-    with contextlib.suppress(OSError, ValueError):  # there is none, or no longer
+    """Stop the `key_delivery` shell, which waits for a launcher that may never disconnect."""
+    with contextlib.suppress(OSError, ValueError):  # there is no such shell
         watcher = int(Path(folder, "watcher").read_text())
         if folder.encode() in Path(f"/proc/{watcher}/cmdline").read_bytes():
             os.kill(watcher, signal.SIGTERM)
 
 
 def remove(folder: str) -> None:
-    """Removes a job's directory, in which mpirun may still be tidying up."""
+    """Remove a job's directory, retrying while mpirun may still be writing to it."""
     deadline = time.monotonic() + REMOVE_S
     while os.path.exists(folder) and time.monotonic() < deadline:
         shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,1 @@
+"""Launching a job: cluster files, the process plan, launch backends, supervision and console output."""

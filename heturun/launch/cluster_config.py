@@ -1,21 +1,19 @@
-"""Cluster files: which hosts there are and how many processes each may run.
+"""Cluster files: the hosts of a job and how many processes each may run.
 
 nodes:
   - host: w0            # a name or an address; `localhost` is this machine
     servers: 1          # optional, default 0
     workers: 8
     chief: true         # exactly one node
-    address: 10.0.0.4   # optional: where the host is reached, when its name alone does not say
-    interface: eth1     # optional: the network whose address the host tells to others
+    address: 10.0.0.4   # optional: where to reach the host, if its name does not resolve to that
+    interface: eth1     # optional: the interface whose address the host advertises
     user: alice         # optional, for ssh
     port: 2222          # optional, for ssh
-    gpus: 8             # optional: how many GPUs it has, so that layouts can be checked; for `heturun plan` also
-                        #   what they are: [{name: V100, memory_gb: 16, speed: 1.5}, ...]
+    gpus: 8             # optional: the GPU count, to check layouts; or, for `heturun plan`, a list:
+                        #   [{name: V100, memory_gb: 16, speed: 1.5}, ...]
   - {host: w1, workers: 8}
-env:                    # optional: for every process, exactly as typed
+env:                    # optional: variables for every process, exactly as typed
   NCCL_DEBUG: WARN
-
-What a cluster file says of the GPUs of a host: how many there are, or what each of them is.
 """
 
 from __future__ import annotations
@@ -39,12 +37,12 @@ from pipeline.core.limits import (
 from pipeline.errors import UserError
 from pipeline.placement import HostLimits
 
-MOST = MAX_PROCESSES_PER_HOST
+MAX_GPUS = MAX_PROCESSES_PER_HOST
 EXAMPLE = "{name: V100, memory_gb: 16, speed: 1.5}"
 
 
 class GpuSpec(NamedTuple):
-    """A GPU; speed: how many times as fast as the device that was profiled. None where the file does not say."""
+    """A GPU in the cluster file. `speed` is relative to the profiled device; None means not given."""
 
     name: str = ""
     memory_gb: float | None = None
@@ -52,21 +50,21 @@ class GpuSpec(NamedTuple):
 
 
 def parse_gpus(value: object, key: str) -> tuple[GpuSpec, ...]:
-    """`gpus: 8` or a list with a GPU in a line, as in [{name: V100, memory_gb: 16, speed: 1.5}].
+    """Parse `gpus:`, which is a count or a list such as [{name: V100, memory_gb: 16, speed: 1.5}].
 
     Raises:
         UserError: it is neither.
     """
-    if isinstance(value, list) and len(value) <= MOST:
-        return tuple(_card(each, f"{key}[{number}]") for number, each in enumerate(value))
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MOST:
+    if isinstance(value, list) and len(value) <= MAX_GPUS:
+        return tuple(_gpu(each, f"{key}[{number}]") for number, each in enumerate(value))
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MAX_GPUS:
         raise UserError(
-            f"{key}: expected a whole number from 0 to {MOST}, or a list of GPUs, found {quoted(value)}; correct it"
+            f"{key}: expected a whole number from 0 to {MAX_GPUS}, or a list of GPUs, found {quoted(value)}; correct it"
         )
     return (GpuSpec(),) * value
 
 
-def _card(value: object, key: str) -> GpuSpec:
+def _gpu(value: object, key: str) -> GpuSpec:
     if not isinstance(value, dict) or not all(name in GpuSpec._fields for name in value):
         raise UserError(f"{key}: expected {', '.join(GpuSpec._fields)}, found {quoted(value)}; write e.g. {EXAMPLE}")
     for name in ("memory_gb", "speed"):
@@ -95,7 +93,7 @@ class Node:
 
     @property
     def gpus(self) -> int | None:
-        """How many it has, if the file says so."""
+        """The number of GPUs, if the cluster file gives it."""
         return None if self.cards is None else len(self.cards)
 
 
@@ -105,11 +103,11 @@ class Cluster:
 
     nodes: tuple[Node, ...]
     env: Mapping[str, str] = field(default_factory=dict)
-    from_file: bool = True  # else -w and -s say all
+    from_file: bool = True  # False if it comes from -w and -s
 
     @property
     def limits(self) -> dict[str, HostLimits]:
-        """What each host may hold."""
+        """The worker and GPU limits of each host."""
         raised = "give it workers:" if self.from_file else "give -w"
         return {node.host: HostLimits(node.workers, node.gpus, raised) for node in self.nodes}
 
@@ -130,15 +128,15 @@ class Cluster:
 
 
 def this_machine(*, workers: int, servers: int) -> Cluster:
-    """What `-w` and `-s` stand for: this machine alone."""
+    """Return the single-host cluster that `-w` and `-s` describe."""
     return Cluster((Node(host=LOCAL, workers=workers, servers=servers, chief=True),), from_file=False)
 
 
 def load_cluster(path: Path) -> Cluster:
-    """Reads a cluster file.
+    """Read and validate a cluster file.
 
     Raises:
-        UserError: in one line: the file, the key, what is wrong and what to write.
+        UserError: one line with the file, the key, the problem and the remedy.
     """
     text = read_text(path, remedy="write one like config/local.yml, or give -w N instead", limit=MAX_YAML_BYTES)
     try:
@@ -154,19 +152,19 @@ def load_cluster(path: Path) -> Cluster:
 
 
 def _as_typed(values: dict[Any, Any], typed: dict[Any, Any]) -> dict[Any, Any]:
-    """Variables as they were typed: 3.10 is not 3.1. Booleans stay, to be refused: programs spell them differently."""
+    """Keep values as typed (3.10 is not 3.1), except booleans, which are rejected later: their spelling varies."""
     return {name: values[name] if isinstance(values.get(name), bool) else text for name, text in typed.items()}
 
 
 def parse_cluster(values: object) -> Cluster:
-    """The cluster that a file's content describes; raises `UserError` without the file's name."""
+    """Validate the parsed YAML of a cluster file; a `UserError` does not include the file name."""
     if not isinstance(values, dict):
-        raise UserError(f"expected `nodes:` with a list of hosts, found {_shown(values)}; see config/local.yml")
-    _known(values, ("nodes", "env"), "top-level key")
+        raise UserError(f"expected `nodes:` with a list of hosts, found {_describe(values)}; see config/local.yml")
+    _check_keys(values, ("nodes", "env"), "top-level key")
     nodes = values.get("nodes")
     if not isinstance(nodes, list) or not nodes:
         raise UserError(
-            f"nodes: expected a list of hosts, found {_shown(nodes)}; add `- {{host: localhost, workers: 4}}`"
+            f"nodes: expected a list of hosts, found {_describe(nodes)}; add `- {{host: localhost, workers: 4}}`"
         )
     hosts = tuple(_node(entry, f"nodes[{i}]") for i, entry in enumerate(nodes))
     cluster = Cluster(hosts, _environment(values.get("env")))
@@ -177,9 +175,9 @@ def parse_cluster(values: object) -> Cluster:
 def _node(entry: object, where: str) -> Node:
     if not isinstance(entry, dict):
         raise UserError(
-            f"{where}: expected a host with its keys, found {_shown(entry)}; write {{host: w0, workers: 8}}"
+            f"{where}: expected a host with its keys, found {_describe(entry)}; write {{host: w0, workers: 8}}"
         )
-    _known(entry, tuple(_CHECKS), f"{where}: key")
+    _check_keys(entry, tuple(_CHECKS), f"{where}: key")
     if "host" not in entry:
         raise UserError(f"{where}.host: missing; add the host's name, e.g. host: localhost")
     found = {key: _CHECKS[key](value, f"{where}.{key}") for key, value in entry.items()}
@@ -190,7 +188,7 @@ def _check_hosts(cluster: Cluster) -> None:
     names, first = [node.host for node in cluster.nodes], dict[str, int]()
     for i, name in enumerate(names):
         if first.setdefault(name, i) != i:
-            raise UserError(f"nodes[{i}].host: {name} stands here twice; write each host once, with all its workers")
+            raise UserError(f"nodes[{i}].host: {name} is listed twice; write each host once, with all its workers")
     chiefs = [node.host for node in cluster.nodes if node.chief]
     if not chiefs:
         raise UserError(f"nodes: no host is chief; add `chief: true` to one of {shorten(', '.join(names), 200)}")
@@ -208,7 +206,7 @@ def _check_hosts(cluster: Cluster) -> None:
         raise UserError("nodes: zero workers in all; add e.g. `workers: 4` to a host")
 
 
-def _known(mapping: Mapping[object, object], keys: tuple[str, ...], what: str) -> None:
+def _check_keys(mapping: Mapping[object, object], keys: tuple[str, ...], what: str) -> None:
     for key in mapping:
         if key not in keys:
             raise UserError(f"{what} {quoted(key)} is unknown; choose from {', '.join(keys)}")
@@ -218,30 +216,32 @@ def _environment(value: object) -> dict[str, str]:
     if value is None:
         return {}
     if not isinstance(value, dict):
-        raise UserError(f"env: expected NAME: value lines, found {_shown(value)}; write e.g. NCCL_DEBUG: WARN under it")
+        raise UserError(
+            f"env: expected NAME: value lines, found {_describe(value)}; write e.g. NCCL_DEBUG: WARN under it"
+        )
     return {_variable(name): _value(name, content) for name, content in value.items()}
 
 
 def _variable(name: object) -> str:
     if not isinstance(name, str) or re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) is None:
-        raise UserError(f"env: {quoted(name)} is no name of a variable; use letters, digits and _")
+        raise UserError(f"env: {quoted(name)} is not a valid variable name; use letters, digits and _")
     return name
 
 
 def _value(name: object, content: object) -> str:
     if isinstance(content, bool) or not isinstance(content, str | int | float):
-        raise UserError(f"env.{name}: expected text or a number, found {_shown(content)}; put it in quotes")
+        raise UserError(f"env.{name}: expected text or a number, found {_describe(content)}; put it in quotes")
     if len(str(content)) > MAX_ENV_CHARACTERS or "\0" in str(content):
         raise UserError(f"env.{name}: expected at most {MAX_ENV_CHARACTERS:,} characters and no NUL; correct it")
     return str(content)
 
 
 def _name(value: object, key: str) -> str:
-    """A host, user or interface: nothing that ssh or mpirun could take for an option or split in two."""
+    """Validate a host, user or interface name: ssh and mpirun must not be able to read it as an option or split it."""
     if not isinstance(value, str) or not value:
-        raise UserError(f"{key}: expected text, found {_shown(value)}; put it in quotes")
+        raise UserError(f"{key}: expected text, found {_describe(value)}; put it in quotes")
     if re.fullmatch(r"[A-Za-z0-9_.:%@+-]{1,255}", value) is None or value.startswith("-"):
-        raise UserError(f"{key}: {quoted(value)} is no name or address; use letters, digits and . : _ - only")
+        raise UserError(f"{key}: {quoted(value)} is not a valid name or address; use letters, digits and . : _ - only")
     return value
 
 
@@ -249,24 +249,24 @@ def _number(smallest: int, largest: int) -> Callable[[object, str], int]:
     def check(value: object, key: str) -> int:
         if isinstance(value, bool) or not isinstance(value, int) or not smallest <= value <= largest:
             raise UserError(
-                f"{key}: expected a whole number from {smallest} to {largest}, found {_shown(value)}; correct it"
+                f"{key}: expected a whole number from {smallest} to {largest}, found {_describe(value)}; correct it"
             )
         return value
 
     return check
 
 
-def _truth(value: object, key: str) -> bool:
+def _boolean(value: object, key: str) -> bool:
     if not isinstance(value, bool):
-        raise UserError(f"{key}: expected true or false, found {_shown(value)}; correct it")
+        raise UserError(f"{key}: expected true or false, found {_describe(value)}; correct it")
     return value
 
 
-def _shown(value: object) -> str:
+def _describe(value: object) -> str:
     if value is None:
         return "nothing"
     if isinstance(value, dict | list):
-        return "a list" if isinstance(value, list) else "keys"
+        return "a list" if isinstance(value, list) else "a mapping"
     return quoted(value)
 
 
@@ -274,7 +274,7 @@ _CHECKS: dict[str, Callable[[object, str], Any]] = {
     "host": _name,
     "servers": _number(0, MAX_PROCESSES_PER_HOST),
     "workers": _number(0, MAX_PROCESSES_PER_HOST),
-    "chief": _truth,
+    "chief": _boolean,
     "address": _name,
     "interface": _name,
     "user": _name,

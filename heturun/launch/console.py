@@ -1,9 +1,10 @@
-"""What the user sees: one stream of whole lines with the place they come from, a log per rank, and a live bar.
+"""The launcher's console: the output of all ranks as prefixed lines, a log file per rank and a progress bar.
 
-[w1/0/2] epoch 3, step 120                 host/stage/pipeline
-stdout or stderr is closed or full         nothing is printed there any more, the job and its logs go on
-stdout or stderr is not read               the lines wait (`printer`)
-nobody will ever read (`| head`)           the job ends
+[w1/0/2] epoch 3, step 120              the prefix is host/stage/pipeline
+
+stdout or stderr is closed or full      printing there stops; the job and its logs continue
+stdout or stderr is not being read      lines are queued (`nonblocking_writer`)
+the pipe is broken (`| head`)           the job ends
 """
 
 from __future__ import annotations
@@ -29,30 +30,30 @@ if TYPE_CHECKING:
 
 TAIL_LINES = 30
 PLAIN_EVERY_S = 10.0
-PLAIN_GROWTH = 0.1  # of the job's time so far, so that a long job's log is not filled with it
-KEPT_NOTES = 20  # of heturun's own lines, for who looks at the job later
-IDLE_S = 30.0  # at the end, a reader who takes nothing for so long is not waited for
+PLAIN_GROWTH = 0.1  # the interval grows to this fraction of the elapsed time, to keep logs short
+KEPT_NOTES = 20  # launcher messages kept for `heturun top`
+IDLE_S = 30.0  # at exit, stop waiting for a reader that is idle this long
 
 
 class PlainLines(NamedTuple):
-    """Progress as lines, where there is no terminal: when the next one is due, and what the last one said."""
+    """Rate limiter for progress lines without a terminal: when the next line is due, and the previous line."""
 
-    began: float
+    started_at: float
     due: float
-    said: str = ""
+    previous: str = ""
 
     def after(self, progress: ProgressUpdate, now: float) -> tuple[PlainLines, str | None]:
-        """The line to say now, if any: never one twice, and the later the rarer."""
+        """Return the new state and the line to print now, if any. Lines never repeat and become rarer over time."""
         line = f"{progress.text} {progress.done}/{progress.total}"
-        if now < self.due or line == self.said:
+        if now < self.due or line == self.previous:
             return self, None
-        return PlainLines(self.began, now + max(PLAIN_EVERY_S, PLAIN_GROWTH * (now - self.began)), line), line
+        return PlainLines(self.started_at, now + max(PLAIN_EVERY_S, PLAIN_GROWTH * (now - self.started_at)), line), line
 
 
 class Console:
-    """Prints for all ranks; may be used by several threads, and holds none of them up.
+    """Prints the output of all ranks. Thread-safe, and does not block on a stalled reader.
 
-    `on_broken` is called, once, when nobody will read stdout or stderr any more.
+    `on_broken` is called once if stdout or stderr is a broken pipe.
     """
 
     def __init__(self, processes: Sequence[Process], log_dir: Path | None) -> None:
@@ -64,16 +65,16 @@ class Console:
         now = time.monotonic()
         self._plain = PlainLines(now, now + PLAIN_EVERY_S)
         self.notes: deque[tuple[float, str]] = deque(maxlen=KEPT_NOTES)  # (time, line)
-        self.bar: ProgressUpdate | None = None  # where it stands
+        self.bar: ProgressUpdate | None = None  # the latest update
         self.broken = False
         self.on_broken: Callable[[], None] = lambda: None
         self._bars = _Terminal(sys.stderr) if _is_terminal(sys.stderr) else None
-        self._err = self._printer(sys.stderr, self._bars)
-        self._out = self._err if _same_file(sys.stdout, sys.stderr) else self._printer(sys.stdout, None)
+        self._err = self._make_writer(sys.stderr, self._bars)
+        self._out = self._err if _same_file(sys.stdout, sys.stderr) else self._make_writer(sys.stdout, None)
         self.add(*processes)
 
-    def _printer(self, stream: TextIO | None, bars: _Terminal | None) -> NonBlockingWriter | None:
-        """None for a stream that was closed from the beginning."""
+    def _make_writer(self, stream: TextIO | None, bars: _Terminal | None) -> NonBlockingWriter | None:
+        """Create the writer for a stream; None if the stream was closed at startup."""
         if stream is None:
             return None
         name = "stdout" if stream is sys.stdout else "stderr"
@@ -91,10 +92,10 @@ class Console:
             self.broken = True
             self.on_broken()
         elif name == "stdout" and self._err is not None:
-            self._err.put(f"heturun: stdout cannot be written ({error.strerror}); the job goes on without it")
+            self._err.put(f"heturun: stdout cannot be written ({error.strerror}); the job continues without it")
 
     def add(self, *processes: Process | Helper) -> None:
-        """Expects the output of these processes, too."""
+        """Register more processes whose output will arrive."""
         with self._lock:
             for process in processes:
                 self._prefixes[process.rank] = f"[{process.where}] "
@@ -103,43 +104,43 @@ class Console:
                 self._logs.update(_open_logs(processes, self._log_dir))
 
     def output(self, event: RankOutput) -> None:
-        """Prints and keeps lines of a rank."""
+        """Print and log a rank's lines, and keep the tail of its stderr."""
         prefix = self._prefixes[event.rank]
         with self._lock:
-            printer = self._out if event.stream == "stdout" else self._err
-            if printer is not None:
-                printer.put(*[prefix + line for line in event.lines])
+            writer = self._out if event.stream == "stdout" else self._err
+            if writer is not None:
+                writer.put(*[prefix + line for line in event.lines])
             if event.stream == "stderr":
                 self._tails[event.rank].extend(event.lines)
             if event.rank in self._logs:
                 self._log(event)
 
     def _log(self, event: RankOutput) -> None:
-        """A log that cannot be written any more ends; the job does not."""
+        """Append to a rank's log file; a write error ends the log, not the job."""
         log = self._logs[event.rank]
         try:
             log.writelines(line + "\n" for line in event.lines)
             log.flush()
         except OSError as error:
             del self._logs[event.rank]
-            self.say(f"--log-dir: {log.name} cannot be written ({error.strerror}); this log ends here")
+            self.note(f"--log-dir: {log.name} cannot be written ({error.strerror}); this log ends here")
 
-    def say(self, *lines: str) -> None:
-        """Lines of heturun's own, on stderr."""
+    def note(self, *lines: str) -> None:
+        """Print launcher messages on stderr and keep them for `heturun top`."""
         self.notes.extend((time.monotonic(), line) for line in lines)
-        self._say(*lines)
+        self._print_message(*lines)
 
-    def _say(self, *lines: str) -> None:
+    def _print_message(self, *lines: str) -> None:
         if self._err is not None:
             self._err.put(*[f"heturun: {line}" for line in lines])
 
     def tail(self, rank: int) -> list[str]:
-        """The last lines that a rank wrote to its stderr."""
+        """Return the last lines that a rank wrote to stderr."""
         with self._lock:
             return list(self._tails[rank])
 
     def progress(self, event: ProgressUpdate) -> None:
-        """Moves a rank's bar; where there is no terminal to draw it on, says a line now and then."""
+        """Update a rank's progress bar or, without a terminal, print an occasional progress line."""
         self.bar = event
         if self._bars is not None and self._err is not None:
             self._err.show(event)
@@ -147,12 +148,12 @@ class Console:
         with self._lock:
             self._plain, line = self._plain.after(event, time.monotonic())
         if line is not None:
-            self._say(line)
+            self._print_message(line)
 
-    def finish(self, *last_line: str, idle_s: float = IDLE_S, give_up: Callable[[], bool] = lambda: False) -> None:
-        """Closes the logs, prints what waits and the last words, on stderr, and takes the bar away.
+    def finish(self, *final_lines: str, idle_s: float = IDLE_S, give_up: Callable[[], bool] = lambda: False) -> None:
+        """Close the logs, flush the queued output, print `final_lines` on stderr and stop the progress bar.
 
-        A reader who is there but slow is waited for; nobody is once `give_up` says so.
+        Waits for a slow reader until it has been idle for `idle_s` or `give_up()` returns True.
         """
         with self._lock:
             for log in self._logs.values():
@@ -161,12 +162,12 @@ class Console:
         if self._out is not None and self._out is not self._err:
             self._out.finish(idle_s=idle_s, give_up=give_up)
         if self._err is not None:
-            self._err.put(*last_line)
+            self._err.put(*final_lines)
             self._err.finish(idle_s=idle_s, give_up=give_up)
 
 
 class _Terminal:
-    """A terminal with bars below the lines; used by the printer's thread alone, so nothing else waits for it."""
+    """A terminal with progress bars below the output. Only the writer thread uses it, so no other thread blocks."""
 
     def __init__(self, stream: TextIO) -> None:
         self._plain = write_to(stream.fileno())
@@ -199,7 +200,7 @@ class _Terminal:
 
         text = TextColumn("{task.description}", markup=False)
         columns = (text, BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-        # no thread of rich's own may hold a lock while the terminal stands still, and sys.stdout stays as it is
+        # no rich thread may hold a lock while the terminal is stalled, and sys.stdout must not be replaced
         options = {"auto_refresh": False, "redirect_stdout": False, "redirect_stderr": False}
         self._bars = Bars(*columns, console=Screen(stderr=True), **options)  # type: ignore[arg-type]
         self._bars.start()
@@ -211,14 +212,14 @@ def _is_terminal(stream: TextIO | None) -> bool:
 
 
 def _same_file(one: TextIO | None, other: TextIO | None) -> bool:
-    """Whether both lead to the same place, where their lines must keep their order."""
+    """Return whether both streams refer to the same file, in which case their lines must stay in order."""
     return one is not None and other is not None and os.path.sameopenfile(one.fileno(), other.fileno())
 
 
 def _close(log: IO[str]) -> None:
     try:
         log.close()
-    except OSError:  # what could not be written was said when it was to be
+    except OSError:  # the write error has already been reported
         return
 
 

@@ -1,4 +1,4 @@
-"""What helps where a host cannot be reached, or nothing starts there: ssh and Python only say what is wrong."""
+"""Remedies for the ssh and Python errors that occur when a host is unreachable or cannot start an agent."""
 
 from __future__ import annotations
 
@@ -6,27 +6,30 @@ import re
 
 from heturun.launch.cluster_config import Node
 
-REMEDIES = (  # what ssh or Python says, and what helps
-    (r"permission denied|too many authentication", "let this machine in: ssh-copy-id {login}, or give the key with -i"),
+REMEDIES = (  # (pattern in the error message, remedy)
+    (
+        r"permission denied|too many authentication",
+        "authorise this machine with ssh-copy-id {login}, or give the key with -i",
+    ),
     (r"could not resolve|name or service", "correct its name, or give it `address:` in the cluster file"),
-    (r"host key verification|identification has changed", "if it was set up anew: ssh-keygen -R {host}"),
+    (r"host key verification|identification has changed", "if the host was reinstalled: ssh-keygen -R {host}"),
     (r"connection refused", "start its ssh server, or give its `port:` in the cluster file"),
     (r"timed out|no route|unreachable|no answer", "is it switched on, and are its `address:` and `port:` right?"),
-    (r"no module named|no such file|not found", "install heturun there, at the same path as here"),
+    (r"no module named|no such file|not found", "install heturun and its dependencies there, at the same path as here"),
     (r"install openssh", "then try again"),
 )
 
 
-def hint_for(said: str, node: Node) -> str | None:
-    """What helps against these words about a host, if anybody knows.
+def hint_for(message: str, node: Node) -> str | None:
+    """Return the remedy for an error message about `node`, or None if none is known.
 
     >>> hint_for("ssh: connect to host w1 port 22: Connection refused", Node(host="w1"))
     'start its ssh server, or give its `port:` in the cluster file'
     """
-    remedy = next((remedy for words, remedy in REMEDIES if re.search(words, said, re.IGNORECASE)), None)
+    remedy = next((remedy for pattern, remedy in REMEDIES if re.search(pattern, message, re.IGNORECASE)), None)
     return remedy and remedy.format(host=node.host, login=login(node))
 
 
 def login(node: Node) -> str:
-    """What ssh calls the host."""
+    """Return the ssh destination: "user@host" or "host"."""
     return f"{node.user}@{node.host}" if node.user else node.host

@@ -1,4 +1,7 @@
-"""Events."""
+"""Events that the launcher receives from agents, training processes and signals.
+
+An event's `incarnation` is the number of times that the rank's pipeline has been restarted.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,14 @@ from pipeline.core.worker_status import WorkerStatus
 
 
 class Started(NamedTuple):
-    """The process of a rank runs. `incarnation`, here and below: how often its pipeline had been started again."""
+    """A rank's process has started."""
 
     rank: int
     incarnation: int = 0
 
 
 class RankOutput(NamedTuple):
-    """Whole lines of a rank's stream ("stdout" or "stderr")."""
+    """Complete lines from a rank's "stdout" or "stderr"."""
 
     rank: int
     stream: str
@@ -24,7 +27,7 @@ class RankOutput(NamedTuple):
 
 
 class ProgressUpdate(NamedTuple):
-    """A rank's bar."""
+    """New state of a rank's progress bar."""
 
     rank: int
     done: int
@@ -33,7 +36,7 @@ class ProgressUpdate(NamedTuple):
 
 
 class Exited(NamedTuple):
-    """The process of a rank ended (128 + number when by a signal); `killed`: it was told to, by heturun or mpirun."""
+    """A rank's process has exited (128 + number for a signal). `killed`: heturun or mpirun ended it."""
 
     rank: int
     status: int
@@ -49,7 +52,7 @@ class Closed(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """A process says why it is about to end, and with which status, for its end may be long in coming."""
+    """A process reports why it is about to exit and with which status; the exit itself may come much later."""
 
     rank: int
     message: str
@@ -59,17 +62,19 @@ class Failed(NamedTuple):
 
 
 class AgentJoined(NamedTuple):
-    """The agent of these ranks is there; what it has to say ends with `Lost`."""
+    """The agent of these ranks has connected. Its last event is always `Lost`."""
 
     ranks: tuple[int, ...]
     incarnation: int = 0
 
 
 class Lost(NamedTuple):
-    """Ranks whose agent went away without a word, or that could not be started; `message` says what is known.
+    """The agent of these ranks has disconnected, or they could not be started.
 
-    `status`: of the program that had started them, if a signal ended it, and thereby them. `explained`: nobody will
-    know more, so that there is nothing to wait for.
+    Attributes:
+        message: what is known about the cause.
+        status: the status of their launch command, if a signal killed it and them with it.
+        explained: no better explanation will arrive, so there is no need to wait for one.
     """
 
     ranks: tuple[int, ...]
@@ -80,7 +85,7 @@ class Lost(NamedTuple):
 
 
 class HostUnresponsive(NamedTuple):
-    """The host of these ranks' agent has not answered for a while or, if not `silent`, does so again."""
+    """The host of these ranks has stopped responding or, if `silent` is False, responds again."""
 
     ranks: tuple[int, ...]
     silent: bool
@@ -88,7 +93,7 @@ class HostUnresponsive(NamedTuple):
 
 
 class Elastic(NamedTuple):
-    """A process says that from now on the job survives the loss of a pipeline, as long as `min_replicas` are left."""
+    """A process declares that the job now survives the loss of a pipeline while `min_replicas` remain."""
 
     rank: int
     min_replicas: int
@@ -103,24 +108,24 @@ class Published(NamedTuple):
 
 
 class KeyRequested(NamedTuple):
-    """A process waits for a value that nobody has published yet."""
+    """A process is waiting for a key that has not been published yet."""
 
     rank: int
     key: str
 
 
 class HangReport(NamedTuple):
-    """Where the workers stood when a deadline had passed at this rank.
+    """The status of every worker after a timeout on `rank`.
 
-    told: by rank; None for those that have not answered. Who is not in it had not begun to train.
+    In `statuses`, None marks a rank that did not reply; ranks that are missing had not started training.
     """
 
     rank: int
-    told: Mapping[int, WorkerStatus | None]
+    statuses: Mapping[int, WorkerStatus | None]
 
 
 class Signalled(NamedTuple):
-    """The launcher got SIGINT or SIGTERM."""
+    """The launcher has received a signal."""
 
     number: int
 

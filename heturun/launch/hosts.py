@@ -1,4 +1,4 @@
-"""Names and addresses: which host of a cluster file is this machine, and by which address others can reach it."""
+"""Host lookups: which hosts of a cluster file are this machine, and at which address other hosts reach it."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ LOCAL = "localhost"
 
 
 def local_names() -> frozenset[str]:
-    """The names that mean this machine without asking the network: localhost, the hostname and its first part."""
+    """Return the names of this machine that need no DNS lookup: localhost, the host name and its first label."""
     name = socket.gethostname()
     return frozenset({LOCAL, name, name.partition(".")[0]})
 
 
 def is_here(host: str, address: str | None = None) -> bool:
-    """Whether a host of the cluster file is this machine: by its address or, without one, by its name."""
+    """Return whether a cluster host is this machine, judged by `address` if given, else by its name."""
     if address is None and host in local_names():
         return True
     found = resolve(address or host)
@@ -28,12 +28,12 @@ def is_here(host: str, address: str | None = None) -> bool:
 
 
 def is_local_without_dns(host: str, address: str | None = None) -> bool:
-    """As `is_here`, but the network is asked only about hosts with an address: for looking without touching."""
+    """Like `is_here`, but never resolves `host`, only an explicit `address`. For dry runs and planning."""
     return is_here(host, address) if address is not None else host in local_names()
 
 
 def can_bind(address: Address) -> bool:
-    """Whether an address belongs to this machine."""
+    """Return whether an address belongs to this machine."""
     family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         try:
@@ -44,10 +44,10 @@ def can_bind(address: Address) -> bool:
 
 
 def address_towards(host: str) -> str:
-    """This machine's address on the way to `host`; nothing is sent.
+    """Return the local address that routes to `host`; no packet is sent.
 
     Raises:
-        UserError: the name has no address, or there is no way there.
+        UserError: the name does not resolve, or there is no route.
     """
     target = resolve(host)
     if target is None:
@@ -62,14 +62,14 @@ def address_towards(host: str) -> str:
 
 
 def num_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
-    """How many NVIDIA GPUs a process here may use, as far as can be told without CUDA."""
+    """Count the NVIDIA GPUs visible to this process, without initialising CUDA."""
     visible = environ.get("CUDA_VISIBLE_DEVICES")
     here = sum(path.name.removeprefix("nvidia").isdigit() for path in devices.glob("nvidia*"))
     return here if visible is None else min(here, len([name for name in visible.split(",") if name.strip()]))
 
 
 def common_subnet(own: str, others: Iterable[str]) -> str | None:
-    """The subnet of this machine's address `own`, e.g. "10.0.0.0/24", if it holds all the others too."""
+    """Return the subnet of the local address `own`, e.g. "10.0.0.0/24", if it also contains all `others`."""
     import psutil
 
     for addresses in psutil.net_if_addrs().values():

@@ -1,7 +1,8 @@
-"""Lines on their way to somebody who may read slowly, or not at all: they wait, the oldest give way, nobody is held up.
+"""A line writer that does not block its callers on a stalled reader.
 
-any thread ---- put ----> | | | | | | | ----> the printer's own thread ----> a terminal, a pipe, a file
-                    the oldest are dropped, and one line says how many
+    any thread ── put ──► bounded queue ──► writer thread ──► terminal, pipe or file
+
+On overflow the oldest lines are dropped, and one line reports how many.
 """
 
 from __future__ import annotations
@@ -15,17 +16,17 @@ from collections.abc import Callable, Sequence
 
 from heturun.launch.events import ProgressUpdate
 
-MAX_QUEUED_BYTES = 4 << 20  # that wait
+MAX_QUEUED_BYTES = 4 << 20
 BATCH_LINES = 64
-LOOK_EVERY_S = 0.1
-READS_S = 0.2  # whoever has taken something within this time is reading, and waited for before lines are dropped
+POLL_S = 0.1
+READING_S = 0.2  # a reader that consumed this recently is waited for instead of losing lines
 
 
 class Backlog:
-    """Waiting lines of at most `most` bytes; what is dropped for that is counted. Not for several threads."""
+    """Queue of lines limited to `max_bytes`; drops and counts the oldest. Not thread-safe."""
 
-    def __init__(self, most: int = MAX_QUEUED_BYTES) -> None:
-        self._most, self._bytes, self._dropped = most, 0, 0
+    def __init__(self, max_bytes: int = MAX_QUEUED_BYTES) -> None:
+        self._max_bytes, self._bytes, self._dropped = max_bytes, 0, 0
         self._lines: deque[bytes] = deque()
 
     def __len__(self) -> int:
@@ -33,20 +34,20 @@ class Backlog:
 
     @property
     def full(self) -> bool:
-        return self._bytes > self._most // 2
+        return self._bytes > self._max_bytes // 2
 
     def put(self, line: bytes) -> None:
         self._lines.append(line)
         self._bytes += len(line)
-        while self._bytes > self._most and len(self._lines) > 1:
+        while self._bytes > self._max_bytes and len(self._lines) > 1:
             self._bytes -= len(self._lines.popleft())
             self._dropped += 1
 
-    def take(self, most: int) -> list[bytes]:
-        """The next lines; the first of them says how many were dropped before it."""
+    def take(self, max_lines: int) -> list[bytes]:
+        """Pop up to `max_lines` lines, preceded by a notice if any were dropped."""
         lines = [] if not self._dropped else [_dropped(self._dropped)]
         self._dropped = 0
-        while self._lines and len(lines) < most:
+        while self._lines and len(lines) < max_lines:
             lines.append(self._lines.popleft())
             self._bytes -= len(lines[-1])
         return lines
@@ -57,12 +58,13 @@ def _dropped(count: int) -> bytes:
 
 
 class NonBlockingWriter:
-    """Writes lines on a thread of its own, until that fails; the caller never waits but in `finish`.
+    """Writes lines on a background thread until a write fails. All callbacks run on that thread.
 
     Args:
-        write: is called with some lines, on that thread, and may take its time.
-        draw: is called there with the newest progress of every rank; `close` when all is over.
-        failed: is called there once, with the error that ended the writing.
+        write: writes a batch of lines; may block.
+        failed: called once with the error that ended the writing.
+        draw: called with the latest progress of each rank.
+        close: called after the last write.
     """
 
     def __init__(
@@ -77,36 +79,36 @@ class NonBlockingWriter:
         self._changed = threading.Condition()
         self._backlog = Backlog()
         self._newest: dict[int, ProgressUpdate] = {}
-        self._written = 0  # grows while somebody reads
+        self._written = 0  # lines written so far
         self._wrote_at = time.monotonic()
-        self._over = self._done = False
-        self.ended = False  # by an error
+        self._finishing = self._done = False
+        self.ended = False  # no more lines are accepted
         threading.Thread(target=self._run, name="printer", daemon=True).start()
 
     def put(self, *lines: str) -> None:
-        """Lines to be written, in their order; waits only for who keeps reading, though more slowly than they come."""
+        """Queue lines in order. Blocks only if the queue is filling up and the reader is still consuming."""
         with self._changed:
             if not self.ended:
                 for line in lines:
                     self._backlog.put(line.encode(errors="replace"))
                 self._changed.notify_all()
-            while self._backlog.full and not self.ended and time.monotonic() < self._wrote_at + READS_S:
-                self._changed.wait(READS_S)
+            while self._backlog.full and not self.ended and time.monotonic() < self._wrote_at + READING_S:
+                self._changed.wait(READING_S)
 
     def show(self, progress: ProgressUpdate) -> None:
-        """A rank's newest progress; what is not drawn yet is replaced."""
+        """Set a rank's latest progress, replacing an update that has not been drawn yet."""
         with self._changed:
             self._newest[progress.rank] = progress
             self._changed.notify_all()
 
     def finish(self, *, idle_s: float, give_up: Callable[[], bool]) -> None:
-        """Waits until all is written, nobody has read anything for `idle_s`, or `give_up` says so."""
+        """Wait until everything is written, the reader has been idle for `idle_s`, or `give_up()` returns True."""
         with self._changed:
-            self._over = True
+            self._finishing = True
             self._changed.notify_all()
             seen, last = self._written, time.monotonic()
             while not self._done and not give_up() and time.monotonic() < last + idle_s:
-                self._changed.wait(LOOK_EVERY_S)
+                self._changed.wait(POLL_S)
                 if self._written != seen:
                     seen, last = self._written, time.monotonic()
 
@@ -126,13 +128,13 @@ class NonBlockingWriter:
                 self._changed.notify_all()
 
     def _step(self) -> bool:
-        """Writes and draws what there is; whether more may come."""
+        """Write and draw what is queued; return whether more may follow."""
         with self._changed:
-            while not (self._backlog or self._newest or self._over):
+            while not (self._backlog or self._newest or self._finishing):
                 self._changed.wait()
             lines, newest = self._backlog.take(BATCH_LINES), list(self._newest.values())
             self._newest.clear()
-            more = bool(lines or newest) or not self._over
+            more = bool(lines or newest) or not self._finishing
         if lines:
             self._write(lines)
         if newest and self._draw is not None:
@@ -145,7 +147,7 @@ class NonBlockingWriter:
 
 
 def write_to(fd: int) -> Callable[[Sequence[bytes]], None]:
-    """Writes whole lines to a file descriptor, also to one that another program has made non-blocking."""
+    """Return a function that writes whole lines to `fd`, even if another program has made it non-blocking."""
 
     def write(lines: Sequence[bytes]) -> None:
         rest = memoryview(b"".join(line + b"\n" for line in lines))

@@ -1,13 +1,12 @@
-"""The helpers of a job, processes beside its workers: a new kind is one line in `ROLES`.
+"""Helper processes that run beside a job's workers. To add a kind of helper, add an entry to `ROLES`.
 
-    coordinator   on the first host with a server      starts when a worker looks for "coordinator"
-                  if it fails, the workers have a minute to save their work, then the job ends
-    server        as many as the cluster file has      keep weights, for synchronisers that use them; all start when a
-                  worker looks for one                 if one fails, the job ends at its last checkpoint, unless others
-                                                       have copies of all that it kept
+- coordinator: runs on the first host that has a server, and starts when a worker looks it up. If it fails, the workers
+  get a minute to write a checkpoint, then the job ends.
+- server: parameter servers, as many as the cluster file has; all start when a worker looks one up. If one fails, the
+  job ends, unless other servers hold replicas of all its shards.
 
-heturun starts helpers, prints their output under their names, tells them of lost pipelines, starts again those that may
-be, and ends them when all workers have ended. What a helper publishes under its name says that it can be used.
+heturun starts the helpers, prefixes their output with their names, notifies them of lost pipelines, restarts them where
+allowed and stops them after the workers. A helper signals that it is ready by publishing a value under its name.
 """
 
 from __future__ import annotations
@@ -23,26 +22,26 @@ Places = Callable[[Cluster, str], Sequence[str]]  # (cluster, the launcher's hos
 
 
 def all_servers(cluster: Cluster, here: str) -> Sequence[str]:
-    """As many on every host as it has servers; without any, one beside the chief."""
+    """Return one host entry per server in the cluster file; without servers, the chief."""
     return [node.host for node in cluster.nodes for _ in range(node.servers)] or [cluster.chief.host]
 
 
 def first_server(cluster: Cluster, here: str) -> Sequence[str]:
-    """One, on the first host that has a server, else where the launcher is."""
+    """Return the first host that has a server, else the launcher's host."""
     return [next((node.host for node in cluster.nodes if node.servers), here)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Role:
-    """What is true of all helpers of a kind.
+    """A kind of helper process.
 
     Attributes:
-        command: what runs; HETURUN_HELPER tells each its name.
-        places: how many there are, and on which hosts.
-        asked: all start when a worker looks for one of them by name; else with the workers.
-        keeps_weights: only jobs have them whose synchroniser keeps weights on servers.
-        grace_s: one that could be used and fails leaves the workers so long to end by themselves.
-        restarts: how often each is started again before its failure ends the job.
+        command: the command to run; HETURUN_HELPER gives each process its name.
+        places: returns one host per helper.
+        on_demand: all helpers of this kind start when a worker looks one up by name, rather than with the workers.
+        keeps_weights: a parameter server; only started for synchronisers that use them.
+        grace_s: time that the workers get to exit by themselves after a ready helper has failed.
+        restarts: how often each helper is restarted before its failure ends the job.
     """
 
     command: tuple[str, ...]
@@ -68,7 +67,7 @@ ROLES: dict[str, Role] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Helper:
-    """One helper. `rank`: a number beyond those of the workers, so that it is nobody's."""
+    """One helper process. Its `rank` comes after those of all workers."""
 
     name: str
     role: Role = field(repr=False)
@@ -78,13 +77,13 @@ class Helper:
 
     @property
     def env(self) -> dict[str, str]:
-        """What distinguishes it from other processes."""
+        """The environment variables specific to this helper."""
         own = {"RANK": str(self.rank), "WORLD_SIZE": str(self.workers)}
         return {**own, "HETURUN_HOST": self.host, "HETURUN_HELPER": self.name}
 
     @property
     def where(self) -> str:
-        """ "w0/coordinator": as its lines of output are prefixed."""
+        """The prefix of its output lines, such as "w0/coordinator"."""
         return f"{self.host}/{self.name}"
 
     @property
@@ -96,14 +95,14 @@ class Helper:
 
 
 def helpers_of(cluster: Cluster, here: str, *, workers: int, served: bool = False) -> tuple[Helper, ...]:
-    """All that a job may have; several of a role are called toy0, toy1, ...
+    """Return all helpers that a job may start. Several of one role are numbered: server0, server1, ...
 
-    served: its synchroniser keeps weights on servers.
+    `served`: the job's synchroniser uses parameter servers.
     """
     found: list[Helper] = []
     for name, role in ROLES.items():
         hosts = role.places(cluster, here) if served or not role.keeps_weights else ()
         for number, host in enumerate(hosts):
-            own = name if len(hosts) == 1 else f"{name}{number}"
-            found.append(Helper(name=own, role=role, rank=workers + len(found), host=host, workers=workers))
+            helper_name = name if len(hosts) == 1 else f"{name}{number}"
+            found.append(Helper(name=helper_name, role=role, rank=workers + len(found), host=host, workers=workers))
     return tuple(found)

@@ -9,7 +9,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def resolve(host: str) -> Address | None:
-    """The first address of a name that is not on the loopback, else a loopback one, else None."""
+    """Return a host's first non-loopback address, else a loopback address, else None."""
     try:
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (socket.gaierror, UnicodeError):

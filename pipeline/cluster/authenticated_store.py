@@ -1,12 +1,12 @@
-"""torch's key-value store for those who hold the job's key: every value is sealed, and what is not sealed is refused.
+"""A torch.distributed `Store` whose values are authenticated with the job's key (HMAC-SHA256).
 
-    set("torch/0/rank0", v) ──► TCPStore: HMAC(key, "torch/0/rank0" v) v ──► get: checked, then v
+    set("torch/0/rank0", v) ──► TCPStore: HMAC(key, "torch/0/rank0" v) v ──► get: verify, return v
 
-Whoever can reach the store's port can write into it, as torch has no keys. A seal binds a value to its name, so that
-nobody else can give it, or give one name's value to another. What torch itself adds up there (`add`: how many have
-come) stays unsealed, and whoever wants to can still delete names, and so keep a job from starting.
+TCPStore has no authentication: anyone who reaches its port can write to it. The MAC binds each value to its name, so
+values can be neither forged nor swapped. Values are not encrypted, counters (`add`) are not authenticated, and an
+attacker can still delete names and so keep a job from starting.
 
-`PrefixStore`, Gloo and `new_group` work on top; NCCL only needs `set`, `get`, `wait` and `check` of it.
+`PrefixStore`, Gloo and `new_group` work on top of it; NCCL needs only `set`, `get`, `wait` and `check`.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from pipeline.errors import UntrustedMessage, UserError
 
 DIGEST_BYTES = 32
-LEAST_KEY_BYTES = 16
+MIN_KEY_BYTES = 16
 KEY_VARIABLE = "HETURUN_KEY"
 
 
 def job_key(environment: Mapping[str, str]) -> bytes | None:
-    """The job's key, from HETURUN_KEY, which heturun sets and others may; None where nobody has.
+    """Return the job's key from HETURUN_KEY, or None if it is not set. heturun sets it; other launchers may.
 
     Raises:
-        UserError: it is no key.
+        UserError: the value is not hexadecimal or is too short.
     """
     text = environment.get(KEY_VARIABLE, "")
     if not text:
@@ -38,56 +38,52 @@ def job_key(environment: Mapping[str, str]) -> bytes | None:
         key = bytes.fromhex(text)
     except ValueError:
         key = b""
-    if len(key) < LEAST_KEY_BYTES:
+    if len(key) < MIN_KEY_BYTES:
         raise UserError(
-            f"{KEY_VARIABLE} is no key of at least {2 * LEAST_KEY_BYTES} hexadecimal digits; "
-            f"give every process the same, as from `openssl rand -hex 32`"
+            f"{KEY_VARIABLE} must have at least {2 * MIN_KEY_BYTES} hexadecimal digits; "
+            f"give every process the same key, e.g. from `openssl rand -hex 32`"
         )
     return key
 
 
 def authenticated(store: Store, key: bytes | None) -> Store:
-    """The store for those who hold the job's key; the open one where there is none."""
+    """Wrap `store` in an `AuthenticatedStore`; without a key, return it unchanged."""
     if key is None:
         return store
-    return AuthenticatedStore(
-        store, hmac.digest(key, b"store", "sha256")
-    )  # who may speak to a replica may not write here
+    return AuthenticatedStore(store, hmac.digest(key, b"store", "sha256"))  # a key for the store only
 
 
 def sign(key: bytes, name: str, value: bytes) -> bytes:
-    """The value with the proof that somebody who holds the key wrote it under this name."""
+    """Prefix `value` with a MAC over its name and content."""
     return _digest(key, name, value) + value
 
 
-def verify(key: bytes, name: str, authenticated: bytes) -> bytes:
-    """The inverse of `sign`.
+def verify(key: bytes, name: str, signed: bytes) -> bytes:
+    """Check and strip the MAC that `sign` added.
 
     Raises:
-        UntrustedMessage: nobody who holds the key wrote this under this name.
+        UntrustedMessage: the value was not signed with this key under this name.
     """
-    digest, value = authenticated[:DIGEST_BYTES], authenticated[DIGEST_BYTES:]
+    digest, value = signed[:DIGEST_BYTES], signed[DIGEST_BYTES:]
     if not hmac.compare_digest(digest, _digest(key, name, value)):
-        raise UntrustedMessage(
-            f"{len(authenticated)} bytes in the store under {name!r} are not sealed with this job's key: refused"
-        )
+        raise UntrustedMessage(f"{len(signed)} bytes in the store under {name!r} are not signed with this job's key")
     return value
 
 
 def _digest(key: bytes, name: str, value: bytes) -> bytes:
-    written = name.encode()
-    return hmac.digest(key, len(written).to_bytes(8, "big") + written + value, "sha256")
+    encoded = name.encode()
+    return hmac.digest(key, len(encoded).to_bytes(8, "big") + encoded + value, "sha256")
 
 
 class AuthenticatedStore(Store):
-    """A store whose values are sealed, around one that anybody can write into; to be kept while anything uses it."""
+    """Store that signs values on write and verifies them on read. Keep a reference to it while torch uses it."""
 
-    timeout: timedelta  # of `get`, and of `wait` where none is given
+    timeout: timedelta  # for `get`, and the default for `wait`
 
-    def __init__(self, inner: Any, key: bytes) -> None:  # Any: torch's declarations know neither bytes nor timeouts
+    def __init__(self, inner: Any, key: bytes) -> None:  # Any: torch's stubs lack bytes and timeouts
         super().__init__()
         self._inner, self._key = inner, key
-        self._clones: list[AuthenticatedStore] = []  # C++ holds no Python object
+        self._clones: list[AuthenticatedStore] = []  # C++ keeps no reference to Python objects
         self.set_timeout(inner.timeout)
 
     def set(self, name: str, value: str | bytes) -> None:
@@ -97,7 +93,7 @@ class AuthenticatedStore(Store):
         return verify(self._key, name, self._timed().get(name))
 
     def compare_set(self, name: str, expected: str | bytes, desired: str | bytes) -> bytes:
-        """Sets it to `desired` if it is `expected`, or, where that is empty, not there; returns what it is then."""
+        """Set `name` to `desired` if it equals `expected` (empty: if it is unset); return the resulting value."""
         before = self._sign(name, expected) if expected else b""
         return verify(self._key, name, self._inner.compare_set(name, before, self._sign(name, desired)))
 
@@ -116,7 +112,7 @@ class AuthenticatedStore(Store):
     def num_keys(self) -> int:
         return int(self._inner.num_keys())
 
-    deleteKey, getNumKeys = delete_key, num_keys  # what torch's C++ calls them
+    deleteKey, getNumKeys = delete_key, num_keys  # the names that torch's C++ calls
 
     def multi_get(self, names: Sequence[str]) -> list[bytes]:
         return [self.get(name) for name in names]
@@ -126,16 +122,16 @@ class AuthenticatedStore(Store):
             self.set(name, value)
 
     def has_extended_api(self) -> bool:
-        """No: what others append to cannot be sealed."""
+        """Return False: values built with `append` cannot be signed."""
         return False
 
     def clone(self) -> AuthenticatedStore:
-        again = AuthenticatedStore(self._timed().clone(), self._key)
-        self._clones.append(again)
-        return again
+        copy = AuthenticatedStore(self._timed().clone(), self._key)
+        self._clones.append(copy)
+        return copy
 
     def _timed(self) -> Any:
-        """The store inside, with this one's timeout: C++ sets it here, unseen."""
+        """Return the inner store with this store's timeout, which C++ sets without notifying Python."""
         if self._inner.timeout != self.timeout:
             self._inner.set_timeout(self.timeout)
         return self._inner

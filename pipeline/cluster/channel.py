@@ -1,10 +1,10 @@
-"""Authenticated messages over TCP: the one format that launcher, agents and training processes speak.
+"""The control channel: encrypted JSON messages over TCP between the launcher, agents and training processes.
 
-client                                server          both hold the secret key of the job
+client                                server          both hold the job's secret key
   <----------------------- nonce s ---
-  --- nonce c, HMAC(key, "c" s c) --->                a stranger learns nothing and is dropped
+  --- nonce c, HMAC(key, "c" s c) --->                a client without the key is disconnected
   <------------- HMAC(key, "s" c s) ---
-  <==== 4-byte length, JSON object, sealed ===>     (pipeline.cluster.cipher) so that secrets may be sent
+  <== 4-byte length, encrypted JSON ==>               see `pipeline.cluster.cipher`
 """
 
 from __future__ import annotations
@@ -27,18 +27,20 @@ ControlMessage = dict[str, Any]
 MAX_FRAME_BYTES = 64 << 20
 NONCE_BYTES = 32
 DIGEST_BYTES = 32
-HANDSHAKE_S = 10.0  # for the whole of it, however slowly its bytes come
-TURNED_AWAY_S = (0.1, 0.3, 0.9)  # a busy server ends connections that are not through; after so long they try again
-LOST_S = 5  # a host that was switched off or cut off counts as lost after about this long
-OUTAGE_S = 120  # the same for elastic jobs, which go on meanwhile: the cable may be plugged in again
-PROBE_AFTER_S = 2  # of quiet the other host is asked, every second, whether it is still there
-TCP_INFO_BYTES, LAST_ACK_RECEIVED = 104, 56  # of Linux's struct tcp_info, and where it has that, in milliseconds
+HANDSHAKE_S = 10.0  # deadline for the whole handshake
+RETRY_PAUSES_S = (0.1, 0.3, 0.9)  # pauses before reconnecting: a busy server drops pending handshakes
+LOST_S = 5  # an unreachable host counts as lost after about this long
+OUTAGE_S = 120  # the same for elastic jobs, which keep training through a network outage
+PROBE_AFTER_S = 2  # idle time before TCP keep-alive probes start, one per second
+TCP_INFO_BYTES, LAST_ACK_RECEIVED = 104, 56  # size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms)
 
 
 class Channel:
-    """One end of a connection; `send` may be called by several threads, `receive` by one.
+    """One end of a control connection. Several threads may `send`; only one may `receive`.
 
-    `sends`, `receives`: seal what goes either way. `lost_s`: an other end that is silent for so long counts as gone.
+    Args:
+        sends, receives: the ciphers for the two directions.
+        lost_s: seconds without a response from the peer's host after which the connection fails.
     """
 
     def __init__(self, sock: socket.socket, *, sends: Cipher, receives: Cipher, lost_s: int = LOST_S) -> None:
@@ -48,14 +50,14 @@ class Channel:
         _keep_alive(sock, lost_s)
 
     def send(self, message: ControlMessage) -> None:
-        """Sends one message; raises `OSError` when the connection is gone."""
+        """Send one message; raise `OSError` if the connection is broken."""
         data = json.dumps(message).encode()
         with self._sending:
             frame = self._sends.encrypt(data)
             self._sock.sendall(struct.pack(">I", len(frame)) + frame)
 
     def receive(self) -> ControlMessage | None:
-        """The next message; None when the other end went away, however it went, or somebody meddles."""
+        """Return the next message, or None if the connection has ended or the message fails authentication."""
         try:
             (length,) = struct.unpack(">I", _read(self._sock, 4))
             if length > MAX_FRAME_BYTES:
@@ -66,19 +68,19 @@ class Channel:
         return message if isinstance(message, dict) else None
 
     def finish(self) -> None:
-        """Says that no more will be sent; what was sent still arrives."""
-        with contextlib.suppress(OSError):  # the other end was faster
+        """Shut down the sending direction; messages already sent are still delivered."""
+        with contextlib.suppress(OSError):  # the peer closed first
             self._sock.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        """Ends the connection and wakes a thread that waits in `receive`."""
-        with contextlib.suppress(OSError):  # it was not connected any more
+        """Close the connection and wake a thread that is blocked in `receive`."""
+        with contextlib.suppress(OSError):  # already disconnected
             self._sock.shutdown(socket.SHUT_RDWR)
         self._sock.close()
 
     @property
     def silent_s(self) -> float:
-        """For how long nothing has come from the other host, not even its kernel's answers; 0 if that is not known."""
+        """Seconds since the last TCP acknowledgement from the peer's host; 0 if unknown."""
         if sys.platform != "linux":
             return 0.0
         try:
@@ -90,7 +92,7 @@ class Channel:
 
     @property
     def local_address(self) -> str:
-        """The address of this end: the one by which the other end can reach this host."""
+        """The address of this end, at which the peer can reach this host."""
         return plain_address(str(self._sock.getsockname()[0]))
 
     @property
@@ -99,15 +101,13 @@ class Channel:
 
 
 def connect(address: str, key: bytes, *, timeout_s: float, lost_s: int = LOST_S) -> Channel:
-    """Connects to "host:port" (or "[v6]:port") and proves both ends' knowledge of the key.
-
-    `lost_s`: as of `Channel`.
+    """Connect to "host:port" or "[v6]:port" and authenticate both ends. See `Channel` for `lost_s`.
 
     Raises:
-        OSError: nobody listens there, or no answer in time.
-        PermissionError: the other end does not hold the key.
+        OSError: the connection is refused or times out.
+        PermissionError: the peer does not hold the key.
     """
-    for pause_s in TURNED_AWAY_S:
+    for pause_s in RETRY_PAUSES_S:
         try:
             return _connect(address, key, timeout_s=timeout_s, lost_s=lost_s)
         except (PermissionError, ConnectionResetError):
@@ -126,11 +126,11 @@ def _connect(address: str, key: bytes, *, timeout_s: float, lost_s: int) -> Chan
 
 
 def client_handshake(sock: socket.socket, key: bytes, address: str) -> bytes:
-    """The client's half of the handshake on a connected socket, whose deadline counts; returns both ends' nonces.
+    """Run the client side of the handshake, under the socket's timeout; return both nonces.
 
     Raises:
-        PermissionError: the other end, at `address`, does not hold the key.
-        OSError: no answer in time.
+        PermissionError: the peer at `address` does not hold the key.
+        OSError: timeout.
     """
     try:
         theirs, ours = _read(sock, NONCE_BYTES), os.urandom(NONCE_BYTES)
@@ -144,12 +144,12 @@ def client_handshake(sock: socket.socket, key: bytes, address: str) -> bytes:
 
 
 def accepted(sock: socket.socket, key: bytes, nonces: bytes, *, lost_s: int = LOST_S) -> Channel:
-    """The server's end of a connection that `admit` has let in, with these nonces."""
+    """Return the server's channel for a connection that `admit` has authenticated."""
     return Channel(sock, sends=Cipher(key, b"s", nonces), receives=Cipher(key, b"c", nonces), lost_s=lost_s)
 
 
 def admit(sock: socket.socket, key: bytes) -> bytes | None:
-    """Both ends' nonces if the other end of an accepted connection holds the key; a stranger's connection is closed."""
+    """Run the server side of the handshake; return both nonces, or close the socket and return None if it fails."""
     deadline = time.monotonic() + HANDSHAKE_S
     sock.settimeout(HANDSHAKE_S)
     try:
@@ -167,7 +167,7 @@ def admit(sock: socket.socket, key: bytes) -> bytes | None:
 
 
 def listen(*, local_only: bool) -> socket.socket:
-    """A listening socket on a free port: on the loopback, or on every address of this host (with IPv6 if it is on)."""
+    """Listen on a free port: on the loopback interface only, or on all addresses (including IPv6, if enabled)."""
     if local_only:
         return socket.create_server(("127.0.0.1", 0), backlog=1024)
     if socket.has_dualstack_ipv6():
@@ -179,7 +179,7 @@ def listen(*, local_only: bool) -> socket.socket:
 
 
 def join_address(host: str, port: int) -> str:
-    """ "10.0.0.1:80" or "[fd00::1]:80"."""
+    """Format an address as "10.0.0.1:80" or "[fd00::1]:80"."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -191,7 +191,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def plain_address(address: str) -> str:
-    """An IPv4 address seen through an IPv6 socket (::ffff:10.0.0.1) without its wrapping."""
+    """Unwrap an IPv4-mapped IPv6 address such as ::ffff:10.0.0.1."""
     return address.removeprefix("::ffff:") if "." in address else address
 
 
@@ -200,7 +200,7 @@ def _digest(key: bytes, message: bytes) -> bytes:
 
 
 def _read(sock: socket.socket, count: int, deadline: float | None = None) -> bytes:
-    """So many bytes; a deadline counts for all of them together."""
+    """Read exactly `count` bytes; `deadline` applies to the whole read."""
     parts: list[bytes] = []
     while count > 0:
         if deadline is not None:
@@ -222,5 +222,5 @@ def _keep_alive(sock: socket.socket, lost_s: int) -> None:
         ("TCP_KEEPCNT", lost_s - PROBE_AFTER_S),
         ("TCP_USER_TIMEOUT", lost_s * 1000),
     ):
-        if hasattr(socket, name):  # they are Linux's
+        if hasattr(socket, name):  # Linux only
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -1,6 +1,6 @@
-"""How many cores a process may use: those it may run on, no more than its container grants, shared among workers.
+"""CPU and memory limits of this process (affinity and cgroups), and the thread count per worker that follows.
 
-host of 8 cores, 3 workers, quota 4.0   ->   min(8, 4.0) / 3 = 1 thread each
+8 cores, cgroup quota 4.0, 3 workers   ->   min(8, 4.0) / 3 = 1 thread each
 """
 
 from __future__ import annotations
@@ -13,60 +13,62 @@ CGROUPS = Path("/sys/fs/cgroup")
 
 
 def share(cores: int, quota: float, workers: int) -> int:
-    """The threads of each of a host's workers; at least one."""
+    """Return the number of threads per worker on a host; at least one."""
     return max(1, int(min(cores, quota) / max(1, workers)))
 
 
 def threads_per_worker(workers: int) -> int:
-    """The same on this host, for this process's part of it."""
+    """Return the number of threads for each of `workers` processes on this host."""
     return share(len(available_cores()), cgroup_cpu_quota(), workers)
 
 
 def available_cores() -> tuple[int, ...]:
-    """The cores that this process may run on; where the system does not tell, all."""
+    """Return the cores in this process's affinity mask, or all cores if the system has no such mask."""
     if hasattr(os, "sched_getaffinity"):
         return tuple(sorted(os.sched_getaffinity(0)))
     return tuple(range(os.cpu_count() or 1))
 
 
 def host_memory(root: Path = CGROUPS) -> int:
-    """Bytes of memory that this host has, or its container grants."""
-    there = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    """Return the host's memory in bytes, or the container's limit if that is lower."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for file in (root / "memory.max", root / "memory" / "memory.limit_in_bytes"):
         try:
-            there.append(int(file.read_text()))
-        except (OSError, ValueError):  # there is none, or it says "max"
+            limits.append(int(file.read_text()))
+        except (OSError, ValueError):  # no such file, or "max"
             continue
-    return min(there)
+    return min(limits)
 
 
-def cgroup_cpu_quota(root: Path = CGROUPS, own: Path = Path("/proc/self/cgroup")) -> float:
-    """How many cores' time the control groups of this process grant it, the smallest counts; infinite if unlimited.
+def cgroup_cpu_quota(root: Path = CGROUPS, membership: Path = Path("/proc/self/cgroup")) -> float:
+    """Return the smallest CPU quota, in cores, of this process's cgroups; infinity if there is none.
 
-    In a container the own group is mounted as the root; elsewhere it and all groups above it lie below the root.
+    In a container the process's cgroup is mounted at `root`; elsewhere it and its ancestors are below `root`.
     """
     try:
-        lines = own.read_text().splitlines()
+        lines = membership.read_text().splitlines()
     except OSError:
         lines = []
-    quotas = [_of_group(root), _of_group(root / "cpu")]
+    quotas = [_group_quota(root), _group_quota(root / "cpu")]
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if controllers == "" or "cpu" in controllers.split(","):
             mounted = root if controllers == "" else root / "cpu"
             group = mounted / path.strip("/")
-            quotas += [_of_group(folder) for folder in (group, *group.parents) if mounted in (folder, *folder.parents)]
+            quotas += [
+                _group_quota(folder) for folder in (group, *group.parents) if mounted in (folder, *folder.parents)
+            ]
     return min(quotas)
 
 
-def _of_group(group: Path) -> float:
-    """Of one control group, of version 2 or 1."""
+def _group_quota(group: Path) -> float:
+    """Return the CPU quota of one cgroup, v2 or v1."""
     quota = cpu_quota(group / "cpu.max")
     return quota if quota != math.inf else _quota_v1(group)
 
 
 def cpu_quota(file: Path = CGROUPS / "cpu.max") -> float:
-    """How many cores' time a file of version 2 grants; infinite where nothing is said."""
+    """Return the CPU quota, in cores, in a cgroup v2 `cpu.max` file; infinity if there is none."""
     try:
         time_us, period_us = file.read_text().split()
     except (OSError, ValueError):

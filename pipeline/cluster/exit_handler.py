@@ -1,9 +1,9 @@
-"""How a training script ends when something goes wrong: who is told, what is printed, which exit status.
+"""Error handling for training scripts: report the error to the launcher, print it and set the exit status.
 
-the user's mistake            one line                 status 2
-a peer went away              traceback, secondary     status 1     the launcher shows the peer's error, not this one
-a forged message              one line                 status 1
-anything else                 traceback                status 1
+UserError            one line      status 2
+lost peer            traceback     status 1     secondary: the launcher shows the peer's error instead
+UntrustedMessage     one line      status 1
+anything else        traceback     status 1
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ USER_STATUS, ERROR_STATUS = 2, 1
 
 
 def control_channel() -> LauncherConnection | None:
-    """The launcher's control channel, or None in a process that heturun did not start.
+    """Return this process's connection to the launcher, or None if heturun did not start it.
 
-    One for all of a process, as long as it lives: the launcher asks who came last how the worker does.
+    The connection is shared within the process, because the launcher polls only a rank's latest connection for status.
     """
     if "HETURUN_CONTROL" not in os.environ:
         return None
     from pipeline.cluster.launcher_client import LauncherClient
 
-    whose = os.getpid(), os.environ["HETURUN_CONTROL"]
-    known = _channels.get(whose)
-    if known is None or not known.open:
-        known = _channels[whose] = LauncherClient.from_environment()
-    return known
+    cache_key = os.getpid(), os.environ["HETURUN_CONTROL"]
+    client = _channels.get(cache_key)
+    if client is None or not client.open:
+        client = _channels[cache_key] = LauncherClient.from_environment()
+    return client
 
 
 _channels: dict[tuple[int, str], LauncherClient | None] = {}
@@ -45,30 +45,30 @@ _channels: dict[tuple[int, str], LauncherClient | None] = {}
 
 @contextmanager
 def report_failures(control: LauncherConnection | None = None) -> Iterator[None]:
-    """Turns whatever a training script raises into a report, a message on stderr and an exit status.
+    """Turn any exception of a training script into a report to the launcher, a message on stderr and an exit status.
 
     Args:
-        control: the launcher's channel; without it, the one that the environment names is used.
+        control: the connection to the launcher; by default the one named in the environment.
 
     Raises:
-        SystemExit: with the status above. In an MPI job of several ranks all of them end, so that none waits for ever.
+        SystemExit: with status 2 for a `UserError`, else 1. Under MPI all ranks are aborted, so that none hangs.
     """
     try:
         yield
     except UserError as error:
         line = " ".join(str(error).split())
-        _end("" if report_user_error(line, control) else f"error: {line}\n", status=USER_STATUS)
+        _exit("" if report_user_error(line, control) else f"error: {line}\n", status=USER_STATUS)
     except UntrustedMessage as error:
         line = f"error: {' '.join(str(error).split())}"
-        _tell(control, lambda channel: channel.failed(line, secondary=False, status=ERROR_STATUS))
-        _end(f"{line}\n", status=ERROR_STATUS)
+        _notify(control, lambda channel: channel.failed(line, secondary=False, status=ERROR_STATUS))
+        _exit(f"{line}\n", status=ERROR_STATUS)
     except Exception as error:
         text = traceback.format_exc()
         if isinstance(error, PeerOverdue):
-            _tell(control, lambda channel: channel.overdue())
+            _notify(control, lambda channel: channel.overdue())
         secondary = is_secondary(error)
-        _tell(control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS))
-        _end(text, status=ERROR_STATUS)
+        _notify(control, lambda channel: channel.failed(text, secondary=secondary, status=ERROR_STATUS))
+        _exit(text, status=ERROR_STATUS)
     except SystemExit as error:
         if error.code:
             abort_mpi(error.code if isinstance(error.code, int) else ERROR_STATUS)
@@ -76,22 +76,22 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
 
 
 def is_secondary(error: BaseException) -> bool:
-    """Whether an error says that a peer went away, rather than that something is wrong here."""
+    """Return whether an error only reports the loss of a peer, rather than a fault in this process."""
     import torch.distributed as dist
 
     if isinstance(error, PeerLost | dist.DistError):
         return True
-    words = str(error).lower()
-    from_gloo = isinstance(error, RuntimeError) and ("gloo" in words or "connection closed by peer" in words)
+    message = str(error).lower()
+    from_gloo = isinstance(error, RuntimeError) and ("gloo" in message or "connection closed by peer" in message)
     return from_gloo or type(error).__module__.startswith("mpi4py")
 
 
 def report_user_error(line: str, control: LauncherConnection | None = None) -> bool:
-    """Whether a launcher knows of the user's mistake now: it says it once, at the end, for all ranks find the same."""
-    return _tell(control, lambda channel: channel.failed(line, secondary=False, status=USER_STATUS))
+    """Send a usage error to the launcher, which prints it once for all ranks; return whether it was delivered."""
+    return _notify(control, lambda channel: channel.failed(line, secondary=False, status=USER_STATUS))
 
 
-def _end(printed: str, *, status: int) -> None:
+def _exit(printed: str, *, status: int) -> None:
     sys.stdout.flush()
     sys.stderr.write(printed)
     sys.stderr.flush()
@@ -99,20 +99,20 @@ def _end(printed: str, *, status: int) -> None:
     raise SystemExit(status)
 
 
-def _tell(control: LauncherConnection | None, say: Callable[[LauncherConnection], None]) -> bool:
-    """Whether the launcher was told; if it cannot be reached, says so, because the error still has to be printed."""
+def _notify(control: LauncherConnection | None, send: Callable[[LauncherConnection], None]) -> bool:
+    """Call `send` with the launcher's connection; return whether that worked, and warn if it is unreachable."""
     try:
         channel = control if control is not None else control_channel()
         if channel is not None:
-            say(channel)
+            send(channel)
             return True
     except (OSError, EOFError, ValueError) as error:
-        sys.stderr.write(f"warning: the launcher could not be told of this error: {error}\n")
+        sys.stderr.write(f"warning: could not report this error to the launcher: {error}\n")
     return False
 
 
 def abort_mpi(status: int) -> None:
-    """Ends every rank of this MPI world, if there are others: they would wait for this one in MPI_Finalize."""
+    """Abort all ranks of this MPI world, if there are others: they would wait for this one in MPI_Finalize."""
     if "mpi4py.MPI" not in sys.modules:
         return
     from mpi4py import MPI

@@ -1,10 +1,10 @@
-"""Values as JSON over a process group: nothing that comes over a network is unpickled.
+"""Gather and broadcast of JSON values over a process group, so that nothing from the network is unpickled.
 
-    every rank ── length of its text, negative for an error's ──► all ranks
-               ── text, padded to the longest ──────────────────► all ranks; or, without errors, the one that gathers
+    every rank ── payload length (negative for an error) ──► all ranks
+               ── payload, padded to the longest ──────────► all ranks, or only the receiver if there is no error
 
-A `UserError` that is given as a value is raised, the same, on every rank, and so is the error of a value that cannot
-be sent: a rank that fails alone would leave the others waiting.
+A `UserError` passed as a value is raised on every rank, and so is the error for a value that cannot be serialised: a
+rank that failed alone would leave the others waiting.
 """
 
 from __future__ import annotations
@@ -20,49 +20,49 @@ from torch import Tensor
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UntrustedMessage, UserError
 
-MAX_BYTES = 64 << 20  # of one value
+MAX_BYTES = 64 << 20  # per value
 _CPU = torch.device("cpu")
 _VALUE = b'["value",'
 
 
 def gather_values(value: Any, group: dist.ProcessGroup | None, *, device: torch.device = _CPU) -> list[Any]:
-    """Every rank's value, in the order of the group's ranks; called by all of them.
+    """All-gather one value per rank, in group rank order. Collective.
 
     Args:
-        value: None, bool, int, float, str, and lists, tuples and dicts with text as keys of these; tuples come back as
-            lists. A `UserError` is raised on every rank.
-        group: None is this process alone.
-        device: where the tensors lie that are sent; NCCL needs its GPU.
+        value: None, bool, int, float, str, or lists, tuples and str-keyed dicts of these; tuples come back as lists. A
+            `UserError` is raised on every rank.
+        group: None means this process alone.
+        device: where to put the tensors that are sent; NCCL needs its GPU.
 
     Raises:
-        UserError: the one that a rank gave; of several the first rank's.
-        TypeError: a rank's value is no JSON, or is longer than MAX_BYTES.
-        UntrustedMessage: what came is no such value.
+        UserError: passed by a rank; the lowest rank's if there are several.
+        TypeError: a rank's value is not JSON-serialisable or exceeds `MAX_BYTES`.
+        UntrustedMessage: a malformed payload arrived.
     """
     mine = _encoded(value)
     if group is None:
         return [_decoded(mine, 0)]
-    return _meet(mine, group, device).gathered(group)
+    return _exchange_lengths(mine, group, device).gathered(group)
 
 
 def gather_values_at(
     value: Any, group: dist.ProcessGroup | None, *, receiver: int, device: torch.device = _CPU
 ) -> list[Any] | None:
-    """As `gather_values` on the receiver, a rank of the group; None on the others, who raise the same errors."""
+    """Like `gather_values`, but only group rank `receiver` gets the values; the others get None and the same errors."""
     mine = _encoded(value)
     if group is None:
         return [_decoded(mine, 0)]
-    texts = _meet(mine, group, device)
-    if texts.errors:
-        return texts.gathered(group)
+    payloads = _exchange_lengths(mine, group, device)
+    if payloads.errors:
+        return payloads.gathered(group)
     root = dist.get_global_rank(group, receiver)
-    found = texts.empty() if dist.get_rank(group) == receiver else None
-    dist.gather(texts.mine, found, dst=root, group=group)
-    return None if found is None else texts.decoded(found)
+    found = payloads.empty() if dist.get_rank(group) == receiver else None
+    dist.gather(payloads.mine, found, dst=root, group=group)
+    return None if found is None else payloads.decoded(found)
 
 
 def broadcast_value(value: Any, group: dist.ProcessGroup | None, *, source: int, device: torch.device = _CPU) -> Any:
-    """The value of the source, a rank of the group; called by all of them. Arguments and errors as `gather_values`."""
+    """Broadcast the value of group rank `source`. Collective; arguments and errors as for `gather_values`."""
     if group is None:
         return _decoded(_encoded(value), 0)
     root, text = dist.get_global_rank(group, source), None
@@ -76,8 +76,8 @@ def broadcast_value(value: Any, group: dist.ProcessGroup | None, *, source: int,
     return _decoded(_bytes(text), source)
 
 
-class _Texts:
-    """The texts of all ranks under way, padded to one length."""
+class _Payloads:
+    """Buffers for the payloads of all ranks, padded to a common length."""
 
     def __init__(self, mine: bytes, lengths: Sequence[int], device: torch.device) -> None:
         self.errors = any(length < 0 for length in lengths)
@@ -86,7 +86,7 @@ class _Texts:
         self.mine = _tensor(mine.ljust(self._longest), device)
 
     def empty(self) -> list[Tensor]:
-        """Where the texts of all ranks are to arrive."""
+        """Allocate one receive buffer per rank."""
         return [torch.empty(self._longest, dtype=torch.uint8, device=self._device) for _ in self._lengths]
 
     def gathered(self, group: dist.ProcessGroup) -> list[Any]:
@@ -99,12 +99,12 @@ class _Texts:
         return [_decoded(_bytes(text[:length]), rank) for rank, (text, length) in enumerate(pairs)]
 
 
-def _meet(mine: bytes, group: dist.ProcessGroup, device: torch.device) -> _Texts:
-    """Tells everybody the length of this rank's text."""
+def _exchange_lengths(mine: bytes, group: dist.ProcessGroup, device: torch.device) -> _Payloads:
+    """All-gather the payload lengths."""
     lengths = [torch.zeros(1, dtype=torch.int64, device=device) for _ in range(dist.get_world_size(group))]
     length = len(mine) if mine.startswith(_VALUE) else -len(mine)
     dist.all_gather(lengths, torch.tensor([length], dtype=torch.int64, device=device), group=group)
-    return _Texts(mine, [int(length) for length in lengths], device)
+    return _Payloads(mine, [int(length) for length in lengths], device)
 
 
 def _tensor(data: bytes, device: torch.device) -> Tensor:
@@ -118,13 +118,13 @@ def _bytes(tensor: Tensor) -> bytes:
 def _checked(length: int, rank: int) -> int:
     if not 0 < length <= MAX_BYTES:
         raise UntrustedMessage(
-            f"rank {rank} of the group announced a value of {length} bytes; at most {MAX_BYTES} are taken"
+            f"rank {rank} of the group announced a value of {length} bytes; the limit is {MAX_BYTES}"
         )
     return length
 
 
 def to_envelope(value: Any) -> list[Any]:
-    """The value with a word that says what it is: ["value", ...], ["mistake", text] or ["fault", text]; always JSON."""
+    """Wrap a value as ["value", value], a `UserError` as ["mistake", text], or a bad value as ["fault", text]."""
     if isinstance(value, UserError):
         return ["mistake", str(value)]
     try:
@@ -137,16 +137,16 @@ def to_envelope(value: Any) -> list[Any]:
 
 
 def from_envelope(message: Any, sender: str) -> Any:
-    """The inverse of `to_envelope`; raises what `gather_values` raises."""
+    """Return the value in an envelope, or raise its error as `gather_values` does."""
     try:
-        word, value = message
-        if word not in ("value", "mistake", "fault"):
-            raise ValueError(f"no word that is known: {word!r:.20}")
+        tag, value = message
+        if tag not in ("value", "mistake", "fault"):
+            raise ValueError(f"unknown tag {tag!r:.20}")
     except (ValueError, TypeError) as error:
-        raise UntrustedMessage(f"{sender} sent what is no value of this job ({error})") from None
-    if word == "mistake":
+        raise UntrustedMessage(f"{sender} sent a malformed value ({error})") from None
+    if tag == "mistake":
         raise UserError(str(value))
-    if word == "fault":
+    if tag == "fault":
         raise TypeError(f"{sender}: {value}")
     return value
 
@@ -159,17 +159,17 @@ def _encoded(value: Any) -> bytes:
 
 
 def _check(value: Any, where: str) -> None:
-    """Raises `TypeError` for what JSON refuses, or gives back as something else (a key that is no text)."""
+    """Raise `TypeError` for a value that JSON rejects or would change, such as a dict with non-string keys."""
     if isinstance(value, dict):
         for key, item in value.items():
             if not isinstance(key, str):
-                raise TypeError(f"{where} has the key {key!r:.60}, which is no text, so that it is no JSON")
+                raise TypeError(f"{where} has the key {key!r:.60}, but JSON keys must be strings")
             _check(item, f"{where}[{key!r:.60}]")
     elif isinstance(value, list | tuple):
         for at, item in enumerate(value):
             _check(item, f"{where}[{at}]")
     elif not (value is None or isinstance(value, bool | int | float | str)):
-        raise TypeError(f"{where} is a {type(value).__name__}, which is no JSON")
+        raise TypeError(f"{where} is a {type(value).__name__}, which is not JSON-serialisable")
 
 
 def _decoded(text: bytes, rank: int) -> Any:
@@ -177,5 +177,5 @@ def _decoded(text: bytes, rank: int) -> Any:
     try:
         message = parse_json(text)
     except ValueError as error:
-        raise UntrustedMessage(f"{sender} sent {len(text)} bytes that are no value of this job ({error})") from None
+        raise UntrustedMessage(f"{sender} sent {len(text)} bytes that are not valid JSON ({error})") from None
     return from_envelope(message, sender)

@@ -1,11 +1,10 @@
-"""The launcher as a training process sees it: published values, the progress bar, and the reason for a failure.
+"""A training process's client for the launcher: key-value exchange, progress, status and failure reports.
 
-    control = Control.from_environment()               # None when heturun did not start this process
+    control = LauncherClient.from_environment()        # None if heturun did not start this process
     control.publish("store", "10.0.0.1:4711")          # on one rank
-    control.lookup("store", timeout_s=60.0)            # on another: waits until it is there
+    control.lookup("store", timeout_s=60.0)            # on another: blocks until it is published
 
-The messages are those of `pipeline.cluster.channel`, and `heturun.launch.supervisor.control_server` is the other end.
-Standard library only.
+It uses `pipeline.cluster.channel`; `heturun.launch.supervisor.control_server` is the other end. Does not import torch.
 """
 
 from __future__ import annotations
@@ -23,28 +22,28 @@ from pipeline.cluster.version_check import version_info
 from pipeline.core.clock_offset import HostClock, compared
 
 CONNECT_S = 20.0
-NOTED_S = 5.0  # for the launcher to confirm a failure
+ACK_S = 5.0  # timeout for the launcher to acknowledge a failure
 PROGRESS_EVERY_S = 0.1
-CLOCK_QUESTIONS = 8  # some answers are held up; the quickest counts
+CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 
-STOPPED = "stopped"  # what is published under this says why the job has to end: too few pipelines are left
-SERVER_LOST = "server lost"  # the name of a server that nobody asks any more, since others have what it kept
-SERVER_RETURNED = "server returned"  # of one that has it again, and counts
+STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
+SERVER_LOST = "server lost"  # key: a parameter server whose shards other servers took over
+SERVER_RETURNED = "server returned"  # key: a parameter server that has recovered its shards
 
 
 class LauncherClient:
-    """A connection to the launcher; every method may be called by any thread.
+    """Thread-safe connection to the launcher.
 
     Args:
-        address: the launcher, "host:port".
-        key: the job's secret, in hexadecimal digits.
-        rank: who this process is.
-        on_push: is called with every message that nobody asked for, on a thread of this object's own.
-        incarnation: how often this process's pipeline had been started again.
-        lost_s: silence of the launcher's host that ends the connection.
+        address: the launcher's "host:port".
+        key: the job's key in hexadecimal.
+        rank: this process's rank.
+        on_push: called with every unsolicited message, on this client's receiver thread.
+        incarnation: how often this process's pipeline has been restarted.
+        lost_s: seconds without a response from the launcher's host after which the connection fails.
 
     Raises:
-        ConnectionError: nobody answers there, or not with this job's key.
+        ConnectionError: the launcher is unreachable or does not hold the job's key.
     """
 
     def __init__(
@@ -64,19 +63,19 @@ class LauncherClient:
             raise ConnectionError(f"rank {rank} cannot reach the launcher at {address}: {error}") from error
         self._rank, self.on_push, self._lost_s = rank, on_push, lost_s
         self._lock = threading.Lock()
-        self._answers: dict[int, SimpleQueue[channel.ControlMessage | None]] = {}  # None: the launcher is gone
-        self._asked = 0
+        self._replies: dict[int, SimpleQueue[channel.ControlMessage | None]] = {}  # None: the launcher is gone
+        self._last_request = 0
         self.open, self._gone = True, False
-        self._tellers: list[Callable[[], dict[str, Any]]] = []
+        self._status_providers: list[Callable[[], dict[str, Any]]] = []
         self._progress_at = 0.0
-        self._drawing: int | None = None  # the launcher, which may stand still (Ctrl-Z), has not confirmed it yet
+        self._unacked_progress: int | None = None  # unacknowledged progress update; the launcher may be suspended
         threading.Thread(target=self._listen, name="control", daemon=True).start()
 
     @classmethod
     def from_environment(
         cls, *, on_push: Callable[[channel.ControlMessage], None] | None = None
     ) -> LauncherClient | None:
-        """The launcher that HETURUN_CONTROL names; None when heturun did not start this process."""
+        """Connect to the launcher named by HETURUN_CONTROL; return None if heturun did not start this process."""
         address = os.environ.get("HETURUN_CONTROL")
         if not address:
             return None
@@ -90,101 +89,101 @@ class LauncherClient:
         )
 
     def publish(self, key: str, value: str) -> None:
-        """Lets every process of the job look `key` up."""
+        """Publish a value that every process of the job can `lookup`."""
         self._send({"type": "publish", "key": key, "value": value})
 
     def lookup(self, key: str, *, timeout_s: float) -> str:
-        """The value under `key`, as soon as it is published.
+        """Return the value of `key`, waiting until it is published.
 
         Raises:
-            TimeoutError: nobody published it in time.
+            TimeoutError: it was not published in time.
         """
         try:
-            return str(self._ask({"type": "lookup", "key": key}, timeout_s)["value"])
+            return str(self._request({"type": "lookup", "key": key}, timeout_s)["value"])
         except Empty:
             raise TimeoutError(f"nobody published {key!r} within {timeout_s:g} s (rank {self._rank} waited)") from None
 
     def progress(self, done: int, total: int, text: str) -> None:
-        """Moves the bar that the launcher draws; of calls in quick succession some are dropped, but not the last."""
+        """Update the launcher's progress bar. Updates are rate-limited, but the final one is always sent."""
         now = time.monotonic()
         with self._lock:
-            if done < total and (self._drawing is not None or now < self._progress_at + PROGRESS_EVERY_S):
+            if done < total and (self._unacked_progress is not None or now < self._progress_at + PROGRESS_EVERY_S):
                 return
-            self._asked += 1
-            self._drawing, self._progress_at = self._asked, now
-            number = self._asked
+            self._last_request += 1
+            self._unacked_progress, self._progress_at = self._last_request, now
+            number = self._last_request
         self._send({"type": "progress", "done": done, "total": total, "text": text, "number": number})
 
     def elastic(self, min_replicas: int) -> None:
-        """Says that from now on the job survives the loss of a pipeline, as long as `min_replicas` of them are left.
+        """Declare that the job now survives the loss of a pipeline as long as `min_replicas` pipelines remain.
 
-        Returns when the launcher has noted it; the first process to say so decides.
+        Blocks until the launcher acknowledges. The first process to call it decides.
         """
         try:
-            self._ask({"type": "elastic", "min_replicas": min_replicas}, self._lost_s)
+            self._request({"type": "elastic", "min_replicas": min_replicas}, self._lost_s)
         except Empty:
             raise ConnectionError(
                 f"the launcher did not confirm within {self._lost_s:g} s that the job is elastic"
             ) from None
 
     def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None:
-        """Says why this process is about to end; `secondary`: only because another one went away.
+        """Report why this process is about to exit; blocks until acknowledged, so the report precedes the exit.
 
-        `status`: what it will end with, which counts even if its end is long in coming, or comes otherwise.
-
-        Returns when the launcher has noted it, so that it cannot learn of this process's end first.
+        Args:
+            secondary: the failure only follows from the loss of another process.
+            status: the intended exit status, which counts even if the process hangs or is killed instead.
         """
         try:
-            self._ask({"type": "failed", "message": message, "secondary": secondary, "status": status}, NOTED_S)
+            self._request({"type": "failed", "message": message, "secondary": secondary, "status": status}, ACK_S)
         except Empty:
-            raise ConnectionError(f"the launcher did not confirm rank {self._rank}'s error in {NOTED_S:g} s") from None
+            raise ConnectionError(f"the launcher did not confirm rank {self._rank}'s error in {ACK_S:g} s") from None
 
     def host_clock(self) -> HostClock:
-        """How this host's time of day differs from that of the launcher's."""
-        return min((self._compare_clocks() for _ in range(CLOCK_QUESTIONS)), key=lambda clock: clock.within_s)
+        """Estimate the offset between this host's wall clock and the launcher's."""
+        return min((self._compare_clocks() for _ in range(CLOCK_SAMPLES)), key=lambda clock: clock.within_s)
 
     def _compare_clocks(self) -> HostClock:
-        asked_s = time.time()
+        sent_s = time.time()
         try:
-            told = self._ask({"type": "time"}, self._lost_s)
+            reply = self._request({"type": "time"}, self._lost_s)
         except Empty:
-            raise ConnectionError(f"the launcher did not tell the time within {self._lost_s:g} s") from None
-        return compared(asked_s, float(told["now_s"]), time.time())
+            raise ConnectionError(f"the launcher did not answer a clock request within {self._lost_s:g} s") from None
+        return compared(sent_s, float(reply["now_s"]), time.time())
 
-    def add_status_provider(self, tell: Callable[[], dict[str, Any]]) -> None:
-        """When somebody looks at the job, or a deadline has passed, the launcher gets what `tell` returns: JSON values.
+    def add_status_provider(self, provider: Callable[[], dict[str, Any]]) -> None:
+        """Register a function that returns a worker's status as JSON values, for `heturun top` and hang reports.
 
-        It is called on this object's own thread; until somebody looks nothing is.
+        It is called on the receiver thread, and only when the launcher asks.
         """
-        self._tellers.append(tell)
+        self._status_providers.append(provider)
 
     def overdue(self) -> None:
-        """Says that a deadline has passed here; returns when the launcher has asked everybody where they stand."""
-        with suppress(Empty):  # it stands still itself, and this process has an error to tell
-            self._ask({"type": "overdue"}, NOTED_S)
+        """Report a timeout in this process; blocks until the launcher has collected every worker's status."""
+        with suppress(Empty):  # the launcher is suspended; the timeout still has to be raised
+            self._request({"type": "overdue"}, ACK_S)
 
     def close(self) -> None:
-        """Ends the connection; the job goes on."""
+        """Close the connection; the job continues."""
         self.open = False
         self._channel.close()
 
-    def _ask(self, message: channel.ControlMessage, timeout_s: float) -> channel.ControlMessage:
-        """Sends a numbered message and waits for its answer; `Empty` when none comes in time."""
+    def _request(self, message: channel.ControlMessage, timeout_s: float) -> channel.ControlMessage:
+        """Send a numbered request and return its reply; raise `Empty` on timeout."""
         with self._lock:
-            self._asked += 1
-            number = self._asked
-            answers = self._answers[number] = SimpleQueue[channel.ControlMessage | None]()
+            self._last_request += 1
+            number = self._last_request
+            replies = self._replies[number] = SimpleQueue[channel.ControlMessage | None]()
             if self._gone:
-                answers.put(None)
+                replies.put(None)
         try:
             self._send({**message, "number": number})
-            answer = answers.get(timeout=timeout_s)
+            reply = replies.get(timeout=timeout_s)
         finally:
             with self._lock:
-                del self._answers[number]
-        if answer is None:
+                del self._replies[number]
+        if reply is None:
             raise ConnectionError(f"the launcher went away while rank {self._rank} waited for its answer")
-        return answer
+        return reply
 
     def _send(self, message: channel.ControlMessage) -> None:
         try:
@@ -193,20 +192,20 @@ class LauncherClient:
             raise ConnectionError(f"the launcher went away from rank {self._rank}: {error}") from error
 
     def _listen(self) -> None:
-        """Hands every answer to whoever asked, and the end of the connection to all who wait."""
+        """Dispatch incoming messages, and wake all waiting callers when the connection ends."""
         try:
             while (message := self._channel.receive()) is not None:
-                self._hand_over(message)
+                self._dispatch(message)
         finally:
             with self._lock:
                 self.open, self._gone = False, True
-                for waiting in self._answers.values():
+                for waiting in self._replies.values():
                     waiting.put(None)
 
-    def _hand_over(self, message: channel.ControlMessage) -> None:
-        if message.get("type") == "look":
-            with suppress(ConnectionError):  # the end of the connection is noticed where messages are received
-                self._send({"type": "seen", "rows": [tell() for tell in self._tellers]})
+    def _dispatch(self, message: channel.ControlMessage) -> None:
+        if message.get("type") == "status_request":
+            with suppress(ConnectionError):  # the receive loop detects a closed connection
+                self._send({"type": "status_reply", "rows": [provider() for provider in self._status_providers]})
             return
         if "number" not in message:
             if self.on_push is not None:
@@ -214,8 +213,8 @@ class LauncherClient:
             return
         number = message["number"]
         with self._lock:
-            if number == self._drawing:
-                self._drawing = None
-            waiting = self._answers.get(number) if isinstance(number, int) else None
-        if waiting is not None:  # else it came after its deadline
+            if number == self._unacked_progress:
+                self._unacked_progress = None
+            waiting = self._replies.get(number) if isinstance(number, int) else None
+        if waiting is not None:  # otherwise the request has timed out
             waiting.put(message)

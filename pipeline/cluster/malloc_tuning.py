@@ -1,8 +1,8 @@
-"""Memory that a process frees and will soon need again stays with it, where the host has plenty.
+"""Tuning of glibc's malloc thresholds, trading memory for speed on CPUs.
 
-PyTorch takes every tensor on a CPU from the C library, whose usual settings give large pieces back to the system at
-once: each is then new, and the first touch of every page of it costs as much as several passes over its numbers.
-But the holes of a heap do not fit all that comes: a ResNet takes half as much again as its tensors, at twice the speed.
+PyTorch allocates CPU tensors with malloc, which by default returns large blocks to the kernel at once. Each new tensor
+then page-faults, which costs as much as several passes over its elements. Keeping freed memory avoids that but
+fragments the heap: a ResNet runs twice as fast and takes 1.5 times the memory of its tensors.
 """
 
 from __future__ import annotations
@@ -10,20 +10,20 @@ from __future__ import annotations
 import ctypes
 import os
 
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of mallopt(3)
-MOST_KEPT = 512 << 20  # bytes that are free at the end of the heap
-LARGEST = 32 << 20  # bytes of a piece that comes from the heap; the most that mallopt(3) promises to take
-SMALLEST = 64 << 10  # bytes of a piece that goes back at once where memory is scarce
-FRAGMENTATION_HEADROOM = 2  # times what tensors need that is enough for the holes between them, too
+_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of mallopt(3)
+MAX_KEPT_BYTES = 512 << 20  # free bytes kept at the top of the heap
+MAX_HEAP_BLOCK_BYTES = 32 << 20  # largest block served from the heap; the limit of mallopt(3)
+SMALLEST = 64 << 10  # when memory is scarce, blocks from this size on are unmapped on free
+FRAGMENTATION_HEADROOM = 2  # memory, as a multiple of the tensors' size, that also covers fragmentation
 
 
 def keep_freed_memory() -> bool:
-    """Whether it does from now on: not without glibc, nor against the environment, where MALLOC_* may say otherwise."""
-    return _set_thresholds(LARGEST, MOST_KEPT)
+    """Make malloc keep freed memory for reuse. Return False without glibc or if MALLOC_* variables configure it."""
+    return _set_thresholds(MAX_HEAP_BLOCK_BYTES, MAX_KEPT_BYTES)
 
 
 def give_back_freed_memory() -> bool:
-    """Whether from now on the process has no more than its tensors need; as `keep_freed_memory`."""
+    """Make malloc return freed memory to the kernel at once. Return value as for `keep_freed_memory`."""
     return _set_thresholds(SMALLEST, SMALLEST)
 
 

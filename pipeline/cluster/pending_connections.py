@@ -1,10 +1,10 @@
-"""Where connections wait until they have proved that they hold the job's key: there is room for so many and no more.
+"""A limit on connections that have been accepted but not yet authenticated.
 
-    accept ──► porch ── proof within HANDSHAKE_S, all in all ──► inside, where there is no limit
-                 └── full, or no file descriptor left: whoever has waited longest has to go
+    accept ──► pending ── handshake within HANDSHAKE_S ──► authenticated, no limit
+                  └── limit reached, or out of file descriptors: the oldest is dropped
 
-So somebody without the key can take neither threads nor file descriptors from those who hold it. The limit is on all
-together and not on each address, for on one host, or behind one router, all have the same.
+Clients without the job's key therefore cannot exhaust threads or file descriptors. The limit is global rather than per
+address, because all clients on one host or behind one NAT share an address.
 """
 
 from __future__ import annotations
@@ -19,43 +19,42 @@ from collections.abc import Iterator
 
 from pipeline.cluster import channel
 
-ROOM = 256
-AGAIN_S = 0.05  # before accepting goes on when it failed
+MAX_PENDING = 256
+RETRY_S = 0.05  # pause after a failed accept
 NO_MORE_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class PendingConnections:
-    """Around a listening socket; `arrivals` is for one thread, the rest for any.
+    """Accepts connections on `listener` and keeps at most `limit` of them unauthenticated.
 
-    Args:
-        room: how many connections may wait.
+    Only one thread may iterate `arrivals`; the other methods are thread-safe.
     """
 
-    def __init__(self, listener: socket.socket, *, room: int = ROOM) -> None:
-        self._listener, self._room = listener, room
-        self._waiting: dict[socket.socket, None] = {}  # in the order of their arrival
+    def __init__(self, listener: socket.socket, *, limit: int = MAX_PENDING) -> None:
+        self._listener, self._limit = listener, limit
+        self._waiting: dict[socket.socket, None] = {}  # oldest first
         self._lock = threading.Lock()
         self._closed = False
 
     def arrivals(self) -> Iterator[socket.socket]:
-        """Connections, each of which has to be given to `admit` or `reject`; ends with `close`."""
+        """Yield new connections until `close`; pass each one to `admit` or `reject`."""
         while not self._closed:
             try:
                 sock, _ = self._listener.accept()
             except OSError as error:
                 if error.errno in NO_MORE_FILES:
-                    self._end_oldest(1)
+                    self._drop_oldest(1)
                 if not self._closed:
-                    time.sleep(AGAIN_S)  # whoever called has hung up already, or files have run out
+                    time.sleep(RETRY_S)  # the client has disconnected, or descriptors ran out
                 continue
             with self._lock:
                 self._waiting[sock] = None
-                too_many = len(self._waiting) - self._room
-            self._end_oldest(too_many)
+                too_many = len(self._waiting) - self._limit
+            self._drop_oldest(too_many)
             yield sock
 
     def admit(self, sock: socket.socket, key: bytes) -> bytes | None:
-        """As `wire.admit`; None also for a connection that had to go."""
+        """Authenticate a connection as `channel.admit` does; also return None if it was dropped meanwhile."""
         nonces = channel.admit(sock, key)
         with self._lock:
             stayed = sock in self._waiting
@@ -65,13 +64,13 @@ class PendingConnections:
         return nonces if stayed else None
 
     def reject(self, sock: socket.socket) -> None:
-        """Ends a connection that nobody will serve."""
+        """Close a connection without a handshake."""
         with self._lock:
             self._waiting.pop(sock, None)
         sock.close()
 
     def close(self) -> None:
-        """Stops listening and ends the connections that wait."""
+        """Stop listening and drop the pending connections."""
         self._closed = True
         _hang_up(self._listener)
         self._listener.close()
@@ -80,8 +79,8 @@ class PendingConnections:
         for sock in waiting:
             _hang_up(sock)
 
-    def _end_oldest(self, count: int) -> None:
-        """Ends those who have waited longest; their own threads close them."""
+    def _drop_oldest(self, count: int) -> None:
+        """Shut down the `count` oldest pending connections; their handler threads close them."""
         with self._lock:
             oldest = list(self._waiting)[: max(0, count)]
             for sock in oldest:
@@ -91,14 +90,14 @@ class PendingConnections:
 
 
 def raise_file_limit() -> None:
-    """One descriptor per connection: as many as this user may have."""
+    """Raise the soft limit on open files to the hard limit: each connection takes one descriptor."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
-        with contextlib.suppress(ValueError, OSError):  # macOS does not mean its "unlimited"
+        with contextlib.suppress(ValueError, OSError):  # macOS rejects its own "unlimited"
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def _hang_up(sock: socket.socket) -> None:
-    """Wakes whoever waits for it."""
-    with contextlib.suppress(OSError):  # it was not connected any more
+    """Shut a socket down, waking any thread that is blocked on it."""
+    with contextlib.suppress(OSError):  # already disconnected
         sock.shutdown(socket.SHUT_RDWR)

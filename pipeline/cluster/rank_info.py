@@ -1,10 +1,10 @@
-"""Who this process is: its rank, the size of the job, its place on its host, from whoever started it.
+"""Rank, world size and local rank of this process, read from whichever launcher started it.
 
 heturun      RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, HETURUN_HOST, HETURUN_PLACEMENT
 torchrun     RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, MASTER_ADDR, MASTER_PORT
 mpirun       mpi4py's COMM_WORLD
 srun         SLURM_PROCID, SLURM_NTASKS, SLURM_LOCALID, SLURM_JOB_NODELIST, SLURM_JOB_ID
-nobody       a lone process
+none         a single process (`launcher` is "nobody")
 """
 
 from __future__ import annotations
@@ -18,18 +18,21 @@ from typing import Any
 from pipeline.errors import UserError
 from pipeline.placement import Placement
 
-_MPI_SIGNS = ("OMPI_COMM_WORLD_SIZE", "PMIX_RANK", "PMI_RANK")
+_MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMIX_RANK", "PMI_RANK")
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
-_SLURM_FIRST_PORT, _SLURM_PORTS = 20000, 10000  # below the ports that the kernel gives out by itself
+_SLURM_FIRST_PORT, _SLURM_PORTS = 20000, 10000  # below the ephemeral port range
 
 
 @dataclass(frozen=True, kw_only=True)
 class RankInfo:
-    """A process among those of its job.
+    """A process's position in its job.
 
-    `placement` is the launcher's, if it gave one; `meeting` is the address and port of rank 0's store where these are
-    agreed beforehand, and `external_store` says that the launcher runs that store itself. `threads`: this one process runs all
-    workers as threads. `servers`: the processes that keep weights, by name, with their hosts.
+    Attributes:
+        placement: the layout, if the launcher passed one.
+        store_address: host and port of the rendezvous store, if the launcher fixed them in advance.
+        external_store: the launcher runs that store, rather than rank 0.
+        threads: this single process runs all workers as threads.
+        servers: (name, host) of each parameter server.
     """
 
     launcher: str
@@ -40,7 +43,7 @@ class RankInfo:
     host: str
     mpi: bool = False
     placement: Placement | None = None
-    meeting: tuple[str, int] | None = None
+    store_address: tuple[str, int] | None = None
     external_store: bool = False
     threads: bool = False
     servers: tuple[tuple[str, str], ...] = ()
@@ -52,10 +55,10 @@ class RankInfo:
 
 
 def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
-    """Finds out who this process is; imports mpi4py only in a process that an MPI launcher started.
+    """Return this process's `RankInfo`. mpi4py is imported only if an MPI launcher started the process.
 
     Raises:
-        UserError: variables that contradict each other or are no numbers, or mpirun without mpi4py.
+        UserError: the variables are inconsistent or not integers, or mpi4py is missing under mpirun.
     """
     if "HETURUN_CONTROL" in environment:
         return _from_heturun(environment, hostname)
@@ -73,12 +76,12 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
 
 
 def under_mpi(environment: Mapping[str, str]) -> bool:
-    """Whether an MPI launcher started this process (importing mpi4py elsewhere would start an MPI of one)."""
-    return any(sign in environment for sign in _MPI_SIGNS)
+    """Return whether an MPI launcher started this process; otherwise importing mpi4py would start a singleton MPI."""
+    return any(sign in environment for sign in _MPI_VARIABLES)
 
 
 def import_mpi() -> Any:
-    """mpi4py's MPI module, or None where it cannot be loaded."""
+    """Return mpi4py's MPI module, or None if it cannot be loaded."""
     try:
         from mpi4py import MPI
     except (ImportError, RuntimeError):  # RuntimeError: mpi4py is there, but no MPI library
@@ -87,7 +90,7 @@ def import_mpi() -> Any:
 
 
 def first_host(nodelist: str) -> str:
-    """The first host of Slurm's notation: "node[07-09,12],login1" gives "node07"."""
+    """Return the first host of a Slurm node list: "node[07-09,12],login1" gives "node07"."""
     match = re.match(r"([^\[,]*)(?:\[([^\],-]+)[^\]]*\])?([^,\[]*)", nodelist)
     if not match or not match.group(0):
         raise UserError(f"SLURM_JOB_NODELIST={nodelist}: expected host names, as in node[01-04]")
@@ -95,7 +98,7 @@ def first_host(nodelist: str) -> str:
 
 
 def tasks_on_node(counts: str, node: int) -> int:
-    """How many tasks the node of that index has in Slurm's notation: "4(x2),1" is 4, 4 and 1."""
+    """Return the task count of node number `node` from Slurm's notation, in which "4(x2),1" means 4, 4 and 1."""
     tasks: list[int] = []
     for word in counts.split(","):
         number, _, times = word.rstrip(")").partition("(x")
@@ -135,7 +138,7 @@ def _from_torchrun(environment: Mapping[str, str], hostname: str) -> RankInfo:
             local_rank=_number(environment, "LOCAL_RANK", default=rank if local_size == size else 0),
             local_size=_number(environment, "LOCAL_WORLD_SIZE", default=local_size),
             host=hostname,
-            meeting=(address, _number(environment, "MASTER_PORT", default=29500)),
+            store_address=(address, _number(environment, "MASTER_PORT", default=29500)),
             external_store=environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         )
     )
@@ -156,7 +159,7 @@ def _from_slurm(environment: Mapping[str, str], hostname: str, size: int) -> Ran
             local_rank=_number(environment, "SLURM_LOCALID", default=0),
             local_size=local_size,
             host=hostname,
-            meeting=(address, _SLURM_FIRST_PORT + (job + 101 * step) % _SLURM_PORTS),
+            store_address=(address, _SLURM_FIRST_PORT + (job + 101 * step) % _SLURM_PORTS),
         )
     )
 
@@ -200,9 +203,9 @@ def _number(environment: Mapping[str, str], name: str, *, default: int | None = 
         return int(text or "")
     except ValueError:
         given = "is not set" if text is None else f"is {text!r}"
-        raise UserError(f"{name} {given}; expected a whole number from whoever starts the processes") from None
+        raise UserError(f"{name} {given}; expected a whole number from the launcher") from None
 
 
 def _first(environment: Mapping[str, str], *names: str, default: str) -> str:
-    """The value of the first variable that is set."""
+    """Return the value of the first variable that is set."""
     return next((environment[name] for name in names if environment.get(name)), default)

@@ -1,10 +1,11 @@
-"""How the processes of a job find each other: addresses, interfaces, and rank 0's key-value store.
+"""Rendezvous of a job's processes: choose addresses and network interfaces, and connect to rank 0's key-value store.
 
-    rank 0     binds a free port at its own address ──► says where, through heturun or MPI
-    the others                                      ◄── connect to it
+    rank 0        binds a free port on its address ──► publishes it through heturun or MPI
+    other ranks                                    ◄── connect to it
 
-Under torchrun and srun the place is agreed beforehand. What goes through the store is sealed with the job's key
-(`pipeline.cluster.authenticated_store`): heturun's, HETURUN_KEY, or under mpirun one that rank 0 gives out through MPI.
+Under torchrun and srun the address is fixed in advance. Store values are signed
+(`pipeline.cluster.authenticated_store`) with HETURUN_KEY, which heturun sets; under plain mpirun, rank 0 generates a
+key and distributes it through MPI.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _PAUSE_S = 1e-3
 
 
 class LauncherConnection(Protocol):
-    """What is needed of the launcher's control channel (`pipeline.cluster.launcher_client.LauncherClient`)."""
+    """The interface of `pipeline.cluster.launcher_client.LauncherClient` that training code uses."""
 
     def publish(self, key: str, value: str) -> None: ...
     def lookup(self, key: str, *, timeout_s: float) -> str: ...
@@ -49,10 +50,10 @@ class LauncherConnection(Protocol):
 
 
 class Networks(dict[str, tuple[str, ...]]):
-    """Interface name -> its addresses as "192.168.1.7/24"; only those that are up, none of them link-local."""
+    """Maps each interface that is up to its addresses, such as "192.168.1.7/24", without link-local ones."""
 
     def owner(self, address: str) -> str | None:
-        """The interface that has this address."""
+        """Return the interface that has `address`, or None."""
         wanted = ipaddress.ip_address(address)
         for name, entries in self.items():
             if any(ipaddress.ip_interface(entry).ip == wanted for entry in entries):
@@ -60,14 +61,14 @@ class Networks(dict[str, tuple[str, ...]]):
         return None
 
     def reachable(self) -> tuple[str, ...]:
-        """Addresses, with prefix, that other hosts may use; IPv4 first."""
+        """Return the non-loopback addresses with their prefix lengths, IPv4 first."""
         entries = [entry for entries in self.values() for entry in entries]
         outside = [entry for entry in entries if not ipaddress.ip_interface(entry).is_loopback]
         return tuple(sorted(outside, key=lambda entry: ipaddress.ip_interface(entry).version))
 
 
 def networks() -> Networks:
-    """This host's, from the kernel."""
+    """Return this host's network interfaces."""
     import psutil
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
@@ -88,15 +89,15 @@ def _prefix(netmask: str | None, longest: int) -> int:
 
 
 def choose_address(environment: Mapping[str, str], here: Networks, *, one_host: bool, towards: str | None) -> str:
-    """The address of this host that its peers are told.
+    """Return the address of this host to advertise to peers.
 
     Args:
         here: this host's interfaces.
-        one_host: the whole job is here, so that the loopback does.
-        towards: an address of rank 0, to choose the interface on the way to it.
+        one_host: the whole job runs on this host, so the loopback address suffices.
+        towards: an address of rank 0; the interface that routes to it is preferred.
 
     Raises:
-        UserError: HETURUN_INTERFACE does not exist, HETURUN_ADDRESS is not known, or there is no network.
+        UserError: HETURUN_INTERFACE does not exist, HETURUN_ADDRESS does not resolve, or there is no network.
     """
     given, interface = environment.get("HETURUN_ADDRESS"), environment.get("HETURUN_INTERFACE")
     if given:
@@ -115,15 +116,15 @@ def choose_address(environment: Mapping[str, str], here: Networks, *, one_host: 
 
 
 def _resolve(given: str, here: Networks) -> str:
-    """An address as it is; of a name the first address that is not the loopback's, as 127.0.1.1 of stock Debian is."""
+    """Return an IP address unchanged, or resolve a name, skipping loopback addresses such as Debian's 127.0.1.1."""
     try:
         return str(ipaddress.ip_address(given))
     except ValueError:
-        pass  # a name
+        pass  # a host name
     try:
         found = [str(entry[4][0]) for entry in socket.getaddrinfo(given, None, type=socket.SOCK_STREAM)]
     except OSError as error:
-        raise UserError(f"address {given}: {error}; give a number such as 10.0.0.1 in the cluster file") from error
+        raise UserError(f"address {given}: {error}; give an IP address such as 10.0.0.1 in the cluster file") from error
     outside = [address for address in found if not ipaddress.ip_address(address).is_loopback]
     return next(iter(outside), None) or next(map(_bare, here.reachable()), _LOCAL_ADDRESS)
 
@@ -135,11 +136,11 @@ def _address_of_interface(name: str, here: Networks) -> str:
 
 
 def _route(towards: str) -> str | None:
-    """This host's address on the way to another; None if that is the loopback or there is no way."""
+    """Return the local address that routes to `towards`; None if it is the loopback or there is no route."""
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(towards, 9, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind, protocol) as probe:
-            probe.connect(place)  # of a datagram socket: sends nothing
+            probe.connect(place)  # connecting a UDP socket sends nothing
             found = str(probe.getsockname()[0])
     except OSError:
         return None
@@ -151,7 +152,7 @@ def _bare(entry: str) -> str:
 
 
 def common_address(everyone: Sequence[Sequence[str]]) -> str:
-    """Rank 0's address in a network that all ranks are in, of each rank's "address/prefix"; else its first.
+    """Return rank 0's address in a subnet that all ranks share, else its first. Each rank lists "address/prefix".
 
     >>> common_address([["10.9.0.1/24", "192.168.7.1/24"], ["172.17.0.1/16", "192.168.7.2/24"]])
     '192.168.7.1'
@@ -166,7 +167,7 @@ def common_address(everyone: Sequence[Sequence[str]]) -> str:
 
 
 def set_interface(environment: MutableMapping[str, str], address: str, here: Networks) -> None:
-    """Tells Gloo and NCCL to use the interface that owns `address`, unless the user has chosen one.
+    """Point Gloo and NCCL at the interface that has `address`, unless the user has chosen one.
 
     Raises:
         UserError: no interface of this host has the address.
@@ -174,15 +175,15 @@ def set_interface(environment: MutableMapping[str, str], address: str, here: Net
     interface = environment.get("HETURUN_INTERFACE") or here.owner(address)
     if interface is None:
         have = ", ".join(f"{name} {_bare(entry)}" for name, entries in here.items() for entry in entries)
-        raise UserError(f"address {address} is not of this host, which has {have}; correct `address` or `interface`")
+        raise UserError(f"address {address} is not on this host, which has {have}; correct `address` or `interface`")
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
         environment.setdefault(name, interface)
 
 
 class Rendezvous(NamedTuple):
-    """Where processes have met. Keep it while the store is used: C++ does not keep Python's objects.
+    """Result of the rendezvous. Keep a reference while the store is in use: C++ holds none to Python objects.
 
-    `address` is this process's own; `key` is the job's, or None where nobody gave one, so that the store is open.
+    `address` is this process's advertised address. `key` is the job's key; if None, the store is unauthenticated.
     """
 
     store: Store
@@ -191,18 +192,18 @@ class Rendezvous(NamedTuple):
 
 
 def open_store(me: RankInfo, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str) -> Rendezvous:
-    """The store that rank 0 holds, connected; sets the interface variables.
+    """Connect to the job's store (rank 0 serves it) and set the interface variables for Gloo and NCCL.
 
     Raises:
-        PeerLost: rank 0 (described by `rank_zero`) did not appear in time.
-        UserError: the addresses, ports or the key cannot be used.
+        PeerLost: rank 0, which `rank_zero` describes, did not appear in time.
+        UserError: an address, a port or the key is unusable.
     """
     here, key = networks(), job_key(os.environ)
-    if me.meeting is not None:
-        towards = me.meeting[0] if me.rank else None
+    if me.store_address is not None:
+        towards = me.store_address[0] if me.rank else None
         address = choose_address(os.environ, here, one_host=me.one_host, towards=towards)
         set_interface(os.environ, address, here)
-        store = _agreed_store(me, me.meeting, address, here, timeout_s=timeout_s, rank_zero=rank_zero)
+        store = _static_store(me, me.store_address, address, here, timeout_s=timeout_s, rank_zero=rank_zero)
     elif control is not None:
         address = choose_address(os.environ, here, one_host=me.one_host, towards=None)
         set_interface(os.environ, address, here)
@@ -213,21 +214,21 @@ def open_store(me: RankInfo, control: LauncherConnection | None, *, timeout_s: f
 
 
 def read_value(store: Store, name: str) -> Any:
-    """The JSON value under a name that is there.
+    """Return the JSON value stored under `name`.
 
     Raises:
-        UntrustedMessage: what is there is no JSON, or not sealed with the job's key.
+        UntrustedMessage: the value is not JSON or is not signed with the job's key.
     """
     try:
         return parse_json(store.get(name))
     except ValueError as error:
-        raise UntrustedMessage(f"no process of this job wrote what the store has under {name!r}: {error}") from None
+        raise UntrustedMessage(f"the store's value for {name!r} was not written by this job: {error}") from None
 
 
-def _agreed_store(
+def _static_store(
     me: RankInfo, place: tuple[str, int], address: str, here: Networks, *, timeout_s: float, rank_zero: str
 ) -> Store:
-    """The store at MASTER_ADDR and MASTER_PORT: rank 0's, or torchrun's own."""
+    """Serve or connect to the store at MASTER_ADDR:MASTER_PORT, which belongs to rank 0 or to torchrun."""
     if me.rank or me.external_store:
         return _connect(place, timeout_s=timeout_s, rank_zero=rank_zero)
     host = listening_address(place[0], address, here, one_host=me.one_host)
@@ -235,15 +236,14 @@ def _agreed_store(
 
 
 def listening_address(agreed: str, address: str, here: Networks, *, one_host: bool) -> str:
-    """Where rank 0 listens: at the one of its addresses that MASTER_ADDR means to the others, and at no other.
+    """Return the single local address on which rank 0 listens: the one that other ranks reach as MASTER_ADDR.
 
     Args:
-        agreed: MASTER_ADDR, which a host's own name service may take for its loopback (127.0.1.1 on stock Debian), or
-            which is not of this host, where something in between passes connections on.
-        address: this process's own; taken where the agreed one does not tell.
+        agreed: MASTER_ADDR. It may resolve locally to the loopback (Debian's 127.0.1.1), or belong to a proxy.
+        address: this process's advertised address, the fallback in those cases.
     """
     found: list[str] = []
-    with suppress(OSError):  # not even known here: the others may know better
+    with suppress(OSError):  # it may still resolve on the other hosts
         found = [str(entry[4][0]) for entry in socket.getaddrinfo(agreed, None, type=socket.SOCK_STREAM)]
     loopback = {each: ipaddress.ip_address(each.partition("%")[0]).is_loopback for each in found}
     mine = [each for each in found if loopback[each] or here.owner(each) is not None]
@@ -256,7 +256,7 @@ def listening_address(agreed: str, address: str, here: Networks, *, one_host: bo
 def _published_store(
     control: LauncherConnection, name: str, address: str, *, serves: bool, timeout_s: float, who: str
 ) -> Store:
-    """A store of which the one who serves it (`who`, in words) says through the launcher where it is."""
+    """Serve or connect to a store whose address is published through the launcher. `who` describes its owner."""
     try:
         if serves:
             store, place = _serve(address, timeout_s)
@@ -266,17 +266,17 @@ def _published_store(
     except ConnectionError as error:
         raise PeerLost(f"the launcher went away: {error}") from error
     except TimeoutError as error:
-        raise PeerLost(f"waited {timeout_s:g} s for {who} to say where it listens") from error
+        raise PeerLost(f"waited {timeout_s:g} s for {who} to publish its address") from error
     return _connect((host, port), timeout_s=timeout_s, rank_zero=who)
 
 
 def pipeline_store(
     control: LauncherConnection, address: str, here: Networks, *, name: str, serves: bool, timeout_s: float
 ) -> Store:
-    """A store of one pipeline, held by its first stage; sets the interface variables. Keep it while it is used.
+    """Return one pipeline's store, served by its first stage, and set the interface variables. Keep a reference to it.
 
     Raises:
-        PeerLost: the first stage did not say in time where it is.
+        PeerLost: the first stage did not publish its address in time.
     """
     set_interface(os.environ, address, here)
     store = _published_store(
@@ -293,7 +293,7 @@ def pipeline_store(
 def _mpi_store(
     me: RankInfo, here: Networks, key: bytes | None, *, timeout_s: float, rank_zero: str
 ) -> tuple[Store, str, bytes]:
-    """Rank 0's store, this process's address, and the job's key: rank 0 makes one where HETURUN_KEY gives none."""
+    """Return rank 0's store, this process's address and the job's key, which rank 0 generates if none is set."""
     address = _LOCAL_ADDRESS
     if not me.one_host:
         everyone = exchange(list(here.reachable()), timeout_s=timeout_s)
@@ -301,14 +301,14 @@ def _mpi_store(
         if me.rank:
             address = choose_address(os.environ, here, one_host=False, towards=address)
     set_interface(os.environ, address, here)
-    store, told = None, None
+    store, offer = None, None
     if me.rank == 0:
         store, place = _serve(address, timeout_s)
-        told = [*place, None if key else secrets.token_hex(32)]
-    host, port, made = exchange(told, timeout_s=timeout_s)[0]
+        offer = [*place, None if key else secrets.token_hex(32)]
+    host, port, generated = exchange(offer, timeout_s=timeout_s)[0]
     if store is None:
         store = _connect((host, port), timeout_s=timeout_s, rank_zero=rank_zero)
-    return store, address, bytes.fromhex(made) if made else _same_key(key)
+    return store, address, bytes.fromhex(generated) if generated else _same_key(key)
 
 
 def _same_key(key: bytes | None) -> bytes:
@@ -318,12 +318,13 @@ def _same_key(key: bytes | None) -> bytes:
 
 
 def _serve(address: str, timeout_s: float, *, port: int = 0) -> tuple[Store, tuple[str, int]]:
-    """A store at that address only, at a free port or the given one."""
+    """Start a TCPStore that listens only on `address`, on `port` or a free one."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         if port:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # an earlier job has just left it
+            # a previous job may have left it in TIME_WAIT
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((address, port))
         listener.listen(1024)
     except OSError as error:
@@ -352,7 +353,7 @@ def _connect(place: tuple[str, int], *, timeout_s: float, rank_zero: str) -> Sto
 
 
 def exchange(value: Any, *, timeout_s: float) -> list[Any]:
-    """Every MPI rank's JSON-able value, in the order of ranks; raises `PeerLost` if one does not come in time."""
+    """All-gather a JSON value over MPI, in rank order; raise `PeerLost` on timeout."""
     mpi = import_mpi()
     world = mpi.COMM_WORLD
     text = json.dumps(value).encode()

@@ -1,4 +1,4 @@
-"""Starting a process that serves a job on this host, where no launcher does it: it says where it listens."""
+"""Start a coordinator or parameter server on this host when heturun is not there to do it."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from pathlib import Path
 
 from pipeline.errors import PeerLost
 
-START_S = 60.0  # for it to say so
+START_S = 60.0  # timeout for the process to print its address
 
 
 def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.Popen[bytes], str]:
-    """Runs a module of this package, which prints `NAME HOST:PORT`; its process and that "host:port".
+    """Run `python -m module`, which prints `NAME HOST:PORT`; return the process and that address.
 
-    It is told the job's key, and that this process has ended by the end of its input. `what` it is, in words.
+    The process gets the job's key in its environment and exits when its stdin closes. `what` names it in errors.
 
     Raises:
-        PeerLost: it did not start, or did not say in time where it listens.
+        PeerLost: it exited or did not print its address in time.
     """
     here = str(Path(__file__).resolve().parents[2])
     path = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
@@ -32,9 +32,9 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
     )
     assert process.stdout is not None
     ready, _, _ = select.select([process.stdout], [], [], START_S)
-    words = process.stdout.readline().split() if ready else []
-    if len(words) != 2:
+    fields = process.stdout.readline().split() if ready else []
+    if len(fields) != 2:
         process.kill()
-        why = f"ended with status {process.wait()}" if ready else f"said nothing for {START_S:g} s"
+        why = f"ended with status {process.wait()}" if ready else f"printed no address within {START_S:g} s"
         raise PeerLost(f"{what} that was started at {address} {why}; see its output above")
-    return process, words[1].decode()
+    return process, fields[1].decode()

@@ -1,11 +1,11 @@
-"""The world of one process: its stage and pipeline, its device, and how it joins the others.
+"""`World`: this process's stage, pipeline and device, and its process groups.
 
                  stage 0   stage 1   stage 2
-    pipeline 0      0         1         2     a row exchanges tensors: pipeline_group, pipeline_comm
-    pipeline 1      3         4         5     a column are replicas: pipeline/replicas
+    pipeline 0      0         1         2     a row exchanges activations: pipeline_group, pipeline_comm
+    pipeline 1      3         4         5     a column holds the replicas of a stage: pipeline.replicas
 
-torch.distributed joins all processes of a job, or those of each row alone, which then depend on no other row.
-Every wait has a deadline, and the message on expiry says who was waited for.
+torch.distributed spans either the whole job or, in elastic jobs, only one row, which then depends on no other row.
+Every wait has a timeout whose message names the missing ranks.
 """
 
 from __future__ import annotations
@@ -44,33 +44,33 @@ from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placem
 
 __all__ = ["World", "abort_mpi", "control_channel", "join_world", "report_failures"]
 
-_PARTING_S = 10.0  # how long rank 0 keeps the store for the others when the job is over
+_SHUTDOWN_S = 10.0  # how long rank 0 keeps the store open for the others at the end
 
 
 def join_world(
     placement_spec: str | None, *, timeout_s: float, directory: Path, control: LauncherConnection | None = None
 ) -> World:
-    """Finds out who this process is; talks to nobody until `World.connect`.
+    """Determine this process's rank and placement. No peer is contacted until `World.connect`.
 
     Args:
-        placement_spec: what --placement says; under heturun the launcher has read it already.
-        timeout_s: how long any wait for a peer lasts.
-        directory: where device_list.py lies.
-        control: the launcher's channel; without it, the one that the environment names is used.
+        placement_spec: the value of --placement; under heturun the launcher has already resolved it.
+        timeout_s: timeout of every wait for a peer.
+        directory: the directory of device_list.py.
+        control: the connection to the launcher; by default the one named in the environment.
 
     Raises:
-        UserError: a layout that does not exist or that needs another number of processes.
+        UserError: the layout does not exist or needs a different number of processes.
     """
     me = identify(os.environ, hostname=socket.gethostname())
-    placement = me.placement or _own_placement(me, placement_spec, directory)
+    placement = me.placement or _load_layout(me, placement_spec, directory)
     if placement.size != me.size:
         raise UserError(_wrong_size(me, placement))
     channel = control if control is not None else control_channel()
     return World(me, placement, timeout_s=timeout_s, control=channel)
 
 
-def _own_placement(me: RankInfo, spec: str | None, directory: Path) -> Placement:
-    """The layout in a start without heturun; a lone process needs none."""
+def _load_layout(me: RankInfo, spec: str | None, directory: Path) -> Placement:
+    """Load the layout when heturun did not pass one; a single process needs none."""
     if spec is None and me.size == 1:
         anything = gpu(0) if torch.cuda.is_available() else Device(LOCAL, "cpu", 0)
         return Placement("single", ((anything,),))
@@ -90,39 +90,37 @@ def _wrong_size(me: RankInfo, placement: Placement) -> str:
 
 @dataclass(frozen=True)
 class PeerInfo:
-    """What every process says of itself when it joins."""
+    """Host and device information that each process publishes at the rendezvous."""
 
     host: str
     cuda: bool
     shares_gpu: bool
-    cores: tuple[int, ...]  # numbers of those that it may run on
+    cores: tuple[int, ...]  # its CPU affinity
 
     def to_text(self) -> str:
         return json.dumps([self.host, self.cuda, self.shares_gpu, self.cores])
 
     @staticmethod
     def of(values: Any, rank: int) -> PeerInfo:
-        """The inverse of `to_text`, of values that may have come from anybody."""
+        """Build from the decoded JSON of `to_text`, which is untrusted."""
         try:
             host, cuda, shares_gpu, cores = values
             return PeerInfo(str(host), bool(cuda), bool(shares_gpu), tuple(int(core) for core in cores))
         except (TypeError, ValueError):
-            raise UntrustedMessage(
-                f"what joined as rank {rank} is no process of this job: it said {values!r:.60}"
-            ) from None
+            raise UntrustedMessage(f"rank {rank} is not a process of this job: it sent {values!r:.60}") from None
 
 
 def nccl_fails(peers: Sequence[PeerInfo]) -> bool:
-    """Whether GPUs are used in a way that NCCL cannot serve: several ranks on one, or a rank without any."""
+    """Return whether NCCL cannot serve these GPU ranks: several share a GPU, or one has none."""
     return any(peer.cuda for peer in peers) and not all(peer.cuda and not peer.shares_gpu for peer in peers)
 
 
 def is_oversubscribed(peers: Sequence[PeerInfo], host: str, *, quota: float, ranks: int = 0) -> bool:
-    """Whether a host has more ranks than cores: those that any of its ranks may run on, and no more than the quota.
+    """Return whether `host` has more ranks than cores, given the ranks' CPU affinities and the cgroup `quota`.
 
     Args:
-        ranks: how many there are on this host, where `peers` are not all; these are thought to share the cores of the
-            peers unless those have been given different ones.
+        ranks: the number of ranks on the host, if `peers` lists only some. The others are assumed to share the peers'
+            cores, unless the peers are pinned to different cores.
     """
     here = [peer for peer in peers if peer.host == host]
     cores = len({core for peer in here for core in peer.cores})
@@ -131,7 +129,7 @@ def is_oversubscribed(peers: Sequence[PeerInfo], host: str, *, quota: float, ran
 
 
 class World:
-    """One process among those of its job; built by `join_world`, usable alone, joined to the others by `connect`."""
+    """This process's view of the job. Built by `join_world`; `connect` joins the other processes."""
 
     def __init__(
         self, me: RankInfo, placement: Placement, *, timeout_s: float, control: LauncherConnection | None = None
@@ -147,17 +145,17 @@ class World:
         self._workers = placement.workers()
         self.device = _torch_device(self._workers[self.rank].device, warn=me.local_rank == 0)
         self.shares_gpu = self.device.type == "cuda" and _is_shared(placement, self._workers[self.rank].device)
-        self.oversubscribed = me.local_size > len(available_cores())  # more ranks than cores here: nobody may spin
-        self.uses_nccl = False  # whether replicas may reduce on GPUs through NCCL; known after connect()
+        self.oversubscribed = me.local_size > len(available_cores())  # if so, busy-waiting must be avoided
+        self.uses_nccl = False  # whether replicas may all-reduce with NCCL; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
         self.control = control
         self.incarnation = int(os.environ.get("HETURUN_INCARNATION", "0"))
-        self.store: Any = None  # that all processes of the job share, if they have met
-        self.job_key: bytes | None = None  # if there is one; known after that
-        self._meeting: Rendezvous | None = None
+        self.store: Any = None  # the job-wide store, after the rendezvous
+        self.job_key: bytes | None = None  # set by the rendezvous, if the job has a key
+        self._rendezvous: Rendezvous | None = None
         self._pipeline_store: Any = None
         self._connected = False
-        self._everybody = False  # whether torch.distributed is all of the job
+        self._spans_job = False  # whether torch.distributed spans the whole job
         self._pipeline_group: Any = None
         self._communicator: Any = None
         self._visits: Counter[str] = Counter()
@@ -197,13 +195,11 @@ class World:
     # --- joining the others
 
     def connect(self, *, everybody: bool = True) -> None:
-        """Joins torch.distributed (Gloo) with all other ranks, or with the stages of this pipeline alone.
-
-        A second call does nothing.
+        """Initialise torch.distributed (Gloo) with all ranks, or only with this pipeline's stages. Idempotent.
 
         Raises:
-            PeerLost: ranks that have not joined in time, by number and host.
-            UserError: an address, an interface or a port that cannot be used, or ranks on other hosts than laid out.
+            PeerLost: some ranks did not join in time; the message names them and their hosts.
+            UserError: an address, interface or port is unusable, or ranks are not on the hosts of the layout.
         """
         if self._connected:
             return
@@ -213,12 +209,12 @@ class World:
         if not everybody:
             self._join_pipeline()
         elif self.size > 1:
-            self._join_everybody()
+            self._join_job()
 
-    def _join_everybody(self) -> None:
-        peers = self._meet_everybody(self.control)
-        self._judge(peers, is_oversubscribed(peers, self.host, quota=cgroup_cpu_quota()))
-        self._everybody = True
+    def _join_job(self) -> None:
+        peers = self._rendezvous_job(self.control)
+        self._choose_transport(peers, is_oversubscribed(peers, self.host, quota=cgroup_cpu_quota()))
+        self._spans_job = True
         with self.waiting("connecting", range(self.size)):
             self._join_torch(PrefixStore("torch", self.store), self.rank, self.size)
             if self.num_stages > 1:
@@ -226,22 +222,22 @@ class World:
                 self._pipeline_group = rows[self.pipeline]
 
     def _join_pipeline(self) -> None:
-        """The stages of this pipeline, where there are several in processes of their own."""
+        """Join the other stages of this pipeline, if they run in separate processes."""
         self.address = choose_address(os.environ, networks(), one_host=self.identity.one_host, towards=None)
         if self.identity.threads:
             return
         row, store = [self.rank_of(self.pipeline, stage) for stage in range(self.num_stages)], None
         if self.control is None:
-            peers = dict(enumerate(self._meet_everybody(None)))
+            peers = dict(enumerate(self._rendezvous_job(None)))
             store = PrefixStore(f"pipeline {self.pipeline}", self.store)
         elif self.num_stages == 1:
-            peers = {self.rank: self._peer()}
+            peers = {self.rank: self._peer_info()}
         else:
-            peers = self._meet_row(row)
+            peers = self._rendezvous_pipeline(row)
             store = PrefixStore("torch", self._pipeline_store)
-        # of other pipelines of this host, heturun only tells how many ranks they have
+        # for the other pipelines on this host, heturun provides only the number of ranks
         crowded = is_oversubscribed(list(peers.values()), self.host, quota=cgroup_cpu_quota(), ranks=self.local_size)
-        self._judge([peers[rank] for rank in row], crowded)
+        self._choose_transport([peers[rank] for rank in row], crowded)
         if self.num_stages > 1:
             self._join_torch(store, self.stage, self.num_stages)
             self._pipeline_group = dist.group.WORLD
@@ -250,17 +246,17 @@ class World:
         timeout = timedelta(seconds=self.timeout_s)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=timeout)
 
-    def _meet_everybody(self, control: LauncherConnection | None) -> list[PeerInfo]:
-        """All ranks of the job come to one store, and are where the layout has them."""
-        peers = self._wait_for_all(self._meet(control), range(self.size))
+    def _rendezvous_job(self, control: LauncherConnection | None) -> list[PeerInfo]:
+        """Rendezvous with all ranks of the job and check that they are on the layout's hosts."""
+        peers = self._wait_for_all(self._open_store(control), range(self.size))
         self._hosts = tuple(peer.host for peer in peers)
         self._check_hosts()
         return peers
 
-    def _meet_row(self, row: Sequence[int]) -> dict[int, PeerInfo]:
-        """Under heturun the stages of this pipeline come to a store of their own."""
+    def _rendezvous_pipeline(self, row: Sequence[int]) -> dict[int, PeerInfo]:
+        """Rendezvous with this pipeline's stages in a store of their own (heturun only)."""
         assert self.control is not None
-        self._pipeline_store = pipeline_store(  # kept while it is used, which stage 0 serves
+        self._pipeline_store = pipeline_store(  # served by stage 0; the reference keeps it alive
             self.control,
             self.address,
             networks(),
@@ -270,28 +266,28 @@ class World:
         )
         return dict(zip(row, self._wait_for_all(self._pipeline_store, row), strict=True))
 
-    def _judge(self, peers: Sequence[PeerInfo], oversubscribed: bool) -> None:
-        """What all of these peers, who exchange tensors, must choose alike."""
+    def _choose_transport(self, peers: Sequence[PeerInfo], oversubscribed: bool) -> None:
+        """Set the transport choices on which all of `peers` must agree."""
         self.shares_gpu, self.oversubscribed = nccl_fails(peers), oversubscribed
         self.uses_nccl = self.device.type == "cuda" and not self.shares_gpu and dist.is_nccl_available()
 
-    def _meet(self, control: LauncherConnection | None) -> Any:
-        """Opens the store that all processes of the job share, and returns it."""
-        meeting = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]))
-        self._meeting = meeting  # kept while its store is used
-        self.address, self.job_key = meeting.address, meeting.key
+    def _open_store(self, control: LauncherConnection | None) -> Any:
+        """Open and return the job-wide store."""
+        rendezvous = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]))
+        self._rendezvous = rendezvous  # the reference keeps the store alive
+        self.address, self.job_key = rendezvous.address, rendezvous.key
         restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        self.store = PrefixStore(f"heturun/{restarts}", meeting.store)
+        self.store = PrefixStore(f"heturun/{restarts}", rendezvous.store)
         return self.store
 
-    def _peer(self) -> PeerInfo:
+    def _peer_info(self) -> PeerInfo:
         return PeerInfo(self.host, self.device.type == "cuda", self.shares_gpu, available_cores())
 
     def _wait_for_all(self, store: Any, ranks: Sequence[int]) -> list[PeerInfo]:
-        """What each of these ranks, this one among them, says of itself in the store."""
+        """Publish this rank's `PeerInfo` and return those of all `ranks`."""
         keys = {rank: f"joined/{rank}" for rank in ranks}
         try:
-            store.set(keys[self.rank], self._peer().to_text())
+            store.set(keys[self.rank], self._peer_info().to_text())
             store.wait(list(keys.values()), timedelta(seconds=self.timeout_s))
             return [PeerInfo.of(read_value(store, key), rank) for rank, key in keys.items()]
         except UntrustedMessage:
@@ -301,7 +297,7 @@ class World:
             raise PeerLost(f"{missing} not joined after {self.timeout_s:g} s") from error
 
     def _missing(self, is_here: Callable[[int], bool], ranks: Iterable[int]) -> str:
-        """ "ranks 2, 3 (w1) have"; if the store is gone too, rank 0, who holds it, is."""
+        """Describe the absent ranks, as in "ranks 2, 3 (w1) have". A lost store means that rank 0 is absent."""
         try:
             absent = [rank for rank in ranks if not is_here(rank)]
         except RuntimeError:
@@ -309,13 +305,13 @@ class World:
         return f"{self._name(absent)} {'has' if len(absent) == 1 else 'have'}" if absent else "some rank has"
 
     def _name(self, ranks: Sequence[int]) -> str:
-        """ "ranks 2, 3 (w1)"."""
+        """Describe ranks, as in "ranks 2, 3 (w1)"."""
         hosts = ", ".join(dict.fromkeys(self._hosts[rank] for rank in ranks if self._hosts[rank] != LOCAL))
         word = "rank" if len(ranks) == 1 else "ranks"
         return f"{word} {', '.join(map(str, ranks))}" + (f" ({hosts})" if hosts else "")
 
     def _check_hosts(self) -> None:
-        """In a start without heturun, ranks must be on the hosts where a layout of these very hosts has them."""
+        """Without heturun, check that ranks run where the layout puts them, if the layout names the actual hosts."""
         wanted = [worker.device.host for worker in self._workers]
         if self.launcher == "heturun" or not set(wanted) <= set(self._hosts):
             return
@@ -329,24 +325,24 @@ class World:
     # --- groups
 
     def group(self, ranks: Sequence[int], backend: str = "gloo") -> Any:
-        """A group of torch.distributed; all ranks of the job make all groups, in the same order."""
+        """Create a process group. All ranks of the job must create all groups, in the same order."""
         return dist.new_group(list(ranks), timeout=timedelta(seconds=self.timeout_s), backend=backend)
 
     def pipeline_group(self) -> dist.ProcessGroup | None:
-        """The stages of this pipeline, after `connect`; None if it is one stage, or one process with others."""
+        """Return the process group of this pipeline's stages, after `connect`; None for one stage or for threads."""
         found: dist.ProcessGroup | None = self._pipeline_group
         return found
 
     @property
     def rows_of_ranks(self) -> dict[int, list[int]]:
-        """Pipeline -> its stages' ranks in torch.distributed, of all pipelines that make their groups together."""
+        """The torch.distributed ranks of each pipeline's stages, for all pipelines that create groups together."""
         stages, pipelines = range(self.num_stages), range(self.num_pipelines)
-        if not self._everybody:
+        if not self._spans_job:
             return {self.pipeline: list(stages)}
         return {pipeline: [self.rank_of(pipeline, stage) for stage in stages] for pipeline in pipelines}
 
     def pipeline_comm(self) -> Any:
-        """The mpi4py communicator whose rank s is stage s of this pipeline, or None without MPI; all ranks call it."""
+        """Return the mpi4py communicator whose rank s is stage s of this pipeline, or None without MPI. Collective."""
         if not self.mpi:
             return None
         if self._communicator is None:
@@ -364,19 +360,19 @@ class World:
     def broadcast_from_zero(self, value: Any) -> Any:
         """Return rank 0's JSON-able `value`; all ranks call it, after `connect`."""
         with self.waiting("a value of rank 0", [0]):
-            return broadcast_value(value, self._everyone(), source=0)
+            return broadcast_value(value, self._world_group(), source=0)
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         """Return every rank's JSON-able `value` on rank 0, and None on the others; all call it, after `connect`."""
         with self.waiting("gathering results", range(self.size)):
-            return gather_values_at(value, self._everyone(), receiver=0)
+            return gather_values_at(value, self._world_group(), receiver=0)
 
-    def _everyone(self) -> dist.ProcessGroup | None:
+    def _world_group(self) -> dist.ProcessGroup | None:
         return None if self.size == 1 else dist.group.WORLD
 
     @contextmanager
     def waiting(self, what: str, ranks: Sequence[int]) -> Iterator[None]:
-        """Turns a failed wait for `ranks` into a `PeerLost` that says which of them have not come as far as this."""
+        """Turn a failed wait for `ranks` into a `PeerLost` that names the ranks that have not reached this point."""
         key = f"at/{what}/{len(ranks)}/"
         self._visits[key] += 1
         visit = self._visits[key]
@@ -399,23 +395,23 @@ class World:
     # --- the rest
 
     def close(self) -> None:
-        """Leaves the others, at the end of a job that went well."""
-        if self._everybody:
-            self._part()
-        if self._pipeline_group is not None or self._everybody:
+        """Destroy the process groups at the end of a successful job."""
+        if self._spans_job:
+            self._leave_store()
+        if self._pipeline_group is not None or self._spans_job:
             dist.destroy_process_group()
-        self.store = self._pipeline_group = self._pipeline_store = self._meeting = None
-        self._everybody = self._connected = False
+        self.store = self._pipeline_group = self._pipeline_store = self._rendezvous = None
+        self._spans_job = self._connected = False
 
-    def _part(self) -> None:
-        """Rank 0, who holds the store, leaves last; a peer that dies now no longer matters."""
+    def _leave_store(self) -> None:
+        """Let rank 0, which serves the store, leave last. A peer that dies now only causes a warning."""
         keys = [f"left/{rank}" for rank in range(self.size)]
         try:
             self.store.set(keys[self.rank], "")
             if self.rank == 0:
-                self.store.wait(keys, timedelta(seconds=min(self.timeout_s, _PARTING_S)))
+                self.store.wait(keys, timedelta(seconds=min(self.timeout_s, _SHUTDOWN_S)))
         except RuntimeError as error:
-            sys.stderr.write(f"warning: a rank left without a word: {' '.join(str(error).split())}\n")
+            sys.stderr.write(f"warning: a rank did not shut down cleanly: {' '.join(str(error).split())}\n")
 
 
 def _is_shared(placement: Placement, device: Device) -> bool:
@@ -423,12 +419,14 @@ def _is_shared(placement: Placement, device: Device) -> bool:
 
 
 def _torch_device(device: Device, *, warn: bool) -> torch.device:
-    """The device to compute on; a GPU where there is no CUDA is the CPU, which is said once per host."""
+    """Return the torch device to compute on. Without CUDA a GPU falls back to the CPU, with one warning per host."""
     if device.kind == "cpu":
         return torch.device("cpu")
     if not torch.cuda.is_available():
         if warn:
-            sys.stderr.write(f"warning: no CUDA on {socket.gethostname()}: {device} and its like run on the CPU\n")
+            sys.stderr.write(
+                f"warning: no CUDA on {socket.gethostname()}: {device} and this host's other GPU workers run on the CPU\n"
+            )
             sys.stderr.flush()
         return torch.device("cpu")
     if device.index >= torch.cuda.device_count():

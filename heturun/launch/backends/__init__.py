@@ -1,0 +1,1 @@
+"""Launch backends: local processes, ssh, mpirun and Kubernetes manifests."""

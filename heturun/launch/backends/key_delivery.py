@@ -1,10 +1,10 @@
-"""Brings the job's key to the other hosts of an MPI world, over ssh, and becomes mpirun, which would send it in clear.
+"""Copy the job's key to the remote hosts of an MPI world over ssh, then exec mpirun, which would send it unencrypted.
 
-    launcher ── key on stdin ──► deliver ══ ssh, one per host ══► sh: a private directory there, with a file per rank
-                                    └── exec ──► mpirun ... agent --key-file FILE     who reads it and removes it
-    mpirun ends, however it does ──► ssh ends with it ──► sh removes the directory, Open MPI's files in it too
+    launcher ── key on stdin ──► this program ══ ssh, one per host ══► sh: a private directory with a file per rank
+                                      └── exec ──► mpirun ... agent --key-file FILE    reads and deletes the file
 
-Needs the standard library only.
+When mpirun ends for any reason, the ssh sessions end too, and each shell removes its directory, including Open MPI's
+session files.
 """
 
 from __future__ import annotations
@@ -26,41 +26,41 @@ READY = b"ready"
 
 
 class Target(NamedTuple):
-    """A host as ssh calls it, and the ranks that get a key there."""
+    """A host's ssh name and the ranks that need the key there."""
 
     host: str
     ranks: tuple[str, ...]
 
     @classmethod
     def parse(cls, text: str) -> Target:
-        """From "w1=2,3"."""
+        """Parse "w1=2,3"."""
         host, _, ranks = text.rpartition("=")
         return cls(host, tuple(ranks.split(",")))
 
 
 def key_file(folder: str, rank: int) -> str:
-    """Where the agent of a rank finds the key."""
+    """Return the path of a rank's key file."""
     return f"{folder}/key.{rank}"
 
 
 def remote_line(folder: str, ranks: tuple[str, ...]) -> str:
-    """What the other host's shell runs, whichever it is."""
+    """Return the remote command line, which works under any login shell."""
     return shlex.join(["exec", "/bin/sh", "-c", SHELL, folder, *ranks])
 
 
 def deliver(key: str, ssh: list[str], folder: str, targets: list[Target]) -> list[int]:
-    """Lays the key down everywhere; the descriptors returned keep the directories there.
+    """Write the key files on all targets. The directories exist as long as the returned descriptors stay open.
 
     Raises:
-        SystemExit: it cannot be done on some host; ssh's words are on stderr, and its status is the exit status.
+        SystemExit: a host failed; ssh's message goes to stderr and its status becomes the exit status.
     """
     started = [_start(key, [*ssh, target.host, remote_line(folder, target.ranks)]) for target in targets]
     for target, process in zip(targets, started, strict=True):
         assert process.stdout is not None and process.stderr is not None
         if process.stdout.readline().strip() != READY:
-            words = process.stderr.read().decode(errors="replace").strip()
+            message = process.stderr.read().decode(errors="replace").strip()
             status = process.wait()
-            print(f"{target.host}: {words or 'ssh ended without a word'}", file=sys.stderr)
+            print(f"{target.host}: {message or 'ssh exited without a message'}", file=sys.stderr)
             raise SystemExit(status or 1)
     return [process.stdin.fileno() for process in started if process.stdin is not None]
 
@@ -73,12 +73,12 @@ def _start(key: str, argv: list[str]) -> subprocess.Popen[bytes]:
         process.stdin.write(f"{key}\n".encode())
         process.stdin.flush()
     except BrokenPipeError:
-        process.stdin = None  # its words tell
+        process.stdin = None  # ssh's stderr has the reason
     return process
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Delivers and becomes the command."""
+    """Deliver the key, then exec the command."""
     parser = argparse.ArgumentParser(prog="python -m heturun.launch.backends.key_delivery", description=__doc__)
     parser.add_argument("--ssh-config", required=True)
     parser.add_argument("--folder", required=True, help="directory to make on every target")

@@ -1,8 +1,8 @@
-"""What --print k8s prints: a job for Kubernetes, one pod for every host, whose processes torchrun starts.
+"""The Kubernetes manifest of `--print k8s`: one pod per host, with torchrun starting the processes.
 
 Secret    the job's key
-Service   headless, so that pods have names: heturun-a1b2c3-0.heturun-a1b2c3 is the first one
-Job       indexed: pod i runs the processes of host i, and all end when one fails
+Service   headless, so that pods have DNS names: heturun-a1b2c3-0.heturun-a1b2c3 is the first
+Job       indexed: pod i runs the processes of host i; all pods stop when one fails
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ import yaml
 from heturun.launch.process_plan import ProcessPlan, shown
 from pipeline.errors import UserError
 
-IMAGE = "heturun:latest"  # that of the project's Dockerfile
+IMAGE = "heturun:latest"  # built from the project's Dockerfile
 PORT = 29500
-NOT_IN_PODS = {  # options of heturun that torchrun cannot carry out -> what to do instead
+UNSUPPORTED_OPTIONS = {  # heturun options that torchrun cannot honour, and the alternative
     "max_restarts": "a lost pod ends the job; leave it out, and give the training --checkpoint and --resume",
-    "min_replicas": "give it to the training script, behind the command",
+    "min_replicas": "pass it to the training script instead",
     "log_dir": "kubectl logs shows what each pod has printed; leave it out",
 }
 
 
 class _QuotedText(str):
-    """Users' text. Kubernetes reads more words as numbers and booleans than PyYAML does, such as 1e-3 and y."""
+    """User text that must be quoted: Kubernetes parses more scalars as numbers or booleans than PyYAML (1e-3, y)."""
 
 
 class _ManifestDumper(yaml.SafeDumper):
@@ -51,32 +51,32 @@ def _unexpanded(text: str) -> str:
 
 
 def check_options(options: Mapping[str, Any]) -> None:
-    """UserError for an option that pods would not heed."""
-    for name, instead in NOT_IN_PODS.items():
+    """Raise `UserError` for an option that has no effect in pods."""
+    for name, instead in UNSUPPORTED_OPTIONS.items():
         if options[name]:
-            raise UserError(f"--print k8s does not go with --{name.replace('_', '-')}: {instead}")
+            raise UserError(f"--print k8s cannot be combined with --{name.replace('_', '-')}: {instead}")
 
 
 def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str) -> str:
-    """The manifest, in YAML.
+    """Return the manifest as YAML.
 
     Args:
-        env: for every process. key: the job's, as text.
+        env: variables for every process.
+        key: the job's key in hexadecimal.
 
     Raises:
-        UserError: hosts have different numbers of processes, or ranks that do not follow each other; pods of one job
-            cannot.
+        UserError: the hosts have different process counts, or a host's ranks are not consecutive.
     """
     on_host = Counter(process.host for process in plan.processes)
     if len(set(on_host.values())) > 1:
-        told = ", ".join(f"{host} {count}" for host, count in on_host.items())
-        raise UserError(f"--print k8s: pods of a job are alike, and hosts are not ({told}); give all as many processes")
+        counts = ", ".join(f"{host} {count}" for host, count in on_host.items())
+        raise UserError(f"--print k8s: every host needs the same number of processes, but found {counts}")
     if len(list(groupby(process.host for process in plan.processes))) > len(on_host):
         raise UserError(
-            "--print k8s: the ranks of a pod follow each other, and this layout has pipelines that cross hosts; give a "
+            "--print k8s: a pod's ranks must be consecutive, but this layout has pipelines that cross hosts; give a "
             "--placement in which every pipeline stays on its host"
         )
-    name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # jobs side by side have names of their own
+    name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # unique, so that jobs can coexist
     meta = {"name": name}
     secret = {"apiVersion": "v1", "kind": "Secret", "metadata": meta, "stringData": {"HETURUN_KEY": _QuotedText(key)}}
     service = {
@@ -107,7 +107,7 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str) -> str:
 def _pod(plan: ProcessPlan, env: Mapping[str, str], name: str, *, pods: int, each: int) -> dict[str, Any]:
     used = {(process.host, process.device) for process in plan.processes if process.device.startswith("gpu")}
     gpus = max(Counter(host for host, _ in used).values(), default=0)  # workers may share one
-    threads = "" if "OMP_NUM_THREADS" in env else "env -u OMP_NUM_THREADS "  # torchrun makes it 1, however many cores
+    threads = "" if "OMP_NUM_THREADS" in env else "env -u OMP_NUM_THREADS "  # torchrun always sets it to 1
     starts = (
         f'exec torchrun --nnodes {pods} --node-rank "$JOB_COMPLETION_INDEX" --nproc-per-node {each} '
         f"--master-addr {name}-0.{name} --master-port {PORT} --no-python {threads}{shown(plan.complete_command)}"
@@ -115,13 +115,13 @@ def _pod(plan: ProcessPlan, env: Mapping[str, str], name: str, *, pods: int, eac
     container = {
         "name": "workers",
         "image": IMAGE,
-        "imagePullPolicy": "IfNotPresent",  # an image that was built on the node is in no registry
+        "imagePullPolicy": "IfNotPresent",  # a locally built image is in no registry
         "command": ["bash", "-c", _unexpanded(starts)],
         "envFrom": [{"secretRef": {"name": name}}],
         "env": [
             {"name": _QuotedText(variable), "value": _QuotedText(_unexpanded(value))} for variable, value in env.items()
         ],
-        "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}],  # through which loaders hand over samples
+        "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}],  # DataLoader workers need it
         **({"resources": {"limits": {"nvidia.com/gpu": gpus}}} if gpus else {}),
     }
     return {

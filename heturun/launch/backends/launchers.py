@@ -1,9 +1,9 @@
-"""How agents come to their hosts: the commands of the three launchers, mpi, local and ssh.
+"""Commands that start the agents for the mpi, local and ssh launchers, and handles for the started processes.
 
-mpi      one mpirun per MPI world, one agent per rank       local, ssh    one agent per host
-A helper has an agent of its own, here or over ssh, and so have the processes of a pipeline that starts again.
+    mpi           one mpirun per MPI world, one agent per rank
+    local, ssh    one agent per host
 
-What the launcher has started on this machine: an mpirun, an ssh or an agent, its last words and its end.
+Each helper gets its own agent, locally or over ssh, and so do the processes of a restarted pipeline.
 """
 
 from __future__ import annotations
@@ -31,16 +31,19 @@ from pipeline.errors import UserError
 
 PACKAGE_PARENT = str(Path(__file__).resolve().parents[3])
 AGENT_DEPENDENCIES = ("cryptography", "_cffi_backend")  # all that an agent imports beyond the standard library
-TIED = (
+PDEATHSIG_WRAPPER = (
     "import ctypes, os, sys; sys.platform == 'linux' and ctypes.CDLL(None).prctl(1, 15, 0, 0, 0); "
     "os.execvp(sys.argv[1], sys.argv[1:])"
 )
-FAR_PARENT = Path("/tmp")  # on other hosts, for what a launcher's TMPDIR has here
+REMOTE_TMP = Path("/tmp")  # parent of the job's directory on remote hosts
 
 
 @dataclass(frozen=True)
 class LaunchCommand:
-    """A program to run here, and the ranks whose agents it brings up. `key_on_stdin`: it must be told the job's key."""
+    """A local command (mpirun, ssh or an agent) that starts the agents of `ranks`.
+
+    `key_on_stdin`: it reads the job's key from stdin.
+    """
 
     name: str
     argv: tuple[str, ...]
@@ -51,7 +54,7 @@ class LaunchCommand:
 
 @dataclass(frozen=True)
 class Routes:
-    """Which hosts are this machine, and the launcher's address as each host must call it."""
+    """Which hosts are this machine, and the launcher's address as seen from each host."""
 
     here: frozenset[str]
     launcher: Mapping[str, str]  # host -> address without port
@@ -64,34 +67,34 @@ class Routes:
 
 
 def choose(launcher: str, plan: ProcessPlan) -> mpi.Mpirun | None:
-    """The mpirun to use, or None for plain processes, as `--launcher` says.
+    """Return the mpirun that `--launcher` selects, or None for plain processes.
 
     Raises:
-        UserError: mpi without an Open MPI, or local with other hosts in the cluster.
+        UserError: `mpi` without Open MPI, or `local` with remote hosts.
     """
     if launcher == "mpi":
         return mpi.require_mpirun()
     if launcher == "local":
-        far = [node.host for node in plan.all_nodes if not hosts.is_here(node.host, node.address)]
-        if far:
-            raise UserError(f"--launcher local: {far[0]} is another machine; use --launcher ssh, mpi or auto")
+        remote = [node.host for node in plan.all_nodes if not hosts.is_here(node.host, node.address)]
+        if remote:
+            raise UserError(f"--launcher local: {remote[0]} is another machine; use --launcher ssh, mpi or auto")
     return mpi.find_mpirun() if launcher == "auto" else None
 
 
 def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None) -> Routes:
-    """Looks up every host of the job, and writes the ssh configuration if there is one to reach.
+    """Resolve every host of the job, and write the ssh configuration if any is remote.
 
     Raises:
-        UserError: a host has no address, or there is no way to it.
+        UserError: a host does not resolve or has no route.
     """
     here = frozenset(node.host for node in plan.all_nodes if hosts.is_here(node.host, node.address))
-    far = [node for node in plan.all_nodes if node.host not in here]
-    if not far:
+    remote = [node for node in plan.all_nodes if node.host not in here]
+    if not remote:
         return Routes(here, dict.fromkeys(here, LOOPBACK), None, None)
     config = folder / "ssh_config"
-    ssh.write_config(config, far, identity=identity, lost_s=plan.lost_s)
-    reached = {node.host: node.address or ssh.real_name(config, node) for node in far}
-    towards = {host: _own_address(plan, here, name) for host, name in reached.items()}
+    ssh.write_config(config, remote, identity=identity, lost_s=plan.lost_s)
+    reached = {node.host: node.address or ssh.real_name(config, node) for node in remote}
+    towards = {host: _launcher_address(plan, here, name) for host, name in reached.items()}
     own = next(iter(towards.values()))
     subnet = hosts.common_subnet(own, reached.values())
     return Routes(here, {**dict.fromkeys(here, own), **towards}, config, subnet)
@@ -99,9 +102,12 @@ def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None) -> Ro
 
 @dataclass(frozen=True)
 class LaunchCommands:
-    """What must be started here for a job: at first, for a helper, and for a pipeline that starts again.
+    """Builds a job's launch commands: for the initial start, for helpers and for restarted pipelines.
 
-    mpirun: None for plain processes. port: where the launcher listens. folder: a private directory.
+    Attributes:
+        mpirun: None for plain processes.
+        port: the control server's port.
+        folder: the job's private temporary directory.
     """
 
     plan: ProcessPlan
@@ -111,13 +117,13 @@ class LaunchCommands:
     folder: Path
 
     def first(self) -> list[LaunchCommand]:
-        """For all workers."""
+        """Return the commands that start all workers."""
         if self.mpirun is None:
             return [self._plain(node.host, self.plan.on(node.host), 0) for node in self.plan.nodes]
         return [self._mpirun(self.mpirun, world, 0) for world in self.plan.worlds()]
 
     def again(self, pipeline: Sequence[Process], incarnation: int) -> list[LaunchCommand]:
-        """For the processes of one pipeline."""
+        """Return the commands that restart one pipeline."""
         if self.mpirun is not None:
             return [self._mpirun(self.mpirun, pipeline, incarnation)]
         used = dict.fromkeys(process.host for process in pipeline)
@@ -127,7 +133,7 @@ class LaunchCommands:
         return self._plain(helper.host, [helper], incarnation)
 
     def _agent(self, processes: Sequence[Process | Helper], incarnation: int) -> list[str]:
-        """The command of the agent of these processes, all on one host."""
+        """Return the agent command for processes that share a host."""
         address = channel.join_address(self.routes.launcher[processes[0].host], self.port)
         ranks = [process.rank for process in processes]
         command = agent_command(address, ranks, incarnation, lost_s=self.plan.lost_s)
@@ -142,37 +148,37 @@ class LaunchCommands:
         return LaunchCommand(f"ssh to {host}", tuple(argv), ranks, key_on_stdin=True, incarnation=incarnation)
 
     def _mpirun(self, mpirun: mpi.Mpirun, world: Sequence[Process], incarnation: int) -> LaunchCommand:
-        remote_dir = str(FAR_PARENT / f"{self.folder.name}.{world[0].pipeline}.{incarnation}")
-        far = dict.fromkeys(process.host for process in world if process.host not in self.routes.here)
+        remote_dir = str(REMOTE_TMP / f"{self.folder.name}.{world[0].pipeline}.{incarnation}")
+        remote = dict.fromkeys(process.host for process in world if process.host not in self.routes.here)
         interfaces = _interfaces(self.plan, self.routes)
         argv = mpi.command(
             mpirun,
             world,
             host_name=self._name_for_mpirun,
-            agent=lambda process: self._agent_of_mpirun(process, remote_dir, incarnation),
+            agent=lambda process: self._mpi_agent(process, remote_dir, incarnation),
             network=mpi.Network(
-                self.routes.ssh_config, *interfaces, lost_s=self.plan.lost_s, remote_dir=remote_dir if far else None
+                self.routes.ssh_config, *interfaces, lost_s=self.plan.lost_s, remote_dir=remote_dir if remote else None
             ),
             folder=self.folder,
         )
-        if far:
-            argv = self._delivering(world, list(far), remote_dir) + argv
+        if remote:
+            argv = self._key_delivery_prefix(world, list(remote), remote_dir) + argv
         name = "mpirun" if self.plan.placement is None else f"mpirun of pipeline {world[0].pipeline}"
         ranks = tuple(process.rank for process in world)
-        return LaunchCommand(name, tuple(argv), ranks, key_on_stdin=bool(far), incarnation=incarnation)
+        return LaunchCommand(name, tuple(argv), ranks, key_on_stdin=bool(remote), incarnation=incarnation)
 
-    def _agent_of_mpirun(self, process: Process, remote_dir: str, incarnation: int) -> list[str]:
-        """Here the key is in mpirun's environment; elsewhere it was laid down beforehand."""
+    def _mpi_agent(self, process: Process, remote_dir: str, incarnation: int) -> list[str]:
+        """Return an agent command for mpirun. Local agents get the key from the environment, remote ones from a file."""
         agent = self._agent([process], incarnation)
         if process.host in self.routes.here:
             return agent
         return [*agent, "--folder", remote_dir, "--key-file", key_delivery.key_file(remote_dir, process.rank)]
 
-    def _delivering(self, world: Sequence[Process], far: Sequence[str], remote_dir: str) -> list[str]:
-        """What becomes mpirun once the key is on these hosts."""
+    def _key_delivery_prefix(self, world: Sequence[Process], remote: Sequence[str], remote_dir: str) -> list[str]:
+        """Return the command prefix that copies the key to the hosts `remote` and then execs mpirun."""
         argv = isolated_command("heturun.launch.backends.key_delivery")
         argv += ["--ssh-config", str(self.routes.ssh_config), "--folder", remote_dir]
-        for host in far:
+        for host in remote:
             ranks = ",".join(str(process.rank) for process in world if process.host == host)
             argv += ["--to", f"{ssh.alias(self.plan.node(host))}={ranks}"]
         return [*argv, "--"]
@@ -194,27 +200,27 @@ def isolated_command(module: str) -> list[str]:
 
 
 def agent_command(address: str, ranks: Sequence[int], incarnation: int, *, lost_s: int) -> list[str]:
-    """Starts an agent, on any host that has this Python and heturun in the same places."""
-    whose = ["--connect", address, "--ranks", ",".join(map(str, ranks)), "--incarnation", str(incarnation)]
-    return [*isolated_command("heturun.agent.main"), "--lost-after", str(lost_s), *whose]
+    """Return the command that starts an agent, on any host with Python and heturun at the same paths."""
+    arguments = ["--connect", address, "--ranks", ",".join(map(str, ranks)), "--incarnation", str(incarnation)]
+    return [*isolated_command("heturun.agent.main"), "--lost-after", str(lost_s), *arguments]
 
 
 def tied(argv: Sequence[str]) -> list[str]:
-    """The same command, which the kernel ends when the launcher's main thread does; it keeps its process id.
+    """Wrap a command so that it gets SIGTERM when the launcher's main thread exits; the pid stays the same.
 
-    For what is started when the launcher has threads, beside which `preexec_fn` is not safe.
+    This replaces `preexec_fn`, which is unsafe once the launcher has threads.
     """
-    return [sys.executable, "-I", "-c", TIED, *argv]
+    return [sys.executable, "-I", "-c", PDEATHSIG_WRAPPER, *argv]
 
 
 def environment(environ: Mapping[str, str], key: str) -> dict[str, str]:
-    """For starters: ours, without the traces of a job that heturun itself runs in."""
+    """Return the environment of launch commands: `environ` plus the key, minus the variables of an enclosing job."""
     clean = {name: value for name, value in environ.items() if not is_outer_job_variable(name)}
     return {**clean, "HETURUN_KEY": key}
 
 
-def _own_address(plan: ProcessPlan, here: frozenset[str], name: str) -> str:
-    """This machine's address for `name`: of the interface that the cluster file gives it, else of the way."""
+def _launcher_address(plan: ProcessPlan, here: frozenset[str], name: str) -> str:
+    """Return this machine's address as seen from `name`: that of its configured interface, else of the route."""
     own = next((node for node in plan.nodes if node.host in here), None)
     if own is not None and own.interface is not None:
         try:
@@ -225,7 +231,7 @@ def _own_address(plan: ProcessPlan, here: frozenset[str], name: str) -> str:
 
 
 def _interfaces(plan: ProcessPlan, routes: Routes) -> tuple[str | None, str | None]:
-    """For MPI's messages and for mpirun's own: the configured interfaces, else the subnet that all hosts share."""
+    """Return the networks for MPI traffic and for mpirun's own: the configured interfaces, else the common subnet."""
     names = {node.interface for node in plan.nodes if node.interface is not None}
     if names and all(node.interface is not None for node in plan.nodes):
         return ",".join(sorted(names)), ",".join(sorted(names))
@@ -236,9 +242,10 @@ StartMessage = Callable[[Sequence[int], int], channel.ControlMessage]
 
 
 def start_message(plan: ProcessPlan, routes: Routes, extra: Mapping[str, str]) -> StartMessage:
-    """What an agent is told to run, by its ranks, which are all on one host, and their incarnation.
+    """Return a function that builds an agent's start message from its ranks and their incarnation.
 
-    `extra`: variables of this launcher. Helpers run where this package lies, so that it is found.
+    `extra` has additional environment variables. Helpers run in the directory above this package, so they can import
+    it.
     """
 
     def message(ranks: Sequence[int], incarnation: int) -> channel.ControlMessage:
@@ -259,11 +266,11 @@ def start_message(plan: ProcessPlan, routes: Routes, extra: Mapping[str, str]) -
     return message
 
 
-WORDS = 200  # lines of a starter that are kept
+TAIL_LINES = 200  # lines of a launch command's output that are kept
 
 
 class LaunchEnded(NamedTuple):
-    """mpirun, ssh or a local agent ended; `status` as Popen has it."""
+    """Event: mpirun, ssh or a local agent has exited, with `status` as from Popen."""
 
     running: LaunchedProcess
     status: int
@@ -271,31 +278,31 @@ class LaunchEnded(NamedTuple):
 
 @dataclass(eq=False)
 class LaunchedProcess:
-    """A starter that was started, and its last words. `told`: to end, by us."""
+    """A running launch command and the tail of its output. `signalled`: the launcher asked it to end."""
 
     starter: LaunchCommand
     process: subprocess.Popen[bytes]
-    words: deque[str] = field(default_factory=lambda: deque(maxlen=WORDS))
-    told: bool = False
+    output: deque[str] = field(default_factory=lambda: deque(maxlen=TAIL_LINES))
+    signalled: bool = False
 
     def signal(self, number: int) -> None:
-        self.told = True
+        self.signalled = True
         with contextlib.suppress(ProcessLookupError):
             self.process.send_signal(number)
 
     def kill(self) -> None:
-        """Ends it and what it has started: mpirun would leave an ssh behind that waits for a host that is gone."""
+        """Kill the process and stop its session: mpirun would leave behind an ssh that waits for a dead host."""
         others = _session(self.process.pid)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
-        for pid in others:  # agents among them still tidy up
+        for pid in others:  # SIGTERM lets agents clean up
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)
 
 
 def _session(leader: int) -> list[int]:
-    """The processes of a session; none where the system does not list processes as Linux does."""
+    """Return the pids in a session; empty on systems without Linux's /proc."""
     found = []
     for entry in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # it has just ended

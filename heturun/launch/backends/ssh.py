@@ -1,6 +1,6 @@
-"""Reaching the other hosts over ssh: one private configuration file that both plain ssh and mpirun's ssh read.
+"""ssh backend: a private ssh configuration file, used both by plain ssh and by mpirun.
 
-The user's own ~/.ssh/config and /etc/ssh/ssh_config still count, for all that the cluster file and `-i` leave open.
+~/.ssh/config and /etc/ssh/ssh_config still apply to everything that the cluster file and `-i` do not set.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from heturun.launch import hosts
 from heturun.launch.cluster_config import Node
 from pipeline.errors import UserError
 
-ASK_S = 10.0
+QUERY_S = 10.0
 ALIVE_S = 10
 
 
 def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lost_s: int = 0) -> None:
-    """Writes the configuration for `nodes`; in ssh the first value found counts, so ours stand before the user's.
+    """Write the ssh configuration for `nodes`. ssh uses the first value it finds, so ours precede the user's.
 
-    `lost_s`: a silent host counts as gone after so long, but not before 30 s.
+    `lost_s`: seconds after which an unresponsive host is disconnected; at least 30.
     """
     lines = [line for node in nodes for line in _host(node)]
     known = (
@@ -42,41 +42,41 @@ def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lo
 
 
 def alias(node: Node) -> str:
-    """The name under which ssh and mpirun know another host.
+    """Return the name by which ssh and mpirun know a remote host.
 
-    mpirun reads a colon as the start of a number of slots, and would start here what has a name of this machine.
+    mpirun reads a colon as the start of a slot count, and runs locally whatever has one of this machine's names.
     """
     name = node.host.replace(":", "-").replace("%", "-") if ":" in node.host else node.host
     return f"other-{name}" if node.address is not None and hosts.is_here(node.host) else name
 
 
 def real_name(config: Path, node: Node) -> str:
-    """The name or address that ssh itself would connect to.
+    """Return the host name or address that ssh would connect to.
 
     Raises:
-        UserError: there is no ssh here, or it rejects the host or its configuration.
+        UserError: ssh is not installed, or it rejects the host or its configuration.
     """
     try:
-        asked = subprocess.run(
-            ["ssh", "-F", str(config), "-G", alias(node)], capture_output=True, text=True, timeout=ASK_S, check=False
+        result = subprocess.run(
+            ["ssh", "-F", str(config), "-G", alias(node)], capture_output=True, text=True, timeout=QUERY_S, check=False
         )
     except FileNotFoundError:
         raise UserError(
             f"host {node.host} is another machine and there is no ssh here; install OpenSSH's client"
         ) from None
-    found = [line.partition(" ")[2] for line in asked.stdout.splitlines() if line.startswith("hostname ")]
-    if asked.returncode != 0 or not found:
-        raise UserError(f"host {node.host}: ssh says: {' '.join(asked.stderr.split())}; correct ~/.ssh/config")
+    found = [line.partition(" ")[2] for line in result.stdout.splitlines() if line.startswith("hostname ")]
+    if result.returncode != 0 or not found:
+        raise UserError(f"host {node.host}: ssh says: {' '.join(result.stderr.split())}; correct ~/.ssh/config")
     return found[0]
 
 
 def command(config: Path, node: Node, remote: str) -> list[str]:
-    """Runs the shell line `remote` on the host."""
+    """Return the ssh command that runs the shell line `remote` on `node`."""
     return ["ssh", "-T", "-F", str(config), alias(node), remote]
 
 
 def _quoted(path: Path) -> str:
-    """A file's name as a word of the configuration, in which % begins a token."""
+    """Quote a path for an ssh configuration file, in which % starts a token."""
     text = str(path).replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{text}"'
 

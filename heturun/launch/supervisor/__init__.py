@@ -1,0 +1,1 @@
+"""Supervision of a running job: control server, failure diagnosis, elastic restarts and status."""

@@ -240,7 +240,7 @@ class ControlServer:
                 else:
                     self._deliver(_event(message, incarnation))
                     if message["type"] == "output":
-                        _send(channel, {"type": "took"})  # the agent sends no more than fits before it hears so
+                        _send(channel, {"type": "output_ack"})  # the agent sends no more than fits before it hears so
         finally:
             with self._lock:
                 del self._agents[channel]
@@ -268,17 +268,17 @@ class ControlServer:
             _send(channel, {"type": "time", "number": message["number"], "now_s": time.time()})
         elif kind == "elastic":
             self._deliver(Elastic(rank, int(message["min_replicas"])))
-            _send(channel, {"type": "noted", "number": message["number"]})
+            _send(channel, {"type": "ack", "number": message["number"]})
         elif kind == "progress":
             self._deliver(ProgressUpdate(rank, int(message["done"]), int(message["total"]), str(message["text"])))
-            _send(channel, {"type": "noted", "number": message["number"]})
+            _send(channel, {"type": "ack", "number": message["number"]})
         elif kind == "failed":
             self._deliver(_failed(message, rank, incarnation))
-            _send(channel, {"type": "noted", "number": message["number"]})
-        elif kind == "seen":
+            _send(channel, {"type": "ack", "number": message["number"]})
+        elif kind == "status_reply":
             self.poller.told(rank, list(message["rows"]))
         elif kind == "overdue":
-            noted = {"type": "noted", "number": message["number"]}
+            noted = {"type": "ack", "number": message["number"]}
             self._inquiry.begin(rank, then=partial(_send, channel, noted))
 
 

@@ -2,7 +2,7 @@
 
 rank 2 ── "overdue" ──► hub ── "look" ──► all workers
                         hub ◄── "seen" ── each, but those that are frozen or cut off ──► table
-rank 2 ◄── "noted" ──── hub                                      and only now it fails, and takes others along
+rank 2 ◄── "ack" ──── hub                                      and only now it fails, and takes others along
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.io.formatting import align_columns
 from pipeline.core.worker_status import WorkerStatus
 
-PATIENCE_S = 1.0  # for answers; less than processes wait for their "noted"
+PATIENCE_S = 1.0  # for answers; less than processes wait for their "ack"
 AGAIN_S = 30.0  # deadlines that pass so soon after another tell of the same
 
 
@@ -64,12 +64,17 @@ def format_hang_report(stood: HangReport, processes: Sequence[Process]) -> list[
     """The table: a line for each worker, in the order of ranks."""
     where = {process.rank: process.where for process in processes}
     rows = [("rank", "where", "does", "for", "waits for", "did before")]
-    for rank in sorted(where.keys() | stood.told.keys()):
-        standing = stood.told.get(rank)
+    for rank in sorted(where.keys() | stood.statuses.keys()):
+        standing = stood.statuses.get(rank)
         if standing is not None:
             does, seconds, whom, before = standing
             told = (does, f"{seconds:.1f} s", whom or "nobody", " ".join(before) or "-")
         else:
-            told = ("no answer: frozen, ended or cut off" if rank in stood.told else "not yet training", "-", "-", "-")
+            told = (
+                "no answer: frozen, ended or cut off" if rank in stood.statuses else "not yet training",
+                "-",
+                "-",
+                "-",
+            )
         rows.append((str(rank), where.get(rank, "-"), *told))
     return [f"a deadline has passed at rank {stood.rank}; where everybody stood:", *align_columns(rows)]

@@ -219,7 +219,7 @@ class Job:
         assert running.process.stdout is not None
         for raw in running.process.stdout:
             line = raw.decode(errors="replace").rstrip().strip("\0")
-            running.words.append(line)
+            running.output.append(line)
         self.events.put(LaunchEnded(running, running.process.wait()))
 
     def _until_something_ends_it(self) -> RootCause | TooFewPipelines | Signalled | None:
@@ -271,7 +271,7 @@ class Job:
         elif isinstance(event, Published) and event.key == CHECKPOINT:
             self.checkpoint = event.value
         elif isinstance(event, HangReport) and not self.stopping:
-            self.console.say(*format_hang_report(event, self.plan.processes))
+            self.console.note(*format_hang_report(event, self.plan.processes))
         elif isinstance(event, KeyRequested) and not self.stopping:
             roles = [each.role for each in self.plan.helpers if each.name == event.key]
             wanted = [each for each in self.plan.helpers if each.role in roles and each.rank not in self.helping]
@@ -292,7 +292,9 @@ class Job:
             self._help_again(order)
             return
         if isinstance(order, DropServer):
-            self.console.say(f"{self._why(order.verdict)}; the job goes on, for others have copies of all that it kept")
+            self.console.note(
+                f"{self._why(order.verdict)}; the job goes on, for others have copies of all that it kept"
+            )
             return
         pipeline = self.plan.pipelines()[order.pipeline]
         number, ranks = pipeline[0].pipeline, [process.rank for process in pipeline]
@@ -301,20 +303,20 @@ class Job:
             for helper in self.plan.helpers:
                 self.control.push(helper.rank, told)
         elif isinstance(order, AbandonPipeline):
-            self.console.say(f"pipeline {number} is lost: {self._why(order.verdict)}; {_go_on(order.left)}")
+            self.console.note(f"pipeline {number} is lost: {self._why(order.verdict)}; {_go_on(order.left)}")
             self.control.give_up(ranks, order.incarnation)
             self._dismiss(lambda starter: bool(self.job_state.unstarted(starter.ranks, starter.incarnation)), ranks)
         elif isinstance(order, CleanUpPipeline):
             self._dismiss(lambda starter: not self.job_state.open(starter.ranks, starter.incarnation), ranks)
         else:
             allowed = self.rules.max_restarts
-            self.console.say(f"pipeline {number} starts again ({order.incarnation} of {allowed} restarts)")
+            self.console.note(f"pipeline {number} starts again ({order.incarnation} of {allowed} restarts)")
             self._start_more(*self.launch_commands.again(pipeline, order.incarnation))
 
     def _help_again(self, order: RestartHelper) -> None:
         helper = next(helper for helper in self.plan.helpers if helper.rank == order.rank)
         times = f"{order.incarnation} of {helper.role.restarts or self.rules.max_restarts} restarts"
-        self.console.say(f"{self._why(order.verdict)}; it starts again ({times})")
+        self.console.note(f"{self._why(order.verdict)}; it starts again ({times})")
         self._start_more(self.launch_commands.helper(helper, order.incarnation))
 
     def _dismiss(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
@@ -339,9 +341,9 @@ class Job:
 
         One that a signal ended, and not ours, has taken its processes along, even if its agents still ended them.
         """
-        starter, words = ended.running.starter, ssh_errors_last(ended.running.words)
+        starter, words = ended.running.starter, ssh_errors_last(ended.running.output)
         status = _shell_status(ended.status)
-        taken = ended.status < 0 and not ended.running.told
+        taken = ended.status < 0 and not ended.running.signalled
         ranks = starter.ranks if taken else self.job_state.open(starter.ranks, starter.incarnation)
         unstarted = self.job_state.unstarted(ranks, starter.incarnation)
         when = "before its processes had started" if unstarted else "before its processes"
@@ -370,7 +372,7 @@ class Job:
             f"not started within {self.rules.start_s:g} s: {named}; check those hosts, or give more time with --timeout"
         )
         late = [running for running in self.running if set(running.starter.ranks) & set(self.job_state.missing)]
-        words = [f"{running.starter.name}: {word}" for running in late for word in ssh_errors_last(running.words)]
+        words = [f"{running.starter.name}: {word}" for running in late for word in ssh_errors_last(running.output)]
         return RootCause(self.job_state.missing[0], None, "\n".join([*words, first]))
 
     def _alive(self) -> list[LaunchedProcess]:
@@ -486,7 +488,7 @@ def run_job(
         routes = find_routes(plan, folder=folder, identity=identity)
         console = Console(plan.processes, log_dir)
         job = Job(plan, routes, console, mpirun=mpirun, folder=folder, rules=rules)
-        console.say(*plan.notes)
+        console.note(*plan.notes)
         try:
             signals.forward = job.events
             job.start()

@@ -64,7 +64,7 @@ class StatusPoller:
             self._asked.update(channels)
         for channel in channels.values():
             with suppress(OSError):  # its end is noticed where its messages are received
-                channel.send({"type": "look"})
+                channel.send({"type": "status_request"})
         with self._changed:
             self._changed.wait_for(lambda: not self._asked & channels.keys(), within_s)
             return dict(self._told)

@@ -153,13 +153,13 @@ def test_twelve_hundred_connections_that_say_nothing_hinder_nobody() -> None:
         control = LauncherClient(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
         control.publish("still", "here")
         assert control.lookup("still", timeout_s=20) == "here"
-        assert threading.active_count() - threads <= pending_connections.ROOM + 20
+        assert threading.active_count() - threads <= pending_connections.MAX_PENDING + 20
         control.close()
 
 
 def test_the_oldest_has_to_go_when_the_porch_is_full() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as callers:
-        waiting = PendingConnections(listener, room=2)
+        waiting = PendingConnections(listener, limit=2)
         arrivals = waiting.arrivals()
         clients, inside = [], []
         for _ in range(3):
@@ -301,8 +301,8 @@ def test_mpirun_is_told_no_secret_and_its_own_pages_come_before_the_cause() -> N
     rule = "-" * 60
     page = [rule, "PRTE has lost communication with a remote daemon.", "", "check your firewall", rule]
     cause = "bash: prted: No such file or directory"
-    assert mpi.cause_last([cause, *page]) == [page[1], page[3], cause]
-    assert mpi.cause_last(page) == [page[1], page[3]]
+    assert mpi.ssh_errors_last([cause, *page]) == [page[1], page[3], cause]
+    assert mpi.ssh_errors_last(page) == [page[1], page[3]]
 
 
 @pytest.mark.parametrize("dismissed", [True, False])
@@ -310,9 +310,9 @@ def test_an_heir_settles_only_what_was_not_left_in_order(dismissed: bool, tmp_pa
     code = (
         "import os, signal, sys; from pathlib import Path\n"
         "from heturun.agent.mpi_cleanup import CleanupProcess, track_leftovers\n"
-        "estate = track_leftovers(os.getppid(), sys.argv[1], far=True, parent=Path(sys.argv[1]).parent)\n"
-        "heir = CleanupProcess(estate.settle)\n"
-        + ("heir.dismiss()" if dismissed else "os.kill(os.getpid(), signal.SIGKILL)")
+        "leftovers = track_leftovers(os.getppid(), sys.argv[1], far=True, parent=Path(sys.argv[1]).parent)\n"
+        "cleaner = CleanupProcess(leftovers.clean_up)\n"
+        + ("cleaner.dismiss()" if dismissed else "os.kill(os.getpid(), signal.SIGKILL)")
     )
     folder = tmp_path / "job"
     folder.mkdir()

@@ -407,7 +407,7 @@ def test_torchrun_comes_before_slurm_and_slurm_before_a_lone_process() -> None:
              "SLURM_JOB_NODELIST": "node[07-09,12],x", "SLURM_TASKS_PER_NODE": "2(x4)"}  # fmt: skip
     found = identify(slurm, hostname="node08")
     assert (found.rank, found.size, found.local_rank, found.local_size) == (3, 8, 1, 2)
-    assert found.meeting == ("node07", 20042)
+    assert found.store_address == ("node07", 20042)
     both = {**slurm, "RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "other", "LOCAL_RANK": "0"}
     assert identify(both, hostname="h").launcher == "torchrun"
     assert identify({"SLURM_NTASKS": "4"}, hostname="h").size == 1  # a shell of salloc, not a task of srun

@@ -23,7 +23,7 @@ SOON_S = 20.0
 
 
 def test_of_lines_that_wait_the_oldest_give_way_and_a_line_says_how_many() -> None:
-    backlog = Backlog(most=8)
+    backlog = Backlog(max_bytes=8)
     for line in (b"one", b"two", b"three"):
         backlog.put(line)
     (said, *rest) = backlog.take(99)
@@ -132,7 +132,7 @@ def test_a_stdout_that_cannot_be_written_ends_the_printing_and_not_the_job(how: 
             preexec_fn=partial(os.close, 1) if how == "closed" else None,
         )
     assert done.returncode == 0, done.stderr
-    said = "heturun: stdout cannot be written (No space left on device); the job goes on without it"
+    said = "heturun: stdout cannot be written (No space left on device); the job continues without it"
     expected = [f"[localhost/0/{rank}] err {rank}" for rank in range(2)]
     assert sorted(done.stderr.splitlines()) == [*expected, *([said] if how == "full" else [])]
     logs = sorted(line for path in tmp_path.iterdir() for line in path.read_text().splitlines())

@@ -77,7 +77,11 @@ def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all
     for rank, event in enumerate(noted):
         inquiry.begin(rank, then=event.set)
     assert all(event.wait(60) for event in noted)
-    assert asked == [0, 1] and len(told) == 1 and told[0].told == dict.fromkeys((0, 1), WorkerStatus("F0", 1.0, "", ()))
+    assert (
+        asked == [0, 1]
+        and len(told) == 1
+        and told[0].statuses == dict.fromkeys((0, 1), WorkerStatus("F0", 1.0, "", ()))
+    )
 
 
 STUCK = """
