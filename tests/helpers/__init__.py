@@ -1,0 +1,1 @@
+"""Harnesses, scripts and pytest plugins that several test files share."""

@@ -1,4 +1,4 @@
-"""train_resnet.py --emulate as a test needs it: when the file $HURRY is there it waits no more, and soon ends."""
+"""train_resnet.py for tests of --emulate: once the file $HURRY exists, emulated compute takes no time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pipeline.hetero.emulator.precise_sleep import SharpClock
 
 
 class HurriedClock(SharpClock):
-    """Waits until told to hurry."""
+    """Clock that stops sleeping once the file $HURRY exists."""
 
     def wait_until(self, moment: float) -> None:
         if not os.path.exists(os.environ["HURRY"]):

@@ -21,7 +21,7 @@ PAUSE_S = 0.01  # before every forward and every backward
 STEP_S = 2 * PAUSE_S
 BATCH = 8
 HEARTBEAT_S = 2.0
-SAID = ("sync", "server_replicas")  # settings that the launcher reads, too
+LAUNCHER_SETTINGS = ("sync", "server_replicas")  # settings that the launcher reads, too
 
 
 def tiny_job(
@@ -37,7 +37,10 @@ def tiny_job(
     more: tuple[str, ...] = (),
     **settings: Any,
 ) -> FaultyJob:
-    """A job that would last `epochs` * `epoch_s` seconds on an idle machine without faults."""
+    """Return a job that lasts `epochs` * `epoch_s` seconds on an idle machine without faults.
+
+    `fates` maps a pipeline to the point at which fault_script.py injects its fault.
+    """
     steps = int(epoch_s / STEP_S)
     values = {
         "placement": f"{folder / 'layout.py'}:grid", "pipeline": "pipedream" if stages > 1 else "dp", "epochs": epochs,
@@ -51,7 +54,7 @@ def tiny_job(
         program = [str(ROOT / "tests/helpers/fault_script.py"), json.dumps(fates)]
     command = [*program, str(folder), json.dumps(values), json.dumps(task)]
     command += [option(name) for name in SWITCHES if settings.get(name)]  # for the launcher to see
-    command += [word for name in SAID if name in settings for word in (option(name), str(settings[name]))]
+    command += [word for name in LAUNCHER_SETTINGS if name in settings for word in (option(name), str(settings[name]))]
     return FaultyJob(
         folder,
         stages=stages,
@@ -64,7 +67,7 @@ def tiny_job(
 
 
 def agreed(job: FaultyJob, segment: int) -> dict[int, list[Entry]]:
-    """Who took part in the last average of a segment, by stage; all of them must have become the same bits."""
+    """Return the entries of a segment's final average by stage, asserting that all replicas ended bit-identical."""
     found: dict[int, list[Entry]] = {stage: [] for stage in range(job.stages)}
     for entry in job.entries("averaged"):
         if entry.values["segment"] == segment:
@@ -76,7 +79,7 @@ def agreed(job: FaultyJob, segment: int) -> dict[int, list[Entry]]:
 
 
 def same_bits(job: FaultyJob) -> int:
-    """Every state that was taken is one that its giver gave, to the last bit; how many there were."""
+    """Assert that each state that a joining replica loaded is exactly what its source sent. Return their number."""
     given = {(entry.pipeline, entry.stage, entry.values["state"]) for entry in job.entries("gave")}
     taken = job.entries("took")
     for entry in taken:

@@ -22,7 +22,7 @@ _STRAGGLER = "--hetero slow:pipeline=0,factor=1.1"
 
 @dataclass(frozen=True)
 class GpuJob:
-    """
+    """A training job to run on GPUs, and how to compare it with a CPU run.
     Attributes:
         shape: stages x pipelines.
         reference: the flags of the CPU run with the same losses, if they differ from `flags`.
@@ -56,7 +56,7 @@ class GpuJob:
         return result.losses
 
     def run(self, train: Train, folder: Path) -> list[JobResult]:
-        """The result on GPUs; of both parts if it resumes."""
+        """Run the job on GPUs. Return its result, or both results if it resumes."""
         if not self.resumes:
             return [self._train(train, folder, self.flags, self.devices)]
         saving = ("--checkpoint", str(folder / "checkpoints"))
@@ -75,15 +75,15 @@ class GpuJob:
         return self._train(train, folder, self.reference_key[2], "cpu")
 
     def _train(self, train: Train, folder: Path, flags: str, devices: str, *more: str) -> JobResult:
-        cut = _CUTS.get((self.script, int(self.shape.split("x")[0])))
-        partition = ("--partition", cut) if cut and "--partition" not in flags else ()
+        split = _CUTS.get((self.script, int(self.shape.split("x")[0])))
+        partition = ("--partition", split) if split and "--partition" not in flags else ()
         rate = ("--learning-rate", "0.003", "--warmup-steps", "0") if self.script == "bert" else ()
         common = (*partition, *rate, "--lr-schedule", "constant")
         return train(folder, self.shape, *common, *flags.split(), *more, script=self.script, devices=devices)
 
 
 def problem_of(results: list[JobResult]) -> str | None:
-    """What is wrong with the runs of a job, without regard to the CPU's losses."""
+    """Return what is wrong with a job's runs, apart from a comparison with the CPU, or None."""
     for result in results:
         if result.status != 0:
             return "it did not end in time" if result.status is None else f"exit status {result.status}"

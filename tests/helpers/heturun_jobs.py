@@ -1,4 +1,4 @@
-"""Starting heturun from tests: jobs of small Python programs, and looking for what they leave behind."""
+"""Start heturun jobs of small Python programs from tests, and find the processes that they leave behind."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from tests.helpers.forking.plugin import python_path
 
 ROOT = Path(__file__).resolve().parents[2]
 HETURUN = (sys.executable, "-m", "heturun")
-MARKER = "THE MARKER"  # stands for that of the job in what starts it
+MARKER = "THE MARKER"  # placeholder in a starter command for the job's marker
 LIMIT_S = 60.0
 
 
 def clean_environment(**extra: str) -> dict[str, str]:
-    """Ours, with heturun importable and without what a launcher around the tests may have set."""
+    """Return this process's environment with the checkout on PYTHONPATH, minus any enclosing launcher's variables."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("OMPI_", "PMIX_", "HETURUN_C"))}
     return {**kept, "PYTHONPATH": python_path(), **extra}
 
 
 def heturun(*arguments: str, cwd: Path | None = None, **extra: str) -> subprocess.CompletedProcess[str]:
-    """Run heturun to its end."""
+    """Run heturun to completion and capture its output."""
     return subprocess.run(
         [*HETURUN, *arguments],
         capture_output=True,
@@ -42,24 +42,24 @@ def heturun(*arguments: str, cwd: Path | None = None, **extra: str) -> subproces
 
 
 def program(code: str) -> list[str]:
-    """A command that runs `code`, with the usual imports."""
+    """Return a command that runs `code` with common modules imported and `rank` defined."""
     return [sys.executable, "-c", f"import os, signal, sys, time\nrank = int(os.environ['RANK'])\n{code}"]
 
 
 def with_roles(changes: str) -> list[str]:
-    """heturun, started when these lines have changed its table of roles."""
+    """Return a heturun command that first runs `changes`, code that edits `ROLES`."""
     head = "import sys\nfrom dataclasses import replace\nfrom heturun.__main__ import main\n"
     return [sys.executable, "-c", f"{head}from heturun.launch.roles import ROLES, Role\n{changes}\nsys.exit(main())"]
 
 
 def with_coordinator(code: str) -> list[str]:
-    """heturun whose coordinator runs `code`."""
+    """Return a heturun command whose coordinator runs `code`."""
     command = (*program(code), MARKER)
     return with_roles(f"ROLES['coordinator'] = replace(ROLES['coordinator'], command={command})")
 
 
 class RunningJob:
-    """heturun in the background; `marker` stands in the command line of every process of the job."""
+    """A heturun job in the background. `marker` is in the command line of each of its workers."""
 
     def __init__(self, process: subprocess.Popen[str], marker: str) -> None:
         self.process, self.marker = process, marker
@@ -74,20 +74,20 @@ class RunningJob:
             self.lines.append(line.rstrip("\n"))
 
     def finish(self, *, within_s: float) -> int:
-        """The exit status; the rest of the output is added to `lines`."""
+        """Wait for the job, add its remaining output to `lines`, and return its exit status."""
         rest, _ = self.process.communicate(timeout=within_s)
         self.lines += rest.splitlines()
         return self.process.returncode
 
     def left_but(self, launcher: int, *, within_s: float = 20.0) -> list[str]:
-        """The same of all but the launcher; agents, which have no marker, are known as its children."""
+        """Return the pids of the launcher's descendants, agents included, that are still alive after `within_s`."""
         deadline = time.monotonic() + within_s
         while (found := [pid for pid in children_of(launcher) if not is_zombie(pid)]) and time.monotonic() < deadline:
             time.sleep(0.05)
         return [str(pid) for pid in found]
 
     def left(self, *, within_s: float = 8.0) -> list[str]:
-        """Command lines of the job's processes that are still there after `within_s`."""
+        """Return the command lines of the job's processes that are still alive after `within_s`."""
         deadline = time.monotonic() + within_s
         while (found := processes_with(self.marker)) and time.monotonic() < deadline:
             time.sleep(0.05)
@@ -103,9 +103,10 @@ def job(
     starter: Sequence[str] = HETURUN,
     **popen: Any,
 ) -> Iterator[RunningJob]:
-    """heturun with `code` on every rank, in the background; killed in the end if it is still there.
+    """Run heturun in the background with `code` on every rank, and kill what remains on exit.
 
-    `coordinator`: what the coordinator runs instead of the real one. `starter`: heturun, as `with_roles` makes it.
+    `coordinator` is code to run in place of the real coordinator. `starter` is the heturun command, e.g. from
+    `with_roles`.
     """
     marker = f"job-{secrets.token_hex(8)}"
     starter = starter if coordinator is None else with_coordinator(coordinator)
@@ -139,7 +140,7 @@ def end(process: subprocess.Popen[str], marker: str) -> None:
 
 
 def processes_with(marker: str) -> dict[int, str]:
-    """The living processes whose command line contains `marker`, and those command lines."""
+    """Return the command lines that contain `marker`, by pid."""
     found = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
@@ -153,7 +154,7 @@ def processes_with(marker: str) -> dict[int, str]:
 
 
 def children_of(pid: int) -> list[int]:
-    """All descendants of a process."""
+    """Return the pids of all descendants of a process."""
     found = []
     for task in Path(f"/proc/{pid}/task").glob("*/children"):
         for child in map(int, task.read_text().split()):
@@ -162,7 +163,7 @@ def children_of(pid: int) -> list[int]:
 
 
 def is_zombie(pid: int) -> bool:
-    """Whether a process has ended and nobody has asked how."""
+    """Return whether a process has ended, reaped or not."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:

@@ -3,11 +3,11 @@
     with two_hosts() as net:                         # or the pytest fixture `hosts` of test_two_hosts.py
         net.run_in("w0", ["hostname"]).wait()        # a subprocess.Popen, on that host
         net.processes_in("w1")                       # {pid: command line}, sshd itself left out
-        net.carried("w1")                            # bytes that have left it or come to it
+        net.carried("w1")                            # bytes sent and received
     with two_hosts("s0") as net:                     # a third one, s0
 
-Names and addresses are random, so two test runs never meet. Everything is removed when the block ends and, by a small
-watching process, also when the test process is killed; what a crashed machine left is removed after an hour.
+Names and addresses are random, so test runs never collide. Everything is removed when the block ends, or by a watchdog
+process if the test process is killed. Leftovers of a machine crash are removed after an hour.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any
 
-CHANCE = SystemRandom()  # the usual generator begins anew with every test
+RANDOM = SystemRandom()  # the global generator is reseeded for every test
 PREFIX = "hrt"
 NAMES = ("w0", "w1")
 OLD_S = 3600.0
@@ -44,13 +44,13 @@ SSH_CLIENT_CONFIG = "Host *\n  StrictHostKeyChecking no\n  UserKnownHostsFile /d
 
 
 def why_not() -> str | None:
-    """Why two hosts cannot be made here, or None when they can."""
+    """Return why this machine cannot create the hosts, or None if it can."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "network namespaces need Linux and root"
     for tool in ("ip", "sshd", "ssh", "ssh-keygen", "unshare"):
         if find(tool) is None:
             return f"no `{tool}` on this machine (apt-get install openssh-server iproute2)"
-    name = f"{PREFIX}{CHANCE.getrandbits(24):06x}try"
+    name = f"{PREFIX}{RANDOM.getrandbits(24):06x}try"
     made = subprocess.run(["ip", "netns", "add", name], capture_output=True, text=True, timeout=20)
     subprocess.run(["ip", "netns", "del", name], capture_output=True, timeout=20)
     return None if made.returncode == 0 else f"no network namespaces here: {made.stderr.strip()}"
@@ -62,9 +62,9 @@ def find(tool: str) -> str | None:
 
 @dataclass
 class TwoHosts:
-    """The hosts w0 and w1, and what others were asked for.
+    """The hosts w0 and w1, and any extra ones.
 
-    key: the ssh identity that all accept. addresses, addresses6: where they live.
+    key: the ssh identity that all hosts accept. addresses, addresses6: each host's IPv4 and IPv6 address.
     """
 
     tag: str
@@ -81,7 +81,7 @@ class TwoHosts:
         return f"{PREFIX}{self.tag}{host}"
 
     def run_in(self, host: str, argv: list[str], **popen: Any) -> subprocess.Popen[Any]:
-        """Starts `argv` on `host`; keywords go to Popen."""
+        """Start `argv` on `host`; keywords go to Popen."""
         return subprocess.Popen(self.command(host, argv), **popen)
 
     def command(self, host: str, argv: list[str]) -> list[str]:
@@ -97,7 +97,7 @@ class TwoHosts:
         return {pid: line for pid, line in lines.items() if line and not line.startswith(("sshd", "/usr/sbin/sshd"))}
 
     def wait_until_empty(self, *, within_s: float) -> dict[str, dict[int, str]]:
-        """Waits until no host has a process left; returns those that stayed, by host ({} is what a test wants)."""
+        """Wait until no host has a process left. Return the remaining processes by host."""
         deadline = time.monotonic() + within_s
         while True:
             left = {host: found for host in self.addresses if (found := self.processes_in(host))}
@@ -106,13 +106,13 @@ class TwoHosts:
             time.sleep(0.05)
 
     def limit(self, host: str, rate: str) -> None:
-        """Slows what `host` sends down to `rate`, e.g. "100mbit"."""
+        """Limit the outgoing bandwidth of `host` to `rate`, e.g. "100mbit"."""
         inside = ["ip", "netns", "exec", self.namespace(host), "tc", "qdisc", "replace", "dev", "e0", "root", "tbf"]
         shell(*inside, "rate", rate, "burst", "256kbit", "latency", "400ms")
 
     def carried(self, host: str) -> int:
-        """Bytes that have passed through this host's cable."""
-        counts = [f"/sys/class/net/e0/statistics/{way}_bytes" for way in ("rx", "tx")]
+        """Return the bytes that `host` has sent and received."""
+        counts = [f"/sys/class/net/e0/statistics/{direction}_bytes" for direction in ("rx", "tx")]
         shown = subprocess.run(self.command(host, ["cat", *counts]), capture_output=True, text=True, timeout=20)
         return sum(map(int, shown.stdout.split()))
 
@@ -124,21 +124,21 @@ class TwoHosts:
         shell("ip", "-n", self.namespace(host), "addr", "replace", f"{self.addresses6[host]}/64", "dev", "e0", "nodad")
 
     def switch_off(self, host: str) -> None:
-        """For good, at once: nobody hears a last word of it."""
+        """Remove a host abruptly, without its peers seeing any connection close."""
         self.unplug(host)
         remove_host(self.tag, host)
 
 
 @contextlib.contextmanager
 def two_hosts(*more: str) -> Iterator[TwoHosts]:
-    """Makes w0 and w1, and `more` hosts; skips the running test, saying why, where that is not possible."""
+    """Create w0, w1 and `more` hosts, or skip the test if that is not possible."""
     reason = why_not()
     if reason is not None:
         import pytest
 
         pytest.skip(reason)
     remove_leftovers()
-    tag = f"{CHANCE.getrandbits(24):06x}"
+    tag = f"{RANDOM.getrandbits(24):06x}"
     folder = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{tag}-"))
     watcher = subprocess.Popen(
         [sys.executable, __file__, tag, str(folder)], stdin=subprocess.PIPE, start_new_session=True, close_fds=True
@@ -158,13 +158,13 @@ def two_hosts(*more: str) -> Iterator[TwoHosts]:
 
 
 def random_addresses(names: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:
-    """A subnet of 10.0.0.0/8 that this machine does not use yet, and a private IPv6 one."""
+    """Return addresses by host in an unused subnet of 10.0.0.0/8, and in a private IPv6 subnet."""
     used = subprocess.run(["ip", "-o", "addr"], capture_output=True, text=True, timeout=20).stdout
     while True:
-        a, b = CHANCE.randrange(64, 250), CHANCE.randrange(1, 250)
+        a, b = RANDOM.randrange(64, 250), RANDOM.randrange(1, 250)
         if f" 10.{a}.{b}." not in used:
             break
-    v6 = f"fd{CHANCE.getrandbits(8):02x}:{CHANCE.getrandbits(16):x}:{CHANCE.getrandbits(16):x}::"
+    v6 = f"fd{RANDOM.getrandbits(8):02x}:{RANDOM.getrandbits(16):x}:{RANDOM.getrandbits(16):x}::"
     return (
         {host: f"10.{a}.{b}.{10 + i}" for i, host in enumerate(names)},
         {host: f"{v6}1{i}" for i, host in enumerate(names)},
@@ -172,7 +172,7 @@ def random_addresses(names: Sequence[str]) -> tuple[dict[str, str], dict[str, st
 
 
 def build(net: TwoHosts) -> None:
-    """Bridge, namespaces, cables, /etc/hosts, keys, and one sshd on each host."""
+    """Create the bridge, namespaces, links, /etc/hosts and keys, and start an sshd on each host."""
     bridge = f"{PREFIX}{net.tag}b"
     Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
     for name in ("key", "host_key"):
@@ -180,10 +180,10 @@ def build(net: TwoHosts) -> None:
     shell("ip", "link", "add", bridge, "type", "bridge")
     shell("ip", "link", "set", bridge, "up")
     for i, host in enumerate(net.addresses):
-        space, cable = net.namespace(host), f"{PREFIX}{net.tag}{i}"
+        space, veth = net.namespace(host), f"{PREFIX}{net.tag}{i}"
         shell("ip", "netns", "add", space)
-        shell("ip", "link", "add", cable, "type", "veth", "peer", "name", "e0", "netns", space)
-        shell("ip", "link", "set", cable, "master", bridge, "up")
+        shell("ip", "link", "add", veth, "type", "veth", "peer", "name", "e0", "netns", space)
+        shell("ip", "link", "set", veth, "master", bridge, "up")
         shell("ip", "-n", space, "addr", "add", f"{net.addresses[host]}/24", "dev", "e0")
         shell("ip", "-n", space, "addr", "add", f"{net.addresses6[host]}/64", "dev", "e0", "nodad")
         shell("ip", "-n", space, "link", "set", "e0", "up")
@@ -194,7 +194,7 @@ def build(net: TwoHosts) -> None:
 
 
 def write_etc(net: TwoHosts, host: str) -> None:
-    """/etc/netns/NAME/* is mounted over /etc/* by `ip netns exec`. As on Debian, the own name is 127.0.1.1 too."""
+    """Write the files that `ip netns exec` mounts over /etc. As on Debian, a host's own name is also 127.0.1.1."""
     etc = Path("/etc/netns") / net.namespace(host)
     (etc / "ssh").mkdir(parents=True)
     lines = ["127.0.0.1 localhost", f"127.0.1.1 {host}"]
@@ -217,7 +217,7 @@ def start_sshd(net: TwoHosts, host: str) -> None:
 
 
 def clean(tag: str, folder: Path | None) -> None:
-    """Ends every process of all hosts and removes whatever `build` made; harmless when done twice."""
+    """Kill the processes of all hosts and remove what `build` created. Idempotent."""
     known = {path.name for kept in ("/run/netns", "/etc/netns") for path in Path(kept).glob(f"{PREFIX}{tag}*")}
     for space in sorted(known):
         remove_host(tag, space.removeprefix(f"{PREFIX}{tag}"))
@@ -228,7 +228,7 @@ def clean(tag: str, folder: Path | None) -> None:
 
 
 def remove_host(tag: str, host: str) -> None:
-    """Ends every process of a host, and the host."""
+    """Kill a host's processes and delete its namespace."""
     space = f"{PREFIX}{tag}{host}"
     deadline = time.monotonic() + 10
     while (pids := pids_in(space)) and time.monotonic() < deadline:
@@ -246,7 +246,7 @@ def pids_in(space: str) -> list[int]:
 
 
 def remove_leftovers() -> None:
-    """Removes hosts that an earlier run left more than an hour ago."""
+    """Remove hosts that another test run left more than an hour ago."""
     spaces = Path("/run/netns").glob(f"{PREFIX}*w0") if Path("/run/netns").is_dir() else iter(())
     for space in list(spaces):
         with contextlib.suppress(FileNotFoundError):
@@ -271,7 +271,7 @@ def shell(*argv: str) -> None:
 
 
 def watch(tag: str, folder: Path) -> None:
-    """Waits until the test process ends or is killed (its end of the pipe closes), then cleans up after it."""
+    """Wait until the test process closes its end of the pipe or is killed, then clean up."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     sys.stdin.buffer.read()
     clean(tag, folder)

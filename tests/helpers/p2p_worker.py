@@ -1,4 +1,4 @@
-"""A replica in a process of its own, for tests that kill and freeze it: averages until a group breaks.
+"""A replica in its own process, for tests that kill and freeze it. It averages until a group breaks.
 
 Reads one line, {"pipeline", "members", "size", "key"}, and prints its address; reads the addresses of all; prints
 "averaging" after the first round.

@@ -1,6 +1,6 @@
-"""One worker of a pipeline alone, with neighbours that send zeros: prints what it was told to need, and needed.
+"""Run one pipeline worker against fake neighbours, and print its estimated ("told") and measured ("needed") memory.
 
-python tests/helpers/peak_memory.py JSON      {"model": NAME, "options": {...}, "batch": 8, "schedule": "1f1b", ...}
+python tests/helpers/peak_memory.py '{"model": NAME, "options": {...}, "batch": 8, "schedule": "1f1b", ...}'
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.optim.factory import make_optimizer
 
 
-class Zeros:
-    """A transport whose every message is there: activations and gradients of these shapes."""
+class ZeroTransport:
+    """Transport that receives zero activations and gradients of the given shapes at once."""
 
     def __init__(self, entering: Any, leaving: Any) -> None:
         self.shapes = {"A": entering, "G": leaving}
@@ -41,18 +41,18 @@ class Zeros:
 
 
 def status(name: str) -> int:
-    """Bytes of this process as Linux counts them: VmRSS now, VmHWM at most."""
+    """Return a memory figure of /proc/self/status in bytes: VmRSS (current) or VmHWM (peak)."""
     found = re.search(rf"{name}:\s+(\d+) kB", Path("/proc/self/status").read_text())
     assert found is not None
     return int(found[1]) * 1024
 
 
 def main() -> None:
-    asked = json.loads(sys.argv[1])
+    config = json.loads(sys.argv[1])
     torch.set_num_threads(1)
-    model, batch, counts = make_model(asked["model"], **asked["options"]), asked["batch"], asked["counts"]
-    schedule, worker = SCHEDULES[asked["schedule"]], asked["worker"]
-    shape = PipelineSpec(stages=len(counts), microbatches=asked["microbatches"])
+    model, batch, counts = make_model(config["model"], **config["options"]), config["batch"], config["counts"]
+    schedule, worker = SCHEDULES[config["schedule"]], config["worker"]
+    shape = PipelineSpec(stages=len(counts), microbatches=config["microbatches"])
     criterion = Classification()
     labels = (torch.zeros(batch, dtype=torch.long),)
 
@@ -61,7 +61,7 @@ def main() -> None:
         loss=lambda outputs: criterion(outputs, labels, criterion.count(labels))[0],
     )  # fmt: skip
     inputs = model.sample(batch)
-    told = estimate_memory(
+    estimate = estimate_memory(
         costs, counts, schedule, shape, worker,
         moments=1, input_bytes=sum(tensor.nbytes for tensor in inputs),
     )  # fmt: skip
@@ -73,8 +73,8 @@ def main() -> None:
             tensor = block.build()(tensor)
             ends.append((batch, *tensor.shape[1:]))
     first, last = sum(counts[:worker]), sum(counts[: worker + 1])
-    transport: Any = Zeros([ends[first]], [ends[last]])
-    Path("/proc/self/clear_refs").write_text("5")  # the peak begins anew
+    transport: Any = ZeroTransport([ends[first]], [ends[last]])
+    Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
     before = status("VmRSS")
     stage = make_stage(
         model, counts, worker, make_optimizer("sgd", learning_rate=0.1), seed=0, criterion=criterion,
@@ -84,7 +84,13 @@ def main() -> None:
     executor = Executor(stage, transport, position=worker, shape=shape, hooks=hooks)
     executor.run(program(schedule, shape, worker, range(shape.microbatches * 4)))
     print(
-        json.dumps({"told": told.total - told.communication, "needed": status("VmHWM") - before, "parts": vars(told)})
+        json.dumps(
+            {
+                "told": estimate.total - estimate.communication,
+                "needed": status("VmHWM") - before,
+                "parts": vars(estimate),
+            }
+        )
     )
 
 

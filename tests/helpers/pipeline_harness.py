@@ -1,4 +1,4 @@
-"""A pipeline for tests: the same steps over threads, MPI or Gloo, and the unsplit training it has to equal."""
+"""Run a pipeline over any transport, and the unsplit training that it must equal."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ RATE = {"sgd": 0.1, "adamw": 0.01}
 def classification_batch(
     microbatch: int, *, size: int = 6, width: int = 12, classes: int = 5
 ) -> tuple[Tensors, Tensors]:
-    """Inputs (size, width) and labels (size,) that depend on the micro-batch's number alone."""
+    """Return inputs (size, width) and labels (size,) that depend only on the micro-batch index."""
     generator = torch.Generator().manual_seed(1000 + microbatch)
     inputs = torch.randn(size, width, generator=generator)
     return (inputs,), (torch.randint(classes, (size,), generator=generator),)
@@ -50,7 +50,7 @@ def small_mlp(*, dropout: float = 0.0, batchnorm: bool = False) -> LayeredModel:
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """One training run: the model, how it is cut, scheduled and optimised."""
+    """One training run: model, partition, schedule and optimiser."""
 
     model: LayeredModel
     counts: tuple[int, ...]
@@ -66,7 +66,7 @@ class Job:
     options: StageOptions = field(default_factory=StageOptions)
     ordered: bool = False
     device: torch.device | None = None
-    reducer: Callable[[Weights], Reducer] | None = None  # of every stage; None: there is one pipeline alone
+    reducer: Callable[[Weights], Reducer] | None = None  # builds each stage's reducer; None for a single pipeline
 
     @property
     def workers(self) -> int:
@@ -88,7 +88,7 @@ class Job:
 
 
 def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[str, Tensor]]:
-    """Trains what worker `position` holds of `job`; returns its executor and its final state."""
+    """Train worker `position` of `job`. Return its executor and final state."""
     with GENERATOR_LOCK:
         ties = ties_of(job.model, job.counts, stages_per_worker=job.stages_per_worker)
     shape = PipelineSpec(
@@ -121,7 +121,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
 
 
 def run_threads(job: Job, transports: Sequence[Any]) -> tuple[list[Executor], dict[str, Tensor]]:
-    """All workers of `job` as threads; returns the executors and the states put together."""
+    """Run all workers of `job` as threads. Return the executors and their merged state."""
     results: list[Any] = [None] * job.workers
     errors: list[BaseException] = []
 
@@ -180,7 +180,7 @@ class Unsplit:
         return self.state()
 
     def train_with_delays(self) -> dict[str, Tensor]:
-        """PipeDream by its recurrence: every micro-batch has a deep copy of the model as its stages saw it.
+        """Train by PipeDream's recurrence, with a deep copy of the model for each micro-batch.
 
         Stage s forwards micro-batch k with the weights after the updates that its schedule had made by then;
         the gradient is applied to the newest weights (Narayanan et al., SOSP 2019, section 3.3).
@@ -228,7 +228,7 @@ class Unsplit:
 
 
 def _copy_buffers(source: Sequence[nn.Module], target: Sequence[nn.Module]) -> None:
-    """Running statistics have no versions: they go on from micro-batch to micro-batch."""
+    """Copy running statistics, which are not versioned and carry over between micro-batches."""
     with torch.no_grad():
         for old, new in zip(source, target, strict=True):
             for value, buffer in zip(old.buffers(), new.buffers(), strict=True):
@@ -244,7 +244,7 @@ def _distinct(modules: Sequence[nn.Module]) -> list[nn.Parameter]:
 
 
 def assert_equal(actual: dict[str, Tensor], expected: dict[str, Tensor], *, tolerance: float) -> None:
-    """Every expected tensor is there; bit for bit when the tolerance is 0."""
+    """Assert that `actual` has every expected tensor; bit for bit if `tolerance` is 0."""
     for name, tensor in expected.items():
         if tolerance == 0:
             assert torch.equal(actual[name], tensor), f"{name} differs by {(actual[name] - tensor).abs().max():.3g}"
@@ -255,5 +255,5 @@ def assert_equal(actual: dict[str, Tensor], expected: dict[str, Tensor], *, tole
 
 
 def cuts(blocks: int, stages: int) -> tuple[int, ...]:
-    """`blocks` spread over `stages`, the rest to the first ones."""
+    """Spread `blocks` evenly over `stages`, giving the remainder to the first stages."""
     return tuple(blocks // stages + (stage < blocks % stages) for stage in range(stages))

@@ -28,7 +28,7 @@ RECIPE = {
 
 
 class Experts(nn.Module):
-    """The last column of a sample names its expert, and is passed on. Expert 3 is never chosen."""
+    """Mixture of four linear experts, chosen by a sample's last column, which is passed on. Expert 3 is never used."""
 
     def __init__(self, inputs, outputs, seed, *, last=False):
         super().__init__()
@@ -46,9 +46,10 @@ BUILDERS = (lambda: Experts(6, 8, 1), lambda: Experts(8, 3, 2, last=True))
 
 
 def samples(size=44, *, ignored=True):
-    """In updates of 16: expert 1 is used by one sample of the first only, expert 2 by one of the second only.
+    """Return inputs and labels. In batches of 16, only one sample of batch 1 uses expert 1, and one of batch 2 expert
+    2.
 
-    Of the labels of the first update, only one of the second half counts.
+    With `ignored`, the second half of batch 1 has only one label that counts.
     """
     x, labels = torch.randn(size, 7, generator=torch.Generator().manual_seed(0)), torch.arange(size) % 3
     x[:, -1] = 0
@@ -59,7 +60,7 @@ def samples(size=44, *, ignored=True):
 
 
 def task_of(x, labels, weights, *, criterion=None):
-    """The samples are read in their order; `weights` gets those of every stage after every epoch."""
+    """Return a task that reads the samples in order and copies each stage's weights into `weights` after every epoch."""
     blocks = tuple(Block(str(index), f"{index}.", build) for index, build in enumerate(BUILDERS))
     data = Points(Column(x), Column(labels), len(x))
     return Task(
@@ -77,7 +78,7 @@ def initial_model():
 
 
 def plain_loop(x, labels, *, batch=16):
-    """The model after training, and the loss of every update."""
+    """Train with plain PyTorch. Return the model and the loss of every update."""
     model, losses = initial_model(), []
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9, weight_decay=0.01)
     for _ in range(EPOCHS):

@@ -1,6 +1,6 @@
-"""Decentralised algorithms as their papers have them, in NumPy: all replicas at once, a row for each.
+"""A test problem and NumPy building blocks for the papers' decentralised algorithms, with one row per replica.
 
-A problem with other optima for every replica, so that those who only train apart never agree:
+Each replica has a different optimum, so replicas that do not synchronise never agree:
 
     gradient of replica i in step t at x:   A_i x - b_i + noise of (i, t)
 """
@@ -25,7 +25,7 @@ REPLICAS, WEIGHTS, RATE = 8, 12, 0.05
 
 
 def gradients(x: Rows, step: int) -> Rows:
-    """Of every replica at its own x."""
+    """Return each replica's gradient at its own weights."""
     found = []
     for replica, own in enumerate(x):
         curvature, offset = _objective(replica)
@@ -52,7 +52,7 @@ def ring(replicas: int = REPLICAS) -> Rows:
 
 
 def scaled_sign(x: Rows) -> Rows:
-    """|x|_1 / n sign(x) of every row; the scale travels as a float32."""
+    """Return |x|_1 / n * sign(x) for every row, with the scale rounded to float32 as on the wire."""
     scale = np.abs(x).mean(axis=1, keepdims=True).astype(np.float32)
     return scale * np.where(x >= 0, 1.0, -1.0)
 
@@ -67,16 +67,16 @@ def top_k(part: float) -> Compressing:
     return largest
 
 
-def as_it_is(x: Rows) -> Rows:
+def identity(x: Rows) -> Rows:
     return x
 
 
-COMPRESSORS: dict[str, Compressing] = {"none": as_it_is, "sign": scaled_sign, "top-k:0.25": top_k(0.25)}
+COMPRESSORS: dict[str, Compressing] = {"none": identity, "sign": scaled_sign, "top-k:0.25": top_k(0.25)}
 
 
 @dataclass(frozen=True)
 class Trained:
-    """What our synchronisers have made of the problem, and the replicas that can go on."""
+    """The synchronisers under test and the replicas that they train on the problem."""
 
     syncs: Sequence[Synchroniser]
     replicas: Replicas
@@ -86,7 +86,7 @@ class Trained:
         return np.stack([x.numpy() for x in self.replicas.models.values()])
 
     def go_on(self, steps: range, rate: float = RATE) -> Trained:
-        """Plain SGD on every replica, and then the dialogues."""
+        """In each step, take a plain SGD step on every replica and then mix."""
         for step in steps:
             moved = self.x - rate * gradients(self.x, step)
             self.replicas.models = {replica: torch.from_numpy(row) for replica, row in enumerate(moved.copy())}
@@ -94,7 +94,7 @@ class Trained:
         return self
 
     def go_on_alongside(self, steps: range) -> Trained:
-        """The same where gradients are computed, and used, while the dialogues of the step before go on."""
+        """Like `go_on`, but the previous step's mixing overlaps with computing the gradients."""
         for step in steps:
             moves = RATE * gradients(self.x, step)
             self.replicas.mix(self.syncs, step - 1, RATE)
@@ -103,7 +103,7 @@ class Trained:
 
 
 def begun(replicas: int = REPLICAS, **settings: object) -> Trained:
-    """The synchronisers of these settings, before the first step, all at the same x."""
+    """Return replicas with the synchroniser of `settings`, all at the same initial weights."""
     syncs = [make_synchroniser(Settings(**settings)) for _ in range(replicas)]  # type: ignore[arg-type]
     x = torch.from_numpy(start(replicas)[0])
     for sync in syncs:

@@ -1,6 +1,6 @@
-"""Carries out the dialogues of several replicas against each other, in one thread and without any I/O.
+"""Drive the communication generators of several replicas in one thread, without I/O.
 
-A dialogue goes on until it asks for something that needs others; once all have, groups are formed, and so on:
+Each generator runs until it yields a request that needs other replicas. Once all have, they are answered together:
 
     pipeline 0   scope(1) ----.                  Average ----.
     pipeline 1   scope(1) -----+- groups(...) -> Average -----+- mean -> x
@@ -42,11 +42,11 @@ def ragged(waiting: Sequence[int], step: int) -> list[tuple[int, ...]]:
 
 
 class Replicas:
-    """The models of the replicas of one stage, and what is known of the world around them.
+    """The flat weights of one stage's replicas, with their hosts and grouping.
 
     Args:
-        models: (n,) each; a swap changes its passive side's at once.
-        hosts: of each pipeline, for groups of scope "host".
+        models: (n,) each. A one-sided exchange changes the passive replica's weights at once.
+        hosts: the host of each pipeline, for groups of scope "host".
         lost: pipelines whose groups break.
     """
 
@@ -65,66 +65,66 @@ class Replicas:
         self.rounds: list[tuple[str, tuple[int, ...]]] = []  # (scope, members) of every group, in order
 
     def mix(self, syncs: Synchroniser | Sequence[Synchroniser], step: int, rate: float = 0.1) -> None:
-        """Every replica has its dialogue; its result becomes its model, as a correction if that changed meanwhile."""
+        """Mix all replicas' weights. Where they changed meanwhile, the result is applied as a correction."""
         self._given = dict(self.models)
         self._syncs = dict(enumerate(syncs)) if isinstance(syncs, Sequence) else dict.fromkeys(self.models, syncs)
         scopes = {pipeline: self._syncs[pipeline].scope(step) for pipeline in self.models}
         meeting = {p: scope for p, scope in scopes.items() if scope is not None and self._syncs[p].partners != "none"}
         groups = {pipeline: group for group in self._form(meeting, step) for pipeline in group.members}
-        talks = {
+        generators = {
             pipeline: self._syncs[pipeline].mix(x, step, groups.get(pipeline), learning_rate=rate)
             for pipeline, x in self.models.items()
             if scopes[pipeline] is not None
         }
-        self._carry_out(talks, self._adopt)
+        self._drive(generators, self._adopt)
 
     def combine(self, syncs: Sequence[Synchroniser], gradients: Sequence[Tensor], step: int) -> list[Tensor]:
-        """The gradients that the replicas, all in one group, make of theirs."""
+        """Return each replica's combined gradient, with all replicas in one group."""
         (group,) = self._form(dict.fromkeys(self.models, ""), step)
-        talks = {p: syncs[p].combine(gradient, step, group) for p, gradient in enumerate(gradients)}
+        generators = {p: syncs[p].combine(gradient, step, group) for p, gradient in enumerate(gradients)}
         combined: dict[int, Tensor] = {}
-        self._carry_out(talks, combined.__setitem__)
+        self._drive(generators, combined.__setitem__)
         return [combined[pipeline] for pipeline in self.models]
 
     def settle(self, syncs: Sequence[Synchroniser]) -> list[Tensor]:
-        """What each of the replicas, all in one group, would adopt at a stop."""
+        """Return the weights that each replica would adopt at a sync point, with all replicas in one group."""
         (group,) = self._form(dict.fromkeys(self.models, ""), 0)
         settled: dict[int, Tensor] = {}
-        self._carry_out({p: syncs[p].settle(x, group) for p, x in self.models.items()}, settled.__setitem__)
+        self._drive({p: syncs[p].settle(x, group) for p, x in self.models.items()}, settled.__setitem__)
         return [settled[pipeline] for pipeline in self.models]
 
-    def _carry_out(self, talks: Mapping[int, CommGenerator[Tensor]], end: Callable[[int, Tensor], None]) -> None:
-        """All these dialogues to their ends, which are told."""
-        asked: dict[int, Request] = {}
+    def _drive(self, generators: Mapping[int, CommGenerator[Tensor]], end: Callable[[int, Tensor], None]) -> None:
+        """Run the generators to completion, and pass each result to `end`."""
+        requests: dict[int, Request] = {}
 
-        def go_on(pipeline: int, answer: Any, method: str = "send") -> None:
+        def advance(pipeline: int, answer: Any, method: str = "send") -> None:
             try:
-                asked[pipeline] = getattr(talks[pipeline], method)(answer)
+                requests[pipeline] = getattr(generators[pipeline], method)(answer)
             except StopIteration as stop:
                 end(pipeline, stop.value)
 
-        for pipeline in talks:
-            go_on(pipeline, None)
-        while asked:
-            for pipeline, (method, answer) in self._answers(asked).items():
-                del asked[pipeline]
-                go_on(pipeline, answer, method)
+        for pipeline in generators:
+            advance(pipeline, None)
+        while requests:
+            for pipeline, (method, answer) in self._replies(requests).items():
+                del requests[pipeline]
+                advance(pipeline, answer, method)
 
     def _adopt(self, pipeline: int, result: Tensor) -> None:
         given, now = self._given[pipeline], self.models[pipeline]
         self.models[pipeline] = result if now is given else now + (result - given)
 
-    def _answers(self, asked: Mapping[int, Request]) -> dict[int, tuple[str, Any]]:
-        """The answers that can be given now: to swaps and the like one at a time, to the rest once all have asked."""
-        for pipeline, request in asked.items():
+    def _replies(self, requests: Mapping[int, Request]) -> dict[int, tuple[str, Any]]:
+        """Return the replies that are ready: one to a one-sided request if there is one, else those to all collectives."""
+        for pipeline, request in requests.items():
             if isinstance(request, Locate):
                 return {pipeline: ("send", ReplicaContext(0, pipeline, tuple(self.models)))}
             if isinstance(request, Exchange) and request.number is None:
                 return {pipeline: self._exchange(request)}
-        return {p: self._collective(p, asked) for p in asked}
+        return {p: self._collective(p, requests) for p in requests}
 
     def _exchange(self, request: Exchange) -> tuple[str, Any]:
-        """With peers that answer at any time."""
+        """Answer a one-sided exchange, whose peers reply at any time."""
         theirs = {}
         for peer, payload in request.payloads.items():
             if peer in self.lost:
@@ -133,14 +133,14 @@ class Replicas:
             self.models[peer] = self.models[peer] + delta
         return "send", theirs
 
-    def _among(self, pipeline: int, request: Exchange, asked: Mapping[int, Request]) -> tuple[str, Any]:
-        """With peers that exchange under the same number."""
+    def _two_sided_exchange(self, pipeline: int, request: Exchange, requests: Mapping[int, Request]) -> tuple[str, Any]:
+        """Answer a two-sided exchange, whose peers make the request with the same number."""
         gone = [peer for peer in (pipeline, *request.payloads) if peer in self.lost]
         if gone:
             return "throw", GroupBroken(gone[0])
         theirs = {}
         for peer in request.payloads:
-            other = asked[peer]
+            other = requests[peer]
             assert isinstance(other, Exchange) and other[1:] == request[1:]
             theirs[peer] = other.payloads[pipeline]
         return "send", theirs
@@ -155,19 +155,19 @@ class Replicas:
                 self.rounds.append((scope, members))
         return formed
 
-    def _collective(self, pipeline: int, asked: Mapping[int, Request]) -> tuple[str, Any]:
-        request = asked[pipeline]
+    def _collective(self, pipeline: int, requests: Mapping[int, Request]) -> tuple[str, Any]:
+        request = requests[pipeline]
         if isinstance(request, Exchange):
-            return self._among(pipeline, request, asked)
+            return self._two_sided_exchange(pipeline, request, requests)
         assert isinstance(request, Average | Broadcast)
         gone = [member for member in request.group.members if member in self.lost]
         if gone:
             return "throw", GroupBroken(gone[0])
         if isinstance(request, Broadcast):
-            root = asked[request.root]
+            root = requests[request.root]
             assert isinstance(root, Broadcast)
             return "send", root.x.clone()
-        offered = [asked[member] for member in request.group.members]
+        offered = [requests[member] for member in request.group.members]
         assert all(isinstance(other, Average) and other.group == request.group for other in offered)
         return "send", torch.stack([other.x for other in offered if isinstance(other, Average)]).mean(0)
 
@@ -177,7 +177,7 @@ class Replicas:
 
     @property
     def equal(self) -> bool:
-        """Whether all models are, bit for bit."""
+        """Whether all replicas' weights are bit-identical."""
         return all(torch.equal(x, self.models[0]) for x in self.models.values())
 
     @property

@@ -1,4 +1,4 @@
-"""Jobs of the tiny task in this process: its workers are threads, and so are the coordinator and a server."""
+"""Train jobs in this process, with workers, coordinator and one parameter server as threads."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ WAIT_S = 60.0
 SERVER = "server 0"
 
 
-class Launcher:
-    """Says where everybody is, and wants to hear nothing."""
+class FakeLauncher:
+    """Fake launcher connection that answers address lookups and ignores every other call."""
 
     def __init__(self, addresses: dict[str, str]) -> None:
         self._addresses = addresses
@@ -39,19 +39,19 @@ class Launcher:
 
 
 def train_here(folder: Path, *, pipelines: int, task: dict[str, Any], stages: int = 1, **values: Any) -> None:
-    """Trains replicas of so many stages to the end."""
+    """Train the tiny task with `pipelines` replicas of `stages` stages."""
     settings = tiny_settings(folder, **{"pipeline": "dp", "microbatches": None, **values})
     train_in_threads(settings, tiny_task(**task), pipelines=pipelines, stages=stages)
 
 
 def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: int = 1) -> None:
-    """Trains any task with the given settings, as `heturun --launcher threads` would."""
+    """Train any task with the given settings, as `heturun --launcher threads` would."""
     torch.set_num_threads(1)
     layout = grid(stages, pipelines, cpu)
     size = stages * pipelines
-    keeper = TcpCommunicator(server(0), KEY, timeout_s=WAIT_S)
-    serve(keeper, ShardStore())
-    me = RankInfo(
+    server_transport = TcpCommunicator(server(0), KEY, timeout_s=WAIT_S)
+    serve(server_transport, ShardStore())
+    rank_info = RankInfo(
         launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",
         placement=layout, threads=True, servers=((SERVER, "localhost"),),
     )  # fmt: skip
@@ -60,6 +60,6 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
         mock.patch.dict("os.environ", HETURUN_KEY=KEY.hex()),
         without_plots(),
     ):
-        line = Launcher({"coordinator": serving.address, SERVER: keeper.address})
-        train(settings, task, World(me, layout, timeout_s=WAIT_S, control=cast(LauncherConnection, line)))
-    keeper.close()
+        launcher = FakeLauncher({"coordinator": serving.address, SERVER: server_transport.address})
+        train(settings, task, World(rank_info, layout, timeout_s=WAIT_S, control=cast(LauncherConnection, launcher)))
+    server_transport.close()

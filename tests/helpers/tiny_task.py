@@ -1,6 +1,6 @@
-"""A task small enough to train in a moment: a perceptron on random points, for tests of the training loop.
+"""A tiny task for tests of the training loop: an MLP that classifies random points.
 
-As a program it is one rank of a job: `python tests/helpers/tiny_task.py SETTINGS_JSON OPTIONS_JSON`.
+As a script it is one rank of a job: `python tests/helpers/tiny_task.py FOLDER SETTINGS_JSON TASK_JSON`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ BLOCKS = 8
 
 @dataclass(frozen=True)
 class Column:
-    """One half of a data set: a key (epoch, index) or an index gives one sample."""
+    """The inputs or the targets of a data set, indexed by `index` or `(epoch, index)`."""
 
     rows: Tensor
 
@@ -58,7 +58,7 @@ class Points:
 
 
 class Masked(Classification):
-    """Like BERT's: the mean over those samples whose label is not masked, of which batches have more or fewer."""
+    """Cross entropy averaged over the unmasked samples, whose number varies between batches as in BERT."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -94,12 +94,12 @@ def tiny_task(
 
 
 def even_cut(stages: int) -> str:
-    """Blocks per stage. A measured cut differs from run to run, and with it what is stale under pipedream."""
+    """Return an even --partition. A profiled one varies between runs, and with it PipeDream's staleness."""
     return ",".join(str(BLOCKS // stages + (stage < BLOCKS % stages)) for stage in range(stages))
 
 
 def tiny_settings(folder: Path, **values: Any) -> Settings:
-    """Settings of a short run whose files lie in `folder`."""
+    """Return the settings of a short run that writes into `folder`."""
     defaults: dict[str, Any] = {
         "batch_size": 8, "epochs": 2, "learning_rate": 0.05, "disp_batches": 2, "pipeline": "1f1b", "microbatches": 2,
         "runs": str(folder / "runs"), "out": str(folder / "out"), "metrics": str(folder / "metrics.jsonl"),
@@ -123,7 +123,7 @@ def run_here(folder: Path, *, task: dict[str, Any] | None = None, plots: bool = 
 
 
 def losses(folder: Path) -> list[float]:
-    """The loss after every batch, as the loss curve of the summary has it."""
+    """Return the loss of every batch, from the run's summary."""
     curve = json.loads((folder / "out" / "summary.json").read_text())["curve"]
     return [loss for _, loss in curve]
 
@@ -135,15 +135,15 @@ def main() -> None:
         settings = tiny_settings(folder, **values)
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=ROOT)
         train(settings, tiny_task(**task), world)
-        assert groups_of_gloo() <= 1, (
-            "besides torch's first group, others live on: Python can abort if it ends before them"
+        assert count_gloo_groups() <= 1, (
+            "Gloo groups other than the first are still alive, which can abort Python at exit"
         )
 
 
-def groups_of_gloo() -> int:
-    """How many this process has, by the names of their threads; 0 where there is no /proc.
+def count_gloo_groups() -> int:
+    """Count this process's Gloo process groups by their threads; 0 without /proc.
 
-    The first one is held by default arguments of what torch imports when it is needed.
+    The first group is never freed: modules that torch imports lazily hold it in default arguments.
     """
     names = []
     for thread in Path("/proc/self/task").glob("*"):

@@ -1,6 +1,6 @@
-"""What every transport has to do, as scenarios that all stages of a world run together.
+"""The contract of a transport, as scenarios that all stages of a world run together.
 
-Each scenario is a function of a `World`; it raises where the transport breaks its word. The threads of
+Each scenario is a function of a `World`; it raises if the transport violates the contract. The threads of
 test_transport.py call `run_scenarios`, and so does every process of a real MPI or Gloo world, started as
 
     mpirun -np 3 python -m mpi4py transport_worker.py mpi FOLDER [NAME ...]
@@ -38,7 +38,7 @@ Tensors = tuple[Tensor, ...]
 
 @dataclass(frozen=True)
 class World:
-    """One stage's view: how it gets a transport joined to the others', waits for them, and tells the time it used."""
+    """One stage's view of the world: how to create a transport, wait at a barrier, and read its CPU time."""
 
     stage: int
     make: Callable[..., Any]  # (timeout_s=, oversubscribed=, laps=) -> transport; all stages together
@@ -81,7 +81,7 @@ def check_same(sent: Tensors, received: Tensors) -> None:
 
 @contextmanager
 def lost(pattern: str) -> Any:
-    """The body has to raise a PeerLost with this text."""
+    """Expect the body to raise a PeerLost that matches `pattern`."""
     from pipeline.errors import PeerLost
 
     try:
@@ -130,7 +130,7 @@ def a_short_last_batch_and_back(world: World) -> None:
 
 
 def messages_of_several_stages_do_not_mix(world: World) -> None:
-    """Workers that hold two stages each send and take the messages of both in any order."""
+    """Workers that hold two stages each send and receive the messages of both in any order."""
     transport = world.make(laps=2)
     sizes = {"A": 7, "A1": 70_000, "G": 70_000, "G1": 7}
 
@@ -147,7 +147,7 @@ def messages_of_several_stages_do_not_mix(world: World) -> None:
         for channel, microbatch in any_order(7 + world.stage):
             transport.post(there, channel, microbatch)
             check_same((tensor_of(microbatch, sizes[channel]),), transport.recv(there, channel, microbatch))
-    if world.stage == 2:  # who is on either end of a message is no stage then
+    if world.stage == 2:  # the ends of a message are workers here, not stages
         transport.send(0, "A1", 5, (tensor_of(5, 3),))
     if world.stage == 0:
         with lost("^worker 0 of pipeline 4 expected activation 6 from worker 2( \\(w2\\))?, got 5$"):
@@ -192,7 +192,7 @@ def a_sent_tensor_may_be_let_go_at_once(world: World) -> None:
     if world.stage == 0:
         for microbatch in range(50):
             transport.send(1, "A", microbatch, (torch.full((50_000,), float(microbatch)),))
-            torch.full((50_000,), -1.0)  # would be written where the sent one lay
+            torch.full((50_000,), -1.0)  # would reuse the sent tensor's memory
     if world.stage == 1:
         for microbatch in range(50):
             assert float(transport.recv(0, "A", microbatch)[0].min()) == microbatch
@@ -227,7 +227,7 @@ def received_tensors_never_share_memory(world: World) -> None:
         places = sorted((t.data_ptr(), t.data_ptr() + t.nbytes) for message in kept for t in message)
         assert all(stop <= start for (_, stop), (start, _) in pairwise(places))
         for microbatch, (first, second) in enumerate(kept):
-            first += 1  # is its owner's to write to
+            first += 1  # the receiver may modify it
             assert bool((first == microbatch + 1).all()) and bool((second == -microbatch).all())
     transport.flush()
     transport.close()
@@ -248,7 +248,7 @@ def another_microbatch_than_expected_is_an_error(world: World) -> None:
 
 
 def waiting_ends_at_the_deadline_and_names_the_peer(world: World, *, oversubscribed: bool = True) -> None:
-    """... and burns no core meanwhile."""
+    """Also checks that waiting does not keep a core busy."""
     transport = world.make(timeout_s=1.5, oversubscribed=oversubscribed)
     source = (world.stage + 1) % STAGES
     transport.send((world.stage - 1) % STAGES, "G", 6, (tensor_of(1, 3),))
@@ -289,7 +289,7 @@ def a_killed_peer_is_missed(world: World) -> None:
 
 
 def headers_and_carried_tensors_keep_step(world: World) -> None:
-    """NCCL's transport over Gloo groups, where every exchange holds up the host until it is complete."""
+    """Runs the NCCL transport over Gloo groups, where every exchange blocks the host until it completes."""
     transport, peer = world.make(carried=True, laps=2), 1 - world.stage
 
     def message(sender: int, number: int) -> tuple[Tensor, ...]:
@@ -314,7 +314,7 @@ def headers_and_carried_tensors_keep_step(world: World) -> None:
 
 
 def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
-    """The owner of BERT's tied embeddings kept several copies of them that the borrower had long had."""
+    """Otherwise the owner of BERT's tied embeddings would keep copies that the borrower has long received."""
     transport, kept = world.make(), []
     for number in range(6):
         if world.stage == 0:
@@ -333,7 +333,7 @@ def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
 
 
 def tensors_may_travel_in_pieces(world: World) -> None:
-    """As those beyond 1 GiB do over MPI."""
+    """MPI sends tensors above 1 GiB in chunks."""
     cut = replace(world, make=lambda: world.make(piece_bytes=100))
     random_messages_arrive_as_they_were(cut)
     a_short_last_batch_and_back(cut)
@@ -371,7 +371,7 @@ TOGETHER = tuple(name for name in SCENARIOS if name not in (*ALONE, *OF_ONE_BACK
 
 
 def run_scenarios(world: World, names: tuple[str, ...]) -> dict[str, str]:
-    """Runs scenarios in turn until one fails; name -> "passed" or the error."""
+    """Run scenarios in order until one fails. Return name -> "passed" or the error."""
     results: dict[str, str] = {}
     for name in names:
         try:

@@ -57,7 +57,7 @@ _PRELOAD = (
 
 @dataclass(frozen=True)
 class JobResult:
-    """
+    """The outcome of a training job.
     Attributes:
         status: 0, the first failed rank's or heturun's exit status, or None if the job hung.
         events: the lines of --metrics. ranks: the counters of each process that ended by itself.
@@ -159,13 +159,13 @@ def train(
     return JobResult(status, output, read_events(folder), [outcome.counters for outcome in outcomes])
 
 
-def _skip_pictures() -> None:
+def _skip_reports() -> None:
     """Drawing the final report takes longer than these jobs train."""
     importlib.import_module("pipeline.train.run").write_reports = lambda *_, **__: None
 
 
 def _run_main(script: str, flags: list[str]) -> None:
-    _skip_pictures()
+    _skip_reports()
     sys.argv = [f"train_{script}.py", *flags]
     importlib.import_module(f"train_{script}").main()
 
@@ -192,7 +192,7 @@ def run_script(script: str, machine: Machine | None, folder: str, deadline: floa
     if machine is not None:
         machine.install()
         atexit.register(lambda: Path(folder, f"{os.getpid()}.counters").write_bytes(pickle.dumps(counters)))
-    _skip_pictures()
+    _skip_reports()
     runpy.run_path(script, run_name="__main__")
 
 

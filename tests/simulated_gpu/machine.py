@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Machine:
-    """
+    """The GPUs of the simulated machine, and how strictly they behave.
     Attributes:
         gpus: the number of devices.
         lazy_loading: the first launch of each kernel waits for the whole device, whatever CUDA_MODULE_LOADING says.

@@ -55,7 +55,7 @@ class Task:
     def start(self, run: Callable[[], object]) -> None:
         """Call `run`, which must set `done`, in a new thread when this task's turn has come."""
 
-        def interleaved_order() -> None:
+        def run_in_order() -> None:
             for task in self.after:
                 task.done.wait()
             self.after = []
@@ -65,7 +65,7 @@ class Task:
                 counters.faults.append(f"{self.what} failed: {error!r}")
                 self.done.set()
 
-        InternalThread(interleaved_order).start()
+        InternalThread(run_in_order).start()
 
 
 def unfinished(clock: Clock) -> list[Task]:
