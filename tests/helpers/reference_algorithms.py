@@ -85,7 +85,7 @@ class Trained:
     def x(self) -> Rows:
         return np.stack([x.numpy() for x in self.replicas.models.values()])
 
-    def go_on(self, steps: range, rate: float = RATE) -> Trained:
+    def run_steps(self, steps: range, rate: float = RATE) -> Trained:
         """In each step, take a plain SGD step on every replica and then mix."""
         for step in steps:
             moved = self.x - rate * gradients(self.x, step)
@@ -93,8 +93,8 @@ class Trained:
             self.replicas.mix(self.syncs, step, rate)
         return self
 
-    def go_on_alongside(self, steps: range) -> Trained:
-        """Like `go_on`, but the previous step's mixing overlaps with computing the gradients."""
+    def run_overlapped_steps(self, steps: range) -> Trained:
+        """Like `run_steps`, but the previous step's mixing overlaps with computing the gradients."""
         for step in steps:
             moves = RATE * gradients(self.x, step)
             self.replicas.mix(self.syncs, step - 1, RATE)
@@ -102,7 +102,7 @@ class Trained:
         return self
 
 
-def begun(replicas: int = REPLICAS, **settings: object) -> Trained:
+def make_replicas(replicas: int = REPLICAS, **settings: object) -> Trained:
     """Return replicas with the synchroniser of `settings`, all at the same initial weights."""
     syncs = [make_synchroniser(Settings(**settings)) for _ in range(replicas)]  # type: ignore[arg-type]
     x = torch.from_numpy(start(replicas)[0])

@@ -9,7 +9,7 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
-from tests.helpers.reference_algorithms import COMPRESSORS, RATE, Compressing, Rows, begun, gradients, start
+from tests.helpers.reference_algorithms import COMPRESSORS, RATE, Compressing, Rows, gradients, make_replicas, start
 from tests.helpers.sync_harness import Replicas
 from tests.unit.sync.test_motef import train
 
@@ -29,7 +29,7 @@ def of_the_paper(compress: Compressing) -> Rows:
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 def test_fifty_steps_are_those_of_the_paper(compressor: str) -> None:
-    trained = train(begun(sync="ef21", compressor=compressor), range(1, STEPS + 1), RATE).x
+    trained = train(make_replicas(sync="ef21", compressor=compressor), range(1, STEPS + 1), RATE).x
     np.testing.assert_allclose(trained, of_the_paper(COMPRESSORS[compressor]), atol=1e-5)
     assert np.abs(trained - start()).max() > 0.1, "it has learnt something"
 
@@ -37,7 +37,7 @@ def test_fifty_steps_are_those_of_the_paper(compressor: str) -> None:
 def test_nothing_is_left_out_in_the_end_where_error_feedback_stays_beside_the_optimum() -> None:
     """The noise is the same in every step, and so a part of each replica's data."""
     found = {
-        name: train(begun(3, sync=name, compressor="top-k:0.25"), range(1, 501), 0.1, noise=False).x
+        name: train(make_replicas(3, sync=name, compressor="top-k:0.25"), range(1, 501), 0.1, noise=False).x
         for name in ("ef21", "ef_sgd")
     }
     slopes = {name: np.abs(gradients(x, 1).mean(0)).max() for name, x in found.items()}
@@ -45,7 +45,7 @@ def test_nothing_is_left_out_in_the_end_where_error_feedback_stays_beside_the_op
 
 
 def test_whoever_is_left_begins_afresh_with_all_that_it_has() -> None:
-    trained = train(begun(3, sync="ef21"), range(1, 6), 0.0)
+    trained = train(make_replicas(3, sync="ef21"), range(1, 6), 0.0)
     own = [sync.state()["followed_gradient"] for sync in trained.syncs]
     given = [torch.from_numpy(g) for g in gradients(trained.x, 6)]
     trained.replicas.lost = (2,)
@@ -58,7 +58,7 @@ def test_whoever_is_left_begins_afresh_with_all_that_it_has() -> None:
 
 
 def test_all_restart_after_a_stop_even_those_who_sat_out_the_last_update() -> None:
-    trained = train(begun(3, sync="ef21"), range(1, 4), 0.0)
+    trained = train(make_replicas(3, sync="ef21"), range(1, 4), 0.0)
     given = [torch.from_numpy(g) for g in gradients(trained.x, 4)]
     Replicas(given[:2]).combine(trained.syncs[:2], given[:2], 4)
     trained.replicas.settle(trained.syncs)

@@ -29,8 +29,8 @@ from tests.helpers.reference_algorithms import (
     WEIGHTS,
     Compressing,
     Rows,
-    begun,
     gradients,
+    make_replicas,
     ring,
     start,
 )
@@ -78,7 +78,7 @@ CASES = [(name, None) for name in PAPERS if name == "d_psgd"] + [
 @pytest.mark.parametrize(("name", "compressor"), CASES)
 def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str | None) -> None:
     paper, options = PAPERS[name]
-    ours = begun(sync=name, compressor=compressor, topology="ring", **options).go_on(range(1, STEPS + 1)).x
+    ours = make_replicas(sync=name, compressor=compressor, topology="ring", **options).run_steps(range(1, STEPS + 1)).x
     expected = paper(COMPRESSORS[compressor or "none"])
     np.testing.assert_allclose(ours, expected, atol=1e-6)  # scales travel as float32
     assert np.abs(expected - start()).max() > 0.1, "it has learnt something"
@@ -88,7 +88,11 @@ def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str | None) -
 def test_neighbours_may_exchange_after_some_steps_only(name: str) -> None:
     """After each of the first three, then after every fourth; DCD and ECD mix what was there before the steps."""
     options = {} if name in ("d_psgd", "sgp") else {"compressor": "none"}
-    ours = begun(sync=name, topology="ring", local_steps=4, initial_steps=3, **options).go_on(range(1, STEPS + 1)).x
+    ours = (
+        make_replicas(sync=name, topology="ring", local_steps=4, initial_steps=3, **options)
+        .run_steps(range(1, STEPS + 1))
+        .x
+    )
     x = mixed = start()
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
@@ -101,7 +105,7 @@ def test_neighbours_may_exchange_after_some_steps_only(name: str) -> None:
 
 def test_choco_without_compression_is_d_psgd_with_old_gradients() -> None:
     """x <- W x - lr d, d of that x: the exchange goes on beside the gradient."""
-    x = begun(sync="parallel_choco", compressor="none").go_on_alongside(range(1, STEPS)).x
+    x = make_replicas(sync="parallel_choco", compressor="none").run_overlapped_steps(range(1, STEPS)).x
     expected = start()
     for step in range(1, STEPS):
         expected = W @ expected - RATE * gradients(expected, step)
@@ -109,7 +113,7 @@ def test_choco_without_compression_is_d_psgd_with_old_gradients() -> None:
 
 
 def test_d_psgd_on_the_complete_graph_is_all_reduce() -> None:
-    x = begun(sync="d_psgd", topology="complete").go_on(range(1, STEPS)).x
+    x = make_replicas(sync="d_psgd", topology="complete").run_steps(range(1, STEPS)).x
     expected = start()
     for step in range(1, STEPS):
         expected = expected - RATE * gradients(expected, step).mean(0)
@@ -126,7 +130,7 @@ def apart(replicas: int = REPLICAS, size: int = WEIGHTS) -> Rows:
 
 def gossiped(x: Rows, rounds: int, **settings: Any) -> Rows:
     """What replicas make of these weights that nobody trains."""
-    trained = begun(len(x), **settings)
+    trained = make_replicas(len(x), **settings)
     trained.replicas.models = {n: torch.from_numpy(row.copy()) for n, row in enumerate(x)}
     for step in range(1, rounds + 1):
         trained.replicas.mix(trained.syncs, step, 0.0)
@@ -177,7 +181,7 @@ def test_choco_agrees_with_the_step_size_that_suits_its_compressor(compressor: s
 @pytest.mark.parametrize("name", ["d_psgd", "sgp", "parallel_choco"])
 def test_those_who_are_left_go_on_as_if_they_had_just_begun(name: str) -> None:
     """The step in which a neighbour is lost leaves its neighbours as they are; then the ring is closed again."""
-    trained = begun(sync=name, topology="ring").go_on(range(1, 10))
+    trained = make_replicas(sync=name, topology="ring").run_steps(range(1, 10))
     before = dict(trained.replicas.models)
     trained.replicas.lost = (3,)
     for step in (10, 11):  # it takes a while until everybody knows

@@ -32,8 +32,8 @@ from tests.helpers.reference_algorithms import (
     Compressing,
     Rows,
     Trained,
-    begun,
     gradients,
+    make_replicas,
     ring,
     start,
 )
@@ -90,7 +90,7 @@ EXACT: dict[str, dict[str, Any]] = {**{name: {"compressor": "none"} for name in 
 def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str) -> None:
     paper, make = PAPERS[name]
     syncs = [make(read_topology("ring"), make_compressor(compressor, Settings())) for _ in range(REPLICAS)]
-    ours = Trained(syncs, begun().replicas).go_on(range(1, STEPS + 1)).x
+    ours = Trained(syncs, make_replicas().replicas).run_steps(range(1, STEPS + 1)).x
     expected = paper(COMPRESSORS[compressor])
     np.testing.assert_allclose(ours, expected, atol=1e-6)  # scales travel as float32
     assert np.abs(expected - start()).max() > 0.1, "it has learnt something"
@@ -98,7 +98,7 @@ def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str) -> None:
 
 def test_fifty_steps_of_d2_are_those_of_the_paper() -> None:
     """Tang et al. 2018, algorithm 1, as it stands there."""
-    ours = begun(sync="d2", topology="ring").go_on(range(1, STEPS + 1)).x
+    ours = make_replicas(sync="d2", topology="ring").run_steps(range(1, STEPS + 1)).x
     v = (np.eye(REPLICAS) + W) / 2
     before, g_before = start(), gradients(start(), 1)
     x = v @ (before - RATE * g_before)
@@ -139,7 +139,7 @@ def test_d2_reaches_the_common_optimum_where_d_psgd_does_not() -> None:
     """Replica i has the loss |x - b_i|^2 / 2, so that all together want the mean of b."""
     b, distances = torch.from_numpy(apart()), {}
     for name in ("d_psgd", "d2"):
-        trained = begun(sync=name, topology="ring")
+        trained = make_replicas(sync=name, topology="ring")
         for step in range(1, 301):
             trained.replicas.models = {n: x - 0.1 * (x - b[n]) for n, x in trained.replicas.models.items()}
             trained.replicas.mix(trained.syncs, step, 0.1)
@@ -155,7 +155,7 @@ def test_d2_does_not_repeat_its_roundings() -> None:
 
 def test_once_in_a_thousand_steps_neighbours_of_ecd_psgd_know_each_other_exactly() -> None:
     """So the next step, of replicas that are not trained, is that of exact gossip."""
-    trained = begun(4, sync="ecd_psgd", compressor="bf16")
+    trained = make_replicas(4, sync="ecd_psgd", compressor="bf16")
     trained.replicas.models = dict(enumerate(torch.from_numpy(apart(4))))
     errors = {}
     for step in range(1, FULL_EVERY + 3):
@@ -190,8 +190,8 @@ def test_what_replicas_know_of_each_other_is_kept(tmp_path: Path, name: str) -> 
     if name in ("sgp", "osgp"):  # on a graph in which somebody gives more than others do
         (tmp_path / "edges").write_text("\n".join(["0 > 2", *(f"{n} > {(n + 1) % REPLICAS}" for n in range(REPLICAS))]))
         options["topology"] = str(tmp_path / "edges")
-    whole, stopped = begun(**options).go_on(range(1, 21)), begun(**options).go_on(range(1, 11))
-    resumed, forgetful, fresh = [begun(**options) for _ in range(3)]
+    whole, stopped = make_replicas(**options).run_steps(range(1, 21)), make_replicas(**options).run_steps(range(1, 11))
+    resumed, forgetful, fresh = [make_replicas(**options) for _ in range(3)]
     for place, writer_pipeline in enumerate(stopped.syncs):
         assert {key.partition("-")[0] for key in writer_pipeline.state()} == writer_pipeline.remembers
         for trained in (resumed, forgetful):
@@ -202,6 +202,6 @@ def test_what_replicas_know_of_each_other_is_kept(tmp_path: Path, name: str) -> 
         forgetful.syncs[place].load_values({})
     for trained in (resumed, forgetful, fresh):
         trained.replicas.models = dict(stopped.replicas.models)
-        trained.go_on(range(11, 21))
+        trained.run_steps(range(11, 21))
     np.testing.assert_array_equal(resumed.x, whole.x)
     np.testing.assert_array_equal(forgetful.x, fresh.x)

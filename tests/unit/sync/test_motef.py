@@ -14,8 +14,8 @@ from tests.helpers.reference_algorithms import (
     Compressing,
     Rows,
     Trained,
-    begun,
     gradients,
+    make_replicas,
     ring,
     start,
 )
@@ -51,22 +51,22 @@ def train(trained: Trained, steps: range, rate: float, *, noise: bool = True) ->
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize(("name", "follow"), [("motef", 0.1), ("beer", 1.0)])
 def test_fifty_steps_are_those_of_the_paper(name: str, follow: float, compressor: str) -> None:
-    ours = train(begun(sync=name, compressor=compressor, consensus_stepsize=GAMMA), range(1, STEPS + 1), RATE).x
+    ours = train(make_replicas(sync=name, compressor=compressor, consensus_stepsize=GAMMA), range(1, STEPS + 1), RATE).x
     np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS[compressor], follow), atol=1e-5)
     assert np.abs(ours - start()).max() > 0.1, "it has learnt something"
 
 
 def test_lambda_is_the_papers() -> None:
-    trained = begun(sync="motef", compressor="sign", consensus_stepsize=GAMMA, motef_lambda=0.02)
+    trained = make_replicas(sync="motef", compressor="sign", consensus_stepsize=GAMMA, motef_lambda=0.02)
     ours = train(trained, range(1, STEPS + 1), RATE).x
     np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS["sign"], 0.02), atol=1e-5)
     with pytest.raises(UserError, match=r"^--motef-lambda 1\.5: expected a number above 0 and up to 1"):
-        begun(sync="motef", motef_lambda=1.5)
+        make_replicas(sync="motef", motef_lambda=1.5)
 
 
 @pytest.mark.parametrize("name", ["motef", "beer"])
 def test_without_updates_the_mean_is_kept(name: str) -> None:
-    trained, x = begun(sync=name, compressor="sign"), apart()
+    trained, x = make_replicas(sync=name, compressor="sign"), apart()
     trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
     train(trained, range(1, 101), 0.0)
     np.testing.assert_allclose(trained.x.mean(0), x.mean(0), atol=1e-6)
@@ -79,8 +79,8 @@ def test_all_reach_the_optimum_of_all_where_choco_stays_apart() -> None:
     for column in np.eye(start().shape[1]):
         slope.append((gradients(np.tile(column, (REPLICAS, 1)), 1) - gradients(zero[0], 1)).mean(0))
     optimum = np.linalg.solve(np.stack(slope, 1), -gradients(zero[0], 1).mean(0))
-    beer = train(begun(sync="beer", compressor="sign"), range(1, 601), 0.05, noise=False).x
-    choco = begun(sync="parallel_choco", compressor="sign")
+    beer = train(make_replicas(sync="beer", compressor="sign"), range(1, 601), 0.05, noise=False).x
+    choco = make_replicas(sync="parallel_choco", compressor="sign")
     for step in range(1, 601):
         moved = choco.x - 0.05 * gradients(choco.x, 1)
         choco.replicas.models = {n: torch.from_numpy(row) for n, row in enumerate(moved)}

@@ -9,7 +9,7 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
-from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, begun, gradients, start
+from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, gradients, make_replicas, start
 from tests.unit.sync.test_gossip import apart
 
 STEPS = 50
@@ -45,14 +45,14 @@ TURNED = [[7 - k for k in near] for near in reversed(LEFT)]
 
 @pytest.mark.parametrize(("topology", "trees"), [(None, [CHAIN]), ("star", [STAR]), ("binary-trees", [LEFT, TURNED])])
 def test_fifty_steps_are_those_of_the_paper(topology: str | None, trees: list[list[list[int]]]) -> None:
-    ours = begun(sync="relaysum", topology=topology).go_on(range(1, STEPS + 1)).x
+    ours = make_replicas(sync="relaysum", topology=topology).run_steps(range(1, STEPS + 1)).x
     np.testing.assert_allclose(ours, relayed(trees), atol=1e-10)
     assert np.abs(ours - start()).max() > 0.1, "it has learnt something"
 
 
 def test_weights_that_stay_are_averaged_exactly_after_as_many_steps_as_the_tree_is_wide() -> None:
     """Every step begins from the same weights, as in the paper's figure 2."""
-    trained, x = begun(sync="relaysum", topology="chain"), apart()
+    trained, x = make_replicas(sync="relaysum", topology="chain"), apart()
     for step in range(1, REPLICAS):
         trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
         trained.replicas.mix(trained.syncs, step, 0.0)

@@ -12,7 +12,7 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
-from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, Trained, begun, gradients, start
+from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, Trained, gradients, make_replicas, start
 from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
 from tests.unit.sync.test_gossip import apart
@@ -60,14 +60,14 @@ def test_fifty_steps_are_those_of_the_paper(graph: str, tmp_path: Path) -> None:
         a = GRAPHS[graph][(step - 1) % len(GRAPHS[graph])]
         x, w = a @ (x - RATE * gradients(z, step)), a @ w
         z = x / w
-    ours = begun(sync="sgp", topology=topology(graph, tmp_path)).go_on(range(1, STEPS + 1))
+    ours = make_replicas(sync="sgp", topology=topology(graph, tmp_path)).run_steps(range(1, STEPS + 1))
     np.testing.assert_allclose(ours.x, z, atol=1e-10)
     np.testing.assert_allclose(push_weights(ours), w[:, 0])
     assert np.abs(z - start()).max() > 0.1, "it has learnt something"
     assert (np.ptp(w) > 0.5) == (graph == "one-way")
 
 
-def go_on_beside(trained: Trained, steps: range, tau: int) -> Trained:
+def run_delayed_steps(trained: Trained, steps: range, tau: int) -> Trained:
     """What is pushed is taken up after tau updates, and has what they did added."""
     for first in steps[::tau]:
         held, x = dict(trained.replicas.models), trained.x
@@ -91,16 +91,16 @@ def test_what_is_pushed_beside_updates_has_gradients_that_are_tau_steps_old(
         for step in range(1 + push * tau, 1 + (push + 1) * tau):
             moves = moves - RATE * gradients(z + moves, step)
         x, w, z = a @ x + moves, a @ w, (a @ x) / (a @ w) + moves
-    ours = begun(sync="osgp", overlap_steps=tau, topology=topology(graph, tmp_path))
+    ours = make_replicas(sync="osgp", overlap_steps=tau, topology=topology(graph, tmp_path))
     assert (ours.syncs[0].timing, ours.syncs[0].every) == ("alongside", tau)
-    go_on_beside(ours, range(1, 1 + 16 * tau), tau)
+    run_delayed_steps(ours, range(1, 1 + 16 * tau), tau)
     np.testing.assert_allclose(ours.x, z, atol=1e-10)
     np.testing.assert_allclose(ours.replicas.settle(ours.syncs), np.tile(x.mean(0), (REPLICAS, 1)), atol=1e-10)
     assert np.abs(z - start()).max() > 0.1, "it has learnt something"
 
 
 def test_what_nobody_trains_keeps_its_sums_and_all_come_to_the_mean(tmp_path: Path) -> None:
-    x, trained = apart(), begun(sync="sgp", topology=topology("one-way", tmp_path))
+    x, trained = apart(), make_replicas(sync="sgp", topology=topology("one-way", tmp_path))
     trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
     for step in range(1, 101):
         trained.replicas.mix(trained.syncs, step, 0.0)
@@ -111,10 +111,10 @@ def test_what_nobody_trains_keeps_its_sums_and_all_come_to_the_mean(tmp_path: Pa
 
 
 def test_at_a_stop_all_have_what_the_gradients_of_all_have_made(tmp_path: Path) -> None:
-    trained, expected = begun(sync="sgp", topology=topology("one-way", tmp_path)), start()[0]
+    trained, expected = make_replicas(sync="sgp", topology=topology("one-way", tmp_path)), start()[0]
     for step in range(1, 20):
         expected = expected - RATE * gradients(trained.x, step).mean(0)
-        trained.go_on(range(step, step + 1))
+        trained.run_steps(range(step, step + 1))
     for settled in trained.replicas.settle(trained.syncs):
         np.testing.assert_allclose(settled, expected, atol=1e-12)
     assert np.abs(trained.x.mean(0) - expected).max() > 1e-4, "z alone would not tell"
@@ -122,7 +122,7 @@ def test_at_a_stop_all_have_what_the_gradients_of_all_have_made(tmp_path: Path) 
 
 def test_what_goes_with_the_weights_stays_a_mean(tmp_path: Path) -> None:
     """Running statistics that are equal everywhere stay so, though rows do not sum to 1."""
-    trained = begun(sync="sgp", topology=topology("one-way", tmp_path))
+    trained = make_replicas(sync="sgp", topology=topology("one-way", tmp_path))
     trained.replicas.models = {n: torch.cat([x, x.new_tensor([3.0])]) for n, x in trained.replicas.models.items()}
     for step in range(1, 20):
         for n, x in trained.replicas.models.items():
