@@ -7,7 +7,7 @@ import pytest
 
 from tests import simulated_gpu
 from tests.conftest import ROOT, thorough
-from tests.helpers.faulty_jobs import FaultyJob, same_bits
+from tests.helpers.faulty_jobs import FaultyJob, check_state_transfers
 from tests.helpers.gpu_jobs import JOBS, difference, problem_of
 from tests.helpers.heturun_jobs import HETURUN
 from tests.helpers.netns import two_hosts
@@ -109,5 +109,5 @@ def test_a_killed_pipeline_rejoins_with_the_weights_of_a_live_gpu(tmp_path):
         job.wait_for("update", 2, pipeline=0, after=killed)
         (took, *_) = job.wait_for("took", pipeline=1, after=killed, within_s=120)
         job.wait_for_updates(3, after=took.time)
-        assert same_bits(job) >= 1
+        assert check_state_transfers(job) >= 1
     assert "Fault" not in job.text() and "no CUDA" not in job.text()

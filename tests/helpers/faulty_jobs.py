@@ -78,7 +78,7 @@ def agreed(job: FaultyJob, segment: int) -> dict[int, list[Entry]]:
     return found
 
 
-def same_bits(job: FaultyJob) -> int:
+def check_state_transfers(job: FaultyJob) -> int:
     """Assert that each state that a joining replica loaded is exactly what its source sent. Return their number."""
     given = {(entry.pipeline, entry.stage, entry.values["state"]) for entry in job.entries("gave")}
     taken = job.entries("took")

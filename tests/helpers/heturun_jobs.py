@@ -79,7 +79,7 @@ class RunningJob:
         self.lines += rest.splitlines()
         return self.process.returncode
 
-    def left_but(self, launcher: int, *, within_s: float = 20.0) -> list[str]:
+    def remaining_descendants(self, launcher: int, *, within_s: float = 20.0) -> list[str]:
         """Return the pids of the launcher's descendants, agents included, that are still alive after `within_s`."""
         deadline = time.monotonic() + within_s
         while (found := [pid for pid in children_of(launcher) if not is_zombie(pid)]) and time.monotonic() < deadline:

@@ -12,7 +12,7 @@ from heturun.launch.events import Closed, Elastic, Exited, Started
 from heturun.launch.supervisor.elastic_policy import END_S, AbandonPipeline, FaultPolicy, SupervisorState
 from pipeline.train.checkpointing import dcp
 from tests.conftest import thorough
-from tests.helpers.faulty_jobs import agreed, same_bits, tiny_job
+from tests.helpers.faulty_jobs import agreed, check_state_transfers, tiny_job
 
 LONG_S = 120.0  # an epoch that only a fault ends
 PATIENCE_S = 90.0  # for a busy machine
@@ -112,7 +112,7 @@ def test_a_frozen_worker_is_dropped_and_rejoins_when_it_goes_on(tmp_path: Path) 
         thawed = job.thaw(0, stage=1)
         job.wait_for("joined", 2, pipeline=0, after=thawed)
         job.wait_for_updates(10, after=thawed)
-        assert same_bits(job) >= copies + 2  # more, if it is lost once again
+        assert check_state_transfers(job) >= copies + 2  # more, if it is lost once again
 
 
 @thorough
@@ -147,7 +147,7 @@ def test_a_pipeline_that_starts_again_copies_another_replica_when_its_giver_dies
         killed = job.kill(1)
         (joined,) = job.wait_for("joined", pipeline=1, after=killed, within_s=PATIENCE_S)
         job.wait_for("update", 10, pipeline=1, after=joined.time)
-        assert joined.incarnation == 1 and same_bits(job) > copies
+        assert joined.incarnation == 1 and check_state_transfers(job) > copies
 
 
 def test_a_pipeline_that_stays_when_the_others_have_ended_is_given_up() -> None:

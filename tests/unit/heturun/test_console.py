@@ -166,7 +166,7 @@ def test_a_launcher_that_was_stopped_reads_what_its_agents_said_before_it_judges
         os.kill(running.process.pid, signal.SIGSTOP)  # Ctrl-Z
         try:
             go.touch()
-            assert running.left_but(running.process.pid) == []  # workers and agents end meanwhile
+            assert running.remaining_descendants(running.process.pid) == []  # workers and agents end meanwhile
         finally:
             os.kill(running.process.pid, signal.SIGCONT)
         assert running.finish(within_s=20) == 0, running.lines

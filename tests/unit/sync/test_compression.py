@@ -37,7 +37,7 @@ from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.gradient.ef_sgd import ERROR, EfSgd
 from pipeline.sync.protocol import Part, begin_anew
 from tests.conftest import thorough
-from tests.helpers.faulty_jobs import same_bits, tiny_job
+from tests.helpers.faulty_jobs import check_state_transfers, tiny_job
 from tests.helpers.sync_harness import Replicas
 from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
@@ -332,7 +332,7 @@ def test_a_job_outlives_a_pipeline_that_is_killed_and_comes_back(tmp_path: Path)
         job.wait_for("joined", 2, pipeline=1, after=killed, within_s=120)
         job.wait_for_updates(5, after=killed, within_s=120)
         assert job.finish(within_s=120) == 0, job.text()
-        same_bits(job)
+        check_state_transfers(job)
 
 
 @pytest.mark.integration
