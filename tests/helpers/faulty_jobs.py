@@ -66,7 +66,7 @@ def tiny_job(
     )
 
 
-def agreed(job: FaultyJob, segment: int) -> dict[int, list[Entry]]:
+def check_final_average(job: FaultyJob, segment: int) -> dict[int, list[Entry]]:
     """Return the entries of a segment's final average by stage, asserting that all replicas ended bit-identical."""
     found: dict[int, list[Entry]] = {stage: [] for stage in range(job.stages)}
     for entry in job.entries("averaged"):

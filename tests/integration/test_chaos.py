@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, agreed, check_state_transfers, tiny_job
+from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, check_final_average, check_state_transfers, tiny_job
 
 pytestmark = pytest.mark.forkable
 
@@ -106,7 +106,7 @@ def test_chaos(tmp_path: Path, name: str) -> None:
         assert job.finish(within_s=1.0) == 0, said
         assert not job.processes(), said
         for segment in range(EPOCHS):
-            agreed(job, segment)
+            check_final_average(job, segment)
         check_state_transfers(job)
         for pipeline in set(chaos.killed):
             assert f"pipeline {pipeline} (rank " in job.text().rpartition("the job ended well")[2], said

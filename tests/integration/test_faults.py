@@ -12,7 +12,7 @@ from heturun.launch.events import Closed, Elastic, Exited, Started
 from heturun.launch.supervisor.elastic_policy import END_S, AbandonPipeline, FaultPolicy, SupervisorState
 from pipeline.train.checkpointing import dcp
 from tests.conftest import thorough
-from tests.helpers.faulty_jobs import agreed, check_state_transfers, tiny_job
+from tests.helpers.faulty_jobs import check_final_average, check_state_transfers, tiny_job
 
 LONG_S = 120.0  # an epoch that only a fault ends
 PATIENCE_S = 90.0  # for a busy machine
@@ -28,7 +28,7 @@ def test_a_killed_stage_takes_its_pipeline_with_it_and_the_others_end_well(tmp_p
         batch_indices = {entry.values["ticket"] for entry in job.entries("update", pipeline=1, stage=1)}
         batch_indices |= {e.values["ticket"] for e in job.entries("update", pipeline=0, stage=1) if e.time < killed}
         assert batch_indices == set(range(2 * 125)), "every batch was done by somebody"
-        assert [entry.values["members"] for entry in agreed(job, 0)[0]] == [[1]]
+        assert [entry.values["members"] for entry in check_final_average(job, 0)[0]] == [[1]]
         assert job.text().count("] Summary") == 1, "rank 0 is lost, and the next one prints the table"
         ranks = json.loads((tmp_path / "out" / "summary.json").read_text())["ranks"]
         assert [rank["rank"] for rank in ranks] == [2, 3]
@@ -120,8 +120,8 @@ def test_a_worker_may_die_in_the_final_average_and_another_in_the_validation(tmp
     fates = {1: "final", 2: "validation"}
     with tiny_job(tmp_path, epochs=2, epoch_s=1.5, fates=fates, local_sgd=True) as job:
         assert job.finish(within_s=PATIENCE_S) == 0, job.text()
-        assert [entry.values["members"] for entry in agreed(job, 0)[0]] == [[0, 2]] * 2
-        assert [entry.values["members"] for entry in agreed(job, 1)[0]] == [[0]]
+        assert [entry.values["members"] for entry in check_final_average(job, 0)[0]] == [[0, 2]] * 2
+        assert [entry.values["members"] for entry in check_final_average(job, 1)[0]] == [[0]]
         assert "it lost pipeline 1" in job.text() and "; pipeline 2" in job.text()
         assert len(json.loads((tmp_path / "out" / "summary.json").read_text())["validations"]) == 2
         assert not job.processes()

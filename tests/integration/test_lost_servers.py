@@ -19,7 +19,7 @@ from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from tests.conftest import thorough
-from tests.helpers.faulty_jobs import HEARTBEAT_S, agreed, tiny_job
+from tests.helpers.faulty_jobs import HEARTBEAT_S, check_final_average, tiny_job
 
 pytestmark = pytest.mark.forkable
 
@@ -134,7 +134,7 @@ def test_a_job_goes_on_when_one_of_two_servers_is_killed_or_frozen(tmp_path: Pat
         for pipeline in range(2):
             times = [entry.time for entry in job.entries("update", pipeline=pipeline)]
             assert longest_pause(times, harmed, harmed + HEARTBEAT_S + 2.0) < HEARTBEAT_S + 1.0, job.text()
-        assert len(agreed(job, 0)[0]) == len(agreed(job, 1)[0]) == 2
+        assert len(check_final_average(job, 0)[0]) == len(check_final_average(job, 1)[0]) == 2
         assert job.text().count(" was declared lost: ") == 1, job.text()
         assert job.tail(1).startswith("heturun: the job ended well, though it lost server"), job.text()
         assert not job.processes()

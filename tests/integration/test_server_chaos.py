@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, agreed, check_state_transfers, tiny_job
+from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, check_final_average, check_state_transfers, tiny_job
 from tests.integration.test_chaos import CALM_S, PATIENCE_S, SEED, SLOWER, Chaos
 
 pytestmark = pytest.mark.forkable
@@ -108,7 +108,7 @@ def test_chaos_among_servers_loses_no_push_and_repeats_none(tmp_path: Path, name
         assert job.finish(within_s=1.0) == 0, said
         assert not job.processes(), said
         check_state_transfers(job)
-        members = agreed(job, epochs - 1)[0][0].values["members"]
+        members = check_final_average(job, epochs - 1)[0][0].values["members"]
         known, found = changes_known(job), ledgers(job)
         last = {(pipeline, max(life for other, life in known if other == pipeline)) for pipeline in members}
         assert set(found) == set(range(SERVERS)) - lost_servers(job), said
