@@ -10,6 +10,11 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from pipeline.core.startup import pause_gc
+
+if __name__ == "__main__":
+    pause_gc()  # speeds up the imports below; parsing the arguments resumes it
+
 from pipeline import datasets
 from pipeline.cli import parse_resnet
 from pipeline.cluster.world import join_world, report_failures

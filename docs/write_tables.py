@@ -14,10 +14,11 @@ from pathlib import Path
 
 from pipeline.cli import flags_as_markdown
 from pipeline.compat.chocosgd.architectures import DATA, NETWORKS
-from pipeline.core.options.hetero_presets import profiles_as_markdown
-from pipeline.core.topologies.registry import topologies_as_markdown
+from pipeline.core.options.hetero_presets import PROFILES
+from pipeline.core.registry import as_markdown
+from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.datasets.registry import DATASETS, datasets_as_markdown
-from pipeline.models.registry import models_as_markdown
+from pipeline.models.registry import MODELS
 from pipeline.sync.compression.registry import compressors_as_markdown
 from pipeline.sync.registry import synchronisers_as_markdown
 from pipeline.train.checkpointing.resume import table_as_markdown
@@ -31,6 +32,22 @@ def networks_as_markdown() -> str:
         names_by_doc.setdefault(data.doc, []).append(name)
     rows += [f"| `--data` {', '.join(names)} | {doc} |" for doc, names in names_by_doc.items()]
     return "\n".join(["| ChocoSGD | heturun |", "|---|---|", *rows])
+
+
+def models_as_markdown() -> str:
+    """Return the table of the values of --model."""
+    return as_markdown("| `--model` | description |", ((name, model) for name, model in MODELS.items() if model.task))
+
+
+def profiles_as_markdown() -> str:
+    """Return the table of the presets of --hetero."""
+    rows = (f"| `{name}` | {description} |" for name, description in PROFILES.items())
+    return "\n".join(["| `--hetero` | scenario |", "|---|---|", *rows])
+
+
+def topologies_as_markdown() -> str:
+    """Return the table of the values of --topology."""
+    return as_markdown("| `--topology` | graph, and the numbers of replicas that it allows |", TOPOLOGIES.items())
 
 
 TABLES: Mapping[str, Callable[[], str]] = {

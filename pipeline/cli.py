@@ -8,29 +8,34 @@ Nothing here imports torch.
 
 from __future__ import annotations
 
-import gc
+import os
 from argparse import ArgumentTypeError
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from itertools import groupby
 from types import MappingProxyType
 from typing import Any, NoReturn
 
 from pipeline.cluster.exit_handler import USER_STATUS, report_user_error
-from pipeline.core.log import set_log_level
+from pipeline.core.log import muted, set_log_level
 from pipeline.core.options.argparser import Parser
 from pipeline.core.options.flags import NAMES, Convert, Flag, option
 from pipeline.core.plugins import PLUGIN_SYNTAX
+from pipeline.core.startup import resume_gc
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS, TASKS, Settings, default_settings
 
 GROUPS: Mapping[str, tuple[Flag, ...]] = MappingProxyType(
     {title: tuple(flags) for title, flags in groupby(FLAGS, lambda flag: flag.group)}
 )
-
-# What a program imports before it reads its arguments is no garbage, and looking for some is a sixth of its start.
-_USUAL = gc.get_threshold()
-_STARTING = (1_000_000, *_USUAL[1:])
-gc.set_threshold(*_STARTING)
+COMMON_OPTIONS = (  # fields of the options that --help shows first
+    *("model", "dataset", "data", "init"),
+    *("epochs", "max_steps", "batch_size", "optimizer", "learning_rate", "lr_schedule", "amp"),
+    *("placement", "device", "pipeline", "microbatches", "sync", "dry_run"),
+    *("checkpoint", "resume", "export"),
+)
+# Variables in which heturun, torchrun, MPI and Slurm give a process its rank. Reading them initialises nothing.
+_RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 
 
 def parse_resnet(argv: Sequence[str], *, data_sets: Collection[str] = ()) -> Settings:
@@ -47,14 +52,19 @@ def parse_bert(argv: Sequence[str], *, data_sets: Collection[str] = ()) -> Setti
 
 
 def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
-    """The parser of a task ("resnet" or "bert"), its options grouped as in `GROUPS`."""
+    """Return the parser of a task ("resnet" or "bert"); its help lists `COMMON_OPTIONS`, then the rest by group."""
+    model = "a language model (BERT or LSTM)" if task == "bert" else "an image classifier"
     parser = OneLineParser(
         prog=f"train_{task}.py",
-        description=f"Train a {'BERT' if task == 'bert' else 'ResNet'} over a device list.",
+        usage="%(prog)s [options]",
+        description=f"Train {model} with pipeline and data parallelism. Most runs need only the common options.",
         allow_abbrev=False,
     )
+    by_field = {flag.field: flag for flag in FLAGS}
+    sections = {"common options": [by_field[field] for field in COMMON_OPTIONS]}
+    sections |= {title: [flag for flag in flags if flag.field not in COMMON_OPTIONS] for title, flags in GROUPS.items()}
     defaults = default_settings(task)
-    for title, flags in GROUPS.items():
+    for title, flags in sections.items():
         group = parser.add_argument_group(title)
         for flag in flags:
             if flag.applies_to(task):
@@ -114,19 +124,19 @@ class OneLineParser(Parser):
         self.exit(USER_STATUS, "" if report_user_error(line) else f"{line}\n")
 
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
-        if gc.get_threshold() == _STARTING:
-            gc.freeze()
-            gc.set_threshold(*_USUAL)
+        resume_gc()
         return super().parse_args(args, namespace)
 
 
 def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings:
-    given = vars(parser.parse_args(list(argv)))
-    set_log_level(given["log_level"])
-    try:
-        return Settings(task=task, **given)
-    except UserError as error:
-        parser.error(str(error))
+    rank = next((os.environ[name] for name in _RANK_VARIABLES if name in os.environ), "0")
+    with nullcontext() if rank == "0" else muted():  # every rank parses the same options; one warns about them
+        given = vars(parser.parse_args(list(argv)))
+        set_log_level(given["log_level"])
+        try:
+            return Settings(task=task, **given)
+        except UserError as error:
+            parser.error(str(error))
 
 
 def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
+from pipeline.core.registry import FilteredNames, RegistryEntry
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -234,9 +234,3 @@ def options_of(name: str) -> tuple[str, ...]:
     """The options that a model is told; one in a file of the user's own may ask for any."""
     model = find_model(name)
     return model.options if model else tuple({name: None for each in MODELS.values() for name in each.options})
-
-
-def models_as_markdown() -> str:
-    """The table of docs/models-and-data.md."""
-    named = ((name, model) for name, model in MODELS.items() if model.task)
-    return as_markdown("| `--model` | what it is |", named)

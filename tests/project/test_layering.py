@@ -67,12 +67,12 @@ PURE = names(
     coordination.rpc.retry coordination.rpc.serializer coordination.rpc.session coordination.state.gather
     coordination.state.handlers coordination.state.job coordination.state.machine coordination.state.membership
     coordination.state.reply_cache coordination.state.work_queue core.actions core.clock_offset core.io.encoding
-    core.io.safe_parse core.lazy_import core.options.flags core.options.units core.peers core.registry
+    core.io.safe_parse core.lazy_import core.options.flags core.peers core.registry
     core.stateless_rng core.topologies.matchings core.topologies.matrices core.topologies.registry
-    core.topologies.static core.topologies.time_varying core.trace data.epochs data.non_iid data.sampler errors
-    hetero.emulator.spec hetero.parse hetero.slowdowns models.bert models.bert_config models.boundary models.criterion
+    core.topologies.static core.topologies.time_varying data.epochs data.non_iid data.sampler errors
+    hetero.emulator.spec hetero.parse hetero.slowdowns models.bert models.boundary models.criterion
     models.forward_code models.layered models.min_batch_size models.mlp models.module_copies models.mxnet
-    models.partition models.profile_file models.profiler models.resnet models.shared models.zoo planning
+    models.partition models.resnet models.shared models.zoo planning
     report.divergence report.live_stats report.log_format schedules settings stage.batchnorm stage.flight_recorder
     stage.memory_estimate stage.optim.loss_scaler sync timelines.wait_analysis timelines.what_if train.lr.plateau
     train.plan
@@ -91,6 +91,7 @@ WORLD = (
     "asyncio", "zmq", "tempfile", "shutil",
 )  # fmt: skip
 TOUCHES = ("sys.path", "os.environ", "open()")  # what a pure module does not even write
+FILE_ACCESS = ("read_text", "read_bytes", "write_text", "write_bytes", "open_text")  # nor does it call these
 HETURUN_MAY = ("cluster", "errors", "placement", "core")  # of `pipeline`: no torch
 AND_READ = "pipeline.sync.registry"
 LONGEST_FUNCTION = 60  # lines
@@ -138,6 +139,8 @@ def touched(tree: ast.AST) -> Iterator[tuple[int, str]]:
             yield node.lineno, ast.unparse(node)
         elif isinstance(node, ast.Call) and ast.unparse(node.func) == "open":
             yield node.lineno, "open()"
+        elif isinstance(node, ast.Call) and (name := ast.unparse(node.func).rpartition(".")[2]) in FILE_ACCESS:
+            yield node.lineno, f"{name}()"
 
 
 def is_in(name: str, package: str) -> bool:
@@ -206,6 +209,7 @@ def test_the_lists_name_what_there_is() -> None:
         ),
         ("settings", "from os.path import join", "is pure, and imports os.path.join"),
         ("core/stateless_rng", "text = open('x')", "is pure, and touches open"),
+        ("core/stateless_rng", "path.write_text('x')", "is pure, and touches write_text"),
         ("stage/stage", "from pipeline.cluster.world import World", "stage may import core schedules models"),
         ("stage/stage", "from pipeline.attic import x", "attic is no room"),
         ("core/units", "from heturun.launch import ssh", "pipeline does not know heturun"),

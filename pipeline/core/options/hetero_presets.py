@@ -26,9 +26,3 @@ FOLDER = "config/hetero"
 def file_of(name: str) -> str:
     """Where a profile lies, from the folder of the project."""
     return f"{FOLDER}/{name}.yml"
-
-
-def profiles_as_markdown() -> str:
-    """The table of docs/uneven-machines.md."""
-    rows = (f"| `{name}` | {what} |" for name, what in PROFILES.items())
-    return "\n".join(["| `--hetero` | what happens |", "|---|---|", *rows])

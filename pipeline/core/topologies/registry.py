@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.options.value_parsers import is_path
-from pipeline.core.registry import RegistryEntry, as_markdown, did_you_mean
+from pipeline.core.registry import RegistryEntry, did_you_mean
 from pipeline.errors import UserError
 
 
@@ -95,8 +95,3 @@ def parse_topology_name(given: str) -> tuple[str, int | None]:
     if not text.isdecimal() or int(text) < 2:
         raise UserError(f"--topology {given}: expected a whole number from 2 on, as in {name}:{usual}")
     return name, int(text)
-
-
-def topologies_as_markdown() -> str:
-    """The table of docs/gossip.md."""
-    return as_markdown("| `--topology` | who hears whom, and of how many there is one |", TOPOLOGIES.items())

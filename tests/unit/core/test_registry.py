@@ -12,12 +12,13 @@ import torch
 from torch import Tensor, nn
 
 import train_resnet
+from docs.write_tables import models_as_markdown
 from pipeline import datasets
 from pipeline.cli import make_parser, parse_resnet
 from pipeline.datasets.registry import DatasetEntry, datasets_as_markdown
 from pipeline.errors import UserError
 from pipeline.models import LayeredModel, make_model
-from pipeline.models.registry import MODELS, Model, models_as_markdown
+from pipeline.models.registry import MODELS, Model
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.settings import Settings
 from pipeline.simulation.events.job import JobRun, VirtualJob

@@ -293,7 +293,7 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
     [
         ({}, 0, "--dataset wiki with --model lstm-2-200: give --dataset wikitext2 or ptb"),
         ({"model": "bert-base", "dataset": "ptb"}, 4, "--dataset ptb with --model bert-base: give --dataset wiki"),
-        ({"recompute": True}, 4, "--recompute with --model lstm-2-200, which cannot do with it; leave it out"),
+        ({"recompute": True}, 4, "--recompute with --model lstm-2-200, which does not support it; leave it out"),
     ],
 )
 def test_what_does_not_go_with_reading_on_is_refused(flags: dict[str, object], places: int, expected: str) -> None:

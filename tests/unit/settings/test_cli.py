@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import subprocess
 import sys
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
 
-from pipeline.cli import GROUPS, flags_as_markdown, make_parser, parse_bert, parse_resnet
+from pipeline.cli import COMMON_OPTIONS, GROUPS, flags_as_markdown, make_parser, parse_bert, parse_resnet
+from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.options.flags import from_values
 from pipeline.core.options.value_parsers import parse_bandwidth
 from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.settings import Settings, default_settings, option
+from pipeline.settings import FLAGS, Settings, default_settings, option
+from pipeline.sync.config import GossipConfig
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -249,6 +253,43 @@ def test_help_shows_every_option_and_default() -> None:
     assert "| `--batch-size` | 128 / 64 | batch size per pipeline |" in markdown
 
 
+@pytest.mark.parametrize("task", ["resnet", "bert"])
+def test_help_shows_twenty_common_options_first_and_every_option_once(task: str) -> None:
+    text = make_parser(task).format_help()
+    shown = re.findall(r"(?m)^  (--[\w-]+)", text)
+    assert shown[:20] == list(map(option, COMMON_OPTIONS)) and text.index("common options:") < text.index("--model")
+    assert sorted(shown) == sorted(option(flag.field) for flag in FLAGS if flag.applies_to(task))
+
+
+@pytest.mark.parametrize(("rank", "text", "warnings"), [("0", "104mb/s", 1), ("1", "105mb/s", 0)])
+def test_only_rank_zero_warns_about_a_lower_case_unit(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], rank: str, text: str, warnings: int
+) -> None:
+    monkeypatch.setenv("RANK", rank)
+    assert parse_resnet(["--bandwidth", text, "--hetero", f"link:bandwidth={text}"]).bandwidth == int(text[:3]) * 1e6
+    assert capsys.readouterr().err.count("is read as bytes per second") == warnings
+
+
+def test_an_outer_momentum_of_one_or_more_is_accepted_with_a_warning() -> None:
+    settings = parse_resnet(["--local-sgd", "--outer", "slowmo", "--outer-momentum", "1.5"])
+    assert settings.outer_momentum == 1.5 and "--outer-momentum 1.5" in settings.outer_momentum_warning()
+    assert replace(settings, outer_momentum=0.99).outer_momentum_warning() == ""
+
+
+@pytest.mark.parametrize("config", Settings.__mro__[1:-1], ids=lambda config: config.__name__)
+def test_each_config_stands_alone_with_the_defaults_of_the_settings(config: type) -> None:
+    assert asdict(config()).items() <= asdict(Settings()).items()
+    with pytest.raises(UserError, match="--task gpt: choose from"):
+        config(task="gpt")
+
+
+def test_a_config_checks_its_own_options() -> None:
+    with pytest.raises(UserError, match="--nesterov needs --optimizer sgd"):
+        OptimizerConfig(optimizer="adamw", nesterov=True)
+    with pytest.raises(UserError, match="--topology needs --sync d_psgd"):
+        GossipConfig(topology="ring")
+
+
 def test_parsing_imports_no_torch() -> None:
     code = "import sys; from pipeline.cli import *; parse_resnet([]); parse_bert([]); "
     code += "print('torch' in sys.modules)"
@@ -257,7 +298,9 @@ def test_parsing_imports_no_torch() -> None:
 
 def test_no_garbage_is_looked_for_until_arguments_are_read() -> None:
     script = (
-        "import gc; usual = gc.get_threshold(); from pipeline.cli import parse_resnet; before = gc.get_count()[1:]; "
+        "import gc; usual = gc.get_threshold(); from pipeline.cli import parse_resnet; parse_resnet([]); "
+        "assert gc.get_threshold() == usual and not gc.get_freeze_count(); "  # neither importing nor parsing alone
+        "from pipeline.core.startup import pause_gc; pause_gc(); before = gc.get_count()[1:]; "
         "import asyncio, http.client, xml.dom.minidom; assert gc.get_count()[1:] == before; parse_resnet([]); "
         "assert gc.get_threshold() == usual and gc.get_freeze_count()"
     )
