@@ -1,7 +1,7 @@
-"""The data plane of elastic replicas: what moves tensors between the members of a round.
+"""The data plane of elastic replicas: the interface that moves tensors between the members of a round.
 
-The TCP mesh (`mesh/talking.py`) is the default carrier. Control messages, state for joiners, parameter servers and
-whatever a background thread sends always use the mesh, whichever carrier serves the rounds.
+Peer-to-peer TCP (`p2p/communicator.py`) is the default carrier. Control messages, state for joining replicas,
+parameter-server traffic and whatever a background thread sends always use TCP, whichever carrier serves the rounds.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Carrier(Protocol):
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
-        """The mean of the members' x, (n,), in new memory on x's device.
+        """Return the mean of the members' x, (n,), as a new tensor on x's device.
 
         It is summed in the order of `members`, in at least float32, divided, and rounded to x's dtype once, so all
         members and all carriers get the same bits. `part` tells apart several tensors of one round.
@@ -48,7 +48,7 @@ class Carrier(Protocol):
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
-        """The x of `root`, in new memory on x's device."""
+        """Return the x of `root` as a new tensor on x's device."""
 
     def exchange(
         self,

@@ -1,9 +1,8 @@
-"""Carries out a synchroniser's dialogues for one stage, when its timing says (`sync/timing.py`).
+"""Runs a synchroniser's weight mixing for one stage, at the points that its timing policy sets (`sync/timing.py`).
 
-What a dialogue makes of the weights x is adopted where nothing has changed them meanwhile; else the difference is added
-to what they are by then. Both sides of an average add differences that cancel, so the mean of the replicas is preserved
-whatever is trained in between. What cannot be had (a group that broke, a pipeline that was declared lost) leaves the
-weights as they are.
+A blocking round replaces the weights x by its result. If training went on during the round, the correction (result - x)
+is added to the current weights instead. The corrections of a group cancel, so the mean over replicas is preserved. A
+round that fails because a group broke or this pipeline was declared lost leaves the weights unchanged.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
+from functools import partial
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -31,7 +31,7 @@ from pipeline.sync.timing import TIMINGS, MixOp, MixPoint
 
 
 class FlatWeights(Protocol):
-    """The newest weights of a stage as one vector, (n,): `flat_state.StageVector`."""
+    """A stage's newest weights as one (n,) vector; `flat_params.StageVector` implements it."""
 
     @property
     def size(self) -> int: ...
@@ -49,13 +49,14 @@ class Mixer:
     """Mixes the weights of one stage with those of its replicas.
 
     Args:
-        guard: held while weights change. background: where dialogues are carried out.
-        momentum: what becomes of the optimiser's when weights were replaced by a mean.
-        early: makes what hands gradients over while the backward runs, where updates are made elsewhere.
-        settle: waits until the pipeline's launched transfers are complete; called before a group is asked for.
+        guard: held while the weights change.
+        background: runs the rounds, inline or on a thread.
+        momentum: adjusts the optimiser's momentum after mixing.
+        early: creates the sender that pushes gradients to parameter servers during the backward pass.
+        settle: waits until the pipeline's launched transfers are complete; called before a group is requested.
 
     Attributes:
-        step: updates that were made; a synchroniser's steps count from 1.
+        step: the number of updates so far; a synchroniser's steps count from 1.
     """
 
     def __init__(
@@ -78,18 +79,18 @@ class Mixer:
         self.step = 0
         self._rate = 0.0  # of the last update
         self._early = None if early is None else early(self._send_early)
-        self._requested = 0  # the step whose gradients those are
+        self._requested = 0  # the step whose gradients are being pushed early
         self._asked: Future[Group] | None = None
-        self._x = weights.read()  # what a dialogue begins with
+        self._x = weights.read()  # the input of a round
         self._result: Tensor | None = None
-        self._talk: Future[None] | None = None
+        self._round: Future[None] | None = None
         self._lock = threading.Lock()
-        self._shown: Tensor | None = (
-            None  # the weights as peers see them: those of the last X and all corrections since
+        self._published: Tensor | None = (
+            None  # published to peers: the last mix action's weights plus later corrections
         )
-        self._correction: Tensor | None = None  # that the weights have not had yet
-        self._since = 0  # the step of its oldest part
-        self._moves: dict[MixOp, Callable[[], object]] = {
+        self._correction: Tensor | None = None  # not yet applied to the weights
+        self._since = 0  # the step of the oldest pending correction
+        self._handlers: dict[MixOp, Callable[[], object]] = {
             MixOp.ASK: self._ask,
             MixOp.MEET: self._meet,
             MixOp.START: self._start,
@@ -100,22 +101,20 @@ class Mixer:
             MixOp.HIDE: self._hide,
         }
         for stream in sync.serves:
-            comm_context.communicator.serve(
-                stream, lambda peer, payload, stream=stream: self._answer(peer, payload, stream)
-            )  # type: ignore[misc]
+            comm_context.communicator.serve(stream, partial(self._answer, stream=stream))
 
-    # --- what the program says
+    # --- called by the executor
 
     def pace(self, microbatch: int) -> None:
         if self._sync.renews(microbatch):
             started = self._now()
             self._carry_out(MixPoint.DRAIN)
-            if self._sync.renews(microbatch):  # else what was under way is enough
-                self._at_once(lambda x: self._sync.renew(x, self.step))
+            if self._sync.renews(microbatch):  # otherwise the drained round was enough
+                self._run_inline(lambda x: self._sync.renew(x, self.step))
             self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def request(self, rate: float) -> None:
-        """Before an update at this rate."""
+        """Prepare for an update with this learning rate."""
         self._rate = rate
         self._momentum.before()
         self._carry_out(MixPoint.JOIN)
@@ -144,36 +143,36 @@ class Mixer:
         self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
     def drain(self) -> None:
-        """Returns when nothing is under way any more, and the weights have all corrections."""
+        """Wait until no round is running and all corrections are applied."""
         started = self._now()
         self._carry_out(MixPoint.DRAIN)
-        self._at_once(lambda x: self._sync.wind_up(x, self.step, learning_rate=self._rate))
+        self._run_inline(lambda x: self._sync.wind_up(x, self.step, learning_rate=self._rate))
         self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def close(self) -> None:
         self._background.close()
 
     def _carry_out(self, moment: MixPoint) -> None:
-        for move in self._policy(moment, self._talk is not None and not self._talk.done()):
-            self._moves[move]()
+        for move in self._policy(moment, self._round is not None and not self._round.done()):
+            self._handlers[move]()
 
-    def _at_once(self, talk: Callable[[Tensor], CommGenerator[Tensor]]) -> None:
-        """Carries a dialogue out while nothing else goes on, and adopts its result."""
-        x = self._begin_with()
-        result = drive_generator(talk(x), self._comm_context)
+    def _run_inline(self, generator: Callable[[Tensor], CommGenerator[Tensor]]) -> None:
+        """Run a communication generator inline and adopt its result."""
+        x = self._snapshot()
+        result = drive_generator(generator(x), self._comm_context)
         if result is not None and result is not x:
             self._result = result
             self._adopt()
 
-    # --- moves
+    # --- operations of the timing policy
 
     def _ask(self) -> None:
-        """For the group of the update that is to come."""
+        """Request the group for the next update."""
         scope = self._sync.scope(self.step + 1)
         grouped = scope is not None and self._sync.partners != "none"
         if grouped:
             self._settle()
-        if grouped and self._sync.partners == "partial" and self._x.is_cuda:  # whose host runs ahead of it
+        if grouped and self._sync.partners == "partial" and self._x.is_cuda:  # the host runs ahead of the GPU
             self._comm_context.communicator.waiter.wait_stream(
                 torch.cuda.current_stream(self._x.device), "a backward pass"
             )
@@ -190,20 +189,20 @@ class Mixer:
         scope = self._sync.scope(step)
         if scope is None:
             return
-        x = self._begin_with()
-        self._talk = self._background.start(lambda: self._converse(x, step, rate, scope, asked))
+        x = self._snapshot()
+        self._round = self._background.start(lambda: self._run_round(x, step, rate, scope, asked))
 
-    def _begin_with(self) -> Tensor:
-        """The weights as they are now, in memory that is used again where no peer can hold it."""
-        if self._shown is not None:
-            return self._shown
-        if self._x.numel() != self._weights.size:  # the optimiser's state has come into being
+    def _snapshot(self) -> Tensor:
+        """Return a snapshot of the weights, in a reused buffer unless peers may be reading it."""
+        if self._published is not None:
+            return self._published
+        if self._x.numel() != self._weights.size:  # the optimiser has created its state since
             self._x = self._weights.read()
         else:
             self._weights.read_into(self._x)
         return self._x
 
-    def _converse(self, x: Tensor, step: int, rate: float, scope: str, asked: Future[Group] | None) -> None:
+    def _run_round(self, x: Tensor, step: int, rate: float, scope: str, asked: Future[Group] | None) -> None:
         group = None
         if self._sync.partners != "none":
             try:
@@ -219,8 +218,8 @@ class Mixer:
             self._add(result.sub_(x), step)
 
     def _finish(self) -> None:
-        if self._talk is not None:
-            self._talk.exception()
+        if self._round is not None:
+            self._round.exception()
 
     def _adopt(self) -> None:
         self._raise_error()
@@ -243,58 +242,61 @@ class Mixer:
             self._momentum.mixed(self._rate)
 
     def _raise_error(self) -> None:
-        """That of the dialogue that has ended, if it failed."""
-        if self._talk is not None and self._talk.done():
-            talk, self._talk = self._talk, None
-            talk.result()
+        """Raise the error of the last round, if it has ended with one."""
+        if self._round is not None and self._round.done():
+            generator, self._round = self._round, None
+            generator.result()
 
     def _add(self, delta: Tensor, step: int) -> None:
-        """What peers see has this at once, the weights in the next X."""
+        """Record a correction: peers see it at once, and the weights get it at the next mix action."""
         with self._lock:
             self._add_locked(delta, step)
 
     def _add_locked(self, delta: Tensor, step: int) -> None:
-        if self._shown is not None:
-            self._shown = self._shown + delta
+        if self._published is not None:
+            self._published = self._published + delta
         if self._correction is None:
             self._correction, self._since = delta, step
         else:
             self._correction = self._correction + delta
 
-    # --- peers that ask
+    # --- serving peers
 
     def _show(self) -> None:
         if self._sync.serves:
             newest = self._weights.read()
             with self._lock:
-                self._shown = newest if self._correction is None else newest + self._correction
+                self._published = newest if self._correction is None else newest + self._correction
 
     def _hide(self) -> None:
         with self._lock:
-            self._shown = None
+            self._published = None
 
     def _answer(self, peer: Peer, payload: Payload, stream: str) -> Payload | None:
-        """On a thread of the mesh; None while there is nothing to show."""
+        """Serve a peer's request, on a p2p reader thread. Returns None while no weights are published."""
         with self._lock:
-            if self._shown is None:
+            if self._published is None:
                 return None
-            given, delta = self._sync.answer(self._shown, payload, stream)
+            given, delta = self._sync.answer(self._published, payload, stream)
             self._add_locked(delta, self.step)
         self._comm_context.stats.record_group(2, (self._comm_context.pipeline, peer))
         return given
 
 
 class ReceivingMixer(Mixer):
-    """That of a synchroniser that `gives_early`: the next forward begins when its first weights have come."""
+    """Mixer for weights that stream in from servers: the next forward starts once the first have arrived."""
 
     _weights: StageVector
 
     def mix(self) -> None:
         started, step, rate = self._now(), self.step, self._rate
-        x = self._begin_with()  # which waits for all that was still to come
-        arriving, talk = IncomingVector(x[: self._weights.weights]), self._sync.mix(x, step, None, learning_rate=rate)
+        x = self._snapshot()  # waits for the weights that are still arriving
+        arriving, generator = (
+            IncomingVector(x[: self._weights.weights]),
+            self._sync.mix(x, step, None, learning_rate=rate),
+        )
         arriving.fill_with(
-            lambda: arriving.complete(drive_generator(talk, self._comm_context, arriving)), self._background
+            lambda: arriving.complete(drive_generator(generator, self._comm_context, arriving)), self._background
         )
         arriving.wait(1)
         with self._guard:
@@ -303,7 +305,7 @@ class ReceivingMixer(Mixer):
 
 
 class NullMixer(NoMixer):
-    """Replicas that share gradients (all-reduce) have nothing to mix."""
+    """Mixer that does nothing, for replicas that all-reduce their gradients."""
 
     def drain(self) -> None:
         return None

@@ -1,9 +1,9 @@
-"""Ways of moving tensors between workers; `choose_transport` picks one for a rank, and every rank of a job the same.
+"""Transports that move tensors between the workers of a pipeline. `choose_transport` picks the same on all ranks:
 
-GPUs of their own            NCCL, in an order that all ranks share; headers over Gloo
-CPUs, an MPI world           MPI
-otherwise                    Gloo
-GPUs over MPI or Gloo        the same through pinned host memory (ranks that share a GPU)
+one GPU per rank        NCCL, in a launch order that all ranks share; headers over Gloo
+CPUs in an MPI world    MPI
+other CPUs              Gloo
+shared GPUs             MPI or Gloo, through pinned host memory
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ Edge = tuple[int, int, str]  # source, destination, channel
 
 
 def choose_transport(backend: str, world: World, edges: Collection[Edge], *, laps: int = 1) -> Transport:
-    """The transport between the workers of `world`'s pipeline; collective over all ranks of the job.
+    """Create the transport between the workers of `world`'s pipeline. All ranks of the job must call it.
 
     Args:
         backend: auto, mpi, gloo or nccl.
-        edges: (source, destination, channel) of all messages between devices: `schedules.edges` of what will be run.
-        laps: stages that each worker holds.
+        edges: (source, destination, channel) of all device messages of the programs that will run.
+        laps: stages per worker.
 
     Raises:
-        UserError: a backend that cannot work here.
+        UserError: the backend cannot work with this layout or launcher.
     """
     name = resolve_backend(backend, world)
     who = WorkerId(world.stage, world.pipeline, tuple(world.hosts_of_pipeline), laps)
@@ -63,13 +63,13 @@ def device_waiter(world: World) -> DeviceWaiter:
 
 
 def needs_launch_order(backend: str, world: World) -> bool:
-    """Whether the transport is NCCL's, which needs programs of an ordered shape; a guess before `World.connect`."""
+    """Whether the transport is NCCL, which needs programs in a shared launch order; a guess before `World.connect`."""
     own_gpu = world.device.type == "cuda" and not world.shares_gpu and not world.identity.threads
     return backend in ("auto", "nccl") and world.num_stages > 1 and (world.uses_nccl if world.is_connected else own_gpu)
 
 
 def resolve_backend(backend: str, world: World) -> str:
-    """The name of the transport that `auto` stands for; the given name if it can work."""
+    """Resolve `auto` to a transport's name; raises UserError for a named backend that cannot work."""
     on_gpu = world.device.type == "cuda"
     if backend == "nccl" and not on_gpu:
         raise UserError("--backend nccl needs a GPU for every rank; this layout computes on CPUs: choose mpi or gloo")
@@ -99,7 +99,7 @@ def _mpi(world: World, who: WorkerId) -> Transport:
 
 
 def _nccl(host: Transport, world: World, who: WorkerId, edges: Collection[Edge]) -> Transport:
-    """A two-rank NCCL group for every pair of workers with an edge, made by all ranks in the same order."""
+    """Create a two-rank NCCL group for every pair of workers with an edge, in the same order on all ranks."""
     import torch.distributed as dist
 
     from pipeline.transport.nccl import NcclPeer, NcclTransport

@@ -1,12 +1,12 @@
-"""Memory for received tensors that is used again once nobody refers to it any more.
+"""Pools of receive buffers, each reused once no tensor refers to it any more.
 
-A received tensor has to be fresh, since autograd may keep it for long. Making one costs more than a small transfer, and
-its pages, cleared by the system when first touched, more than a large one. So tensors of one layout are made once, and
-what is handed out shares its memory with the one kept here:
+A received tensor needs its own memory, since autograd may keep it for long. Allocating costs more than a small
+transfer, and the page faults of new memory cost more than a large one. So a slot keeps one tensor of a given layout and
+hands out aliases of it:
 
-    slot    kept  ----\
-                       storage     references to it: the kept ones alone -> idle, to be handed out again
-    recv    fresh ----/            views, saved tensors and detached copies count, whoever holds them
+    slot    kept tensor  --+
+                           +-- storage     only the slot refers to it -> idle, can be handed out again
+    recv    alias        --+               views, saved tensors and detached copies all count as references
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from torch import Tensor
 
 from pipeline.transport.protocol import Layout, bytes_of
 
-MAX_CACHED_SIZES = 8  # sizes whose memory is kept for the next tensor
-LITTLE = 16 << 20  # bytes of other sizes that are kept in any case
-MAX_SLOTS = 64  # a ring forgets its oldest slot beyond that; more are in use only where somebody keeps everything
+MAX_CACHED_SIZES = 8  # distinct buffer sizes in a pool
+ALWAYS_CACHED_BYTES = 16 << 20  # of other sizes, which are never evicted
+MAX_SLOTS = 64  # per ring; only a caller that keeps every tensor needs more, and the oldest is dropped
 
 
 class ReceiveSlot(Protocol):
-    """A tensor of a fixed layout, its bytes, and the request that receives into it (the transport's affair)."""
+    """A tensor of fixed layout, a flat view of its bytes, and the transport's persistent receive requests."""
 
     tensor: Tensor
     flat: Tensor
@@ -38,14 +38,14 @@ class ReceiveSlot(Protocol):
 
     @property
     def idle(self) -> bool:
-        """Whether nobody else refers to the memory, be it through a tensor or through the storage itself."""
+        """Whether nothing else refers to the memory, through a tensor or through the storage."""
 
     def fresh(self) -> Tensor:
-        """The tensor to hand out; the slot is not idle while any tensor made from it lives."""
+        """Return an alias to hand out; the slot is busy while any tensor derived from it lives."""
 
 
 class CountingSlot:
-    """Asks torch how many refer to the storage; only builds of torch for GPUs can tell."""
+    """A slot that reads the storage's reference count, which only GPU builds of torch expose."""
 
     __slots__ = ("_address", "_idle_holders", "_idle_references", "_storage", "flat", "more", "request", "tensor")
 
@@ -71,7 +71,7 @@ class CountingSlot:
 
 
 class NumpySlot:
-    """Lends the memory of an array; every tensor made from it refers to the array. Some 3 us slower."""
+    """A slot backed by a NumPy array, whose reference count tells whether it is in use. About 3 us slower."""
 
     __slots__ = ("_array", "_idle_holders", "_layout", "flat", "more", "request", "tensor")
 
@@ -95,15 +95,17 @@ class NumpySlot:
 
 
 def best_slot_type() -> Callable[[Layout], ReceiveSlot]:
-    """The kind of slot for this build of torch."""
+    """Return the fastest slot class that this build of torch supports."""
     return CountingSlot if hasattr(torch._C, "_storage_Use_Count") else NumpySlot
 
 
 class SlotRing:
-    """Slots of one layout, the one handed out longest ago first.
+    """Slots of one layout, reused in least-recently-used order.
 
     Args:
-        prepare: called with every new slot. discard: called with a slot that is given up. make: the kind of slot.
+        prepare: called with every new slot.
+        discard: called with every slot that is dropped.
+        make: the slot class.
     """
 
     def __init__(
@@ -122,7 +124,7 @@ class SlotRing:
         return len(self._slots)
 
     def take(self) -> ReceiveSlot:
-        """A slot whose memory nobody refers to, of undefined content."""
+        """Return an idle slot, or a new one. Its content is undefined."""
         slots = self._slots
         for _ in range(len(slots)):
             slots.rotate(-1)
@@ -139,20 +141,20 @@ class SlotRing:
         return slot
 
     def clear(self) -> None:
-        """Gives up every slot; tensors handed out stay good."""
+        """Drop all slots; tensors that were handed out stay valid."""
         while self._slots:
             self._discard(self._slots.pop())
 
 
 class BufferPool:
-    """Memory by size, used again once nobody refers to it; for several threads. Copies of it share nothing."""
+    """Thread-safe pool of host buffers by size. A deep copy is a new, empty pool."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._rings: OrderedDict[int, SlotRing] = OrderedDict()
 
     def take(self, nbytes: int) -> Tensor:
-        """(nbytes,) uint8 of undefined content, aligned for any dtype."""
+        """Return an uninitialised (nbytes,) uint8 buffer, aligned for any dtype."""
         with self._lock:
             if nbytes not in self._rings:
                 self._rings[nbytes] = SlotRing(Layout(torch.uint8, torch.Size((nbytes,)), (1,)))
@@ -162,25 +164,25 @@ class BufferPool:
             ring = self._rings[nbytes]
             slots, taken = len(ring), ring.take().fresh()
             if len(ring) > slots:
-                self._make_room()
+                self._evict()
             return taken
 
-    def _make_room(self) -> None:
-        """Forgets old sizes until they hold no more than two of the largest: a vector that came, and a mean.
+    def _evict(self) -> None:
+        """Evict the least recently used sizes until they hold at most twice the largest: an input and a mean.
 
-        Groups of three, four, five ... send thirds, quarters, fifths, and each kind would keep a whole vector for good.
+        Groups of three, four or five send thirds, quarters or fifths, and each size would keep a whole vector.
         """
-        allowed = 2 * max(self._rings) + LITTLE
+        allowed = 2 * max(self._rings) + ALWAYS_CACHED_BYTES
         while sum(size * len(ring) for size, ring in list(self._rings.items())[:-1]) > allowed:
             self._rings.popitem(last=False)
 
     def clear(self) -> None:
-        """Keeps nothing of what it has; tensors handed out stay good."""
+        """Drop all buffers; tensors that were handed out stay valid."""
         with self._lock:
             self._rings.clear()
 
     def like(self, x: Tensor) -> Tensor:
-        """(n,) of x's dtype, n its number of elements, in host memory, of undefined content."""
+        """Return an uninitialised flat host tensor with x's dtype and number of elements."""
         return self.take(x.nbytes).view(x.dtype)
 
     def __deepcopy__(self, memo: object) -> BufferPool:

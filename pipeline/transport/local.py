@@ -1,4 +1,4 @@
-"""Workers as threads of one process: a queue per directed edge and channel."""
+"""Transport between workers that are threads of one process: one queue per directed edge and channel."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Queues = dict[tuple[int, int, str], "Queue[tuple[int, Tensors]]"]
 
 
 class LocalTransport(BaseTransport):
-    """One stage's end. Tensors are copied on the way, since the sender's graph still refers to its own.
+    """One worker's endpoint. It copies tensors, since the sender's autograd graph still refers to the originals.
 
     Args:
         device: where received tensors are put; None leaves them on the sender's device.
@@ -63,13 +63,15 @@ def local_transports(
     timeout_s: float = 300.0,
     devices: Sequence[torch.device] = (),
 ) -> list[LocalTransport]:
-    """One transport per worker, joined to each other; `laps`: stages that each of them holds.
+    """Create one connected transport per worker.
 
-    `devices`: one per worker; without them, tensors stay on the sender's device.
+    Args:
+        laps: stages per worker.
+        devices: one per worker; without them, tensors stay on the sender's device.
     """
-    everybody = range(workers)
+    ranks = range(workers)
     queues: Queues = {
-        (source, to, channel): Queue() for source in everybody for to in everybody for channel in channels_of(laps)
+        (source, to, channel): Queue() for source in ranks for to in ranks for channel in channels_of(laps)
     }
     return [
         LocalTransport(
@@ -78,5 +80,5 @@ def local_transports(
             timeout_s=timeout_s,
             device=devices[worker] if devices else None,
         )
-        for worker in everybody
+        for worker in ranks
     ]

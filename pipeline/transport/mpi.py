@@ -1,14 +1,14 @@
-"""Stages as MPI ranks, through mpi4py: the fastest way between processes of a host, and over fabrics that MPI knows.
+"""Transport over MPI (mpi4py): the fastest between processes of one host, and on fabrics that MPI supports.
 
-A message whose layouts are those of the previous one on its channel is one MPI message per tensor and nothing else. Its
-first tensor is received straight into memory laid out as last time, posted ahead. Other layouts are announced by an
-empty message, which fits whatever is posted:
+A message with the same layouts as the previous one on its channel is one MPI message per tensor, with no header. Its
+first tensor goes straight into a receive that was posted ahead. A change of layout is announced by an empty message,
+which fits any posted receive:
 
     tag = 2 * (microbatch mod 2^14)        the tensors, each in pieces of at most 1 GiB
-    tag = 2 * (microbatch mod 2^14) + 1    nothing, then a description of the tensors that follow
+    tag = 2 * (microbatch mod 2^14) + 1    an empty message, then the layouts of the tensors that follow
 
-MPI keeps the order of messages between two ranks of a communicator, and every channel has a communicator of its own, so
-tags serve only to tell announcements and to check the micro-batch.
+MPI keeps messages between two ranks of a communicator in order, and every channel has its own communicator. So tags
+only mark announcements and check the micro-batch.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ from pipeline.transport.protocol import (
 )
 
 PIECE_BYTES = 1 << 30  # MPI counts in 32 bits
-SPIN_S = 1e-3  # how long a wait keeps its core where there are cores to spare
-YIELD_S = 5e-5  # how long it offers its core to others, over and over, where there are not
-SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 2e-5, 1e-3
+SPIN_S = 1e-3  # busy-wait time when every rank has a core
+YIELD_S = 5e-5  # time spent in sched_yield() when ranks outnumber cores
+MIN_SLEEP_S, MAX_SLEEP_S = 2e-5, 1e-3
 _MICROBATCHES = 1 << 14
-_NOTHING = Layout(torch.uint8, torch.Size([0]), (1,))
+_EMPTY_LAYOUT = Layout(torch.uint8, torch.Size([0]), (1,))
 
 
 class _MpiOutbox:
-    """The sending end of a channel: how the last message was laid out."""
+    """The sending end of a channel; it remembers the layouts of the last message."""
 
     __slots__ = ("isend", "layouts")
 
@@ -58,7 +58,7 @@ class _MpiOutbox:
         self.layouts: tuple[tuple[torch.dtype, torch.Size, tuple[int, ...], int], ...] = ()
 
     def fits(self, tensors: Tensors) -> bool:
-        """Whether a message needs no announcement."""
+        """Whether the tensors have the last message's layouts, and so need no announcement."""
         layouts = self.layouts
         if len(tensors) != len(layouts) or not tensors:
             return False
@@ -69,7 +69,7 @@ class _MpiOutbox:
 
 
 class _MpiInbox:
-    """The receiving end of a channel: memory laid out like the last message, and the receive posted for the next."""
+    """The receiving end of a channel: buffers with the last message's layouts, and the posted receive."""
 
     __slots__ = ("ahead", "communicator", "first", "posted", "rest", "source")
 
@@ -79,22 +79,22 @@ class _MpiInbox:
         self.posted: ReceiveSlot | None = None
 
     def post(self) -> ReceiveSlot:
-        """Expects the next message, or its announcement."""
+        """Post the receive for the next message or its announcement."""
         self.posted = slot = self.first.take()
         slot.request.Start()
         return slot
 
 
 class MpiTransport(BaseTransport):
-    """The transport of one stage.
+    """One worker's endpoint of the MPI transport.
 
     Args:
-        communicator: mpi4py communicator whose rank s is stage s of this pipeline; duplicated here, by all together.
-        who: this stage, for messages.
-        timeout_s: how long a receive waits.
-        oversubscribed: more ranks than cores; waiting then gives the core away at once.
-        remote: stages on other hosts; a thread keeps messages from and to them moving while this stage computes.
-        piece_bytes: the largest message that MPI is given.
+        communicator: mpi4py communicator whose rank s is worker s of this pipeline; it is duplicated collectively.
+        who: identifies this worker in error messages.
+        timeout_s: the deadline of a receive.
+        oversubscribed: there are more ranks than cores, so a wait yields its core instead of spinning.
+        remote: workers on other hosts; if there are any, a thread drives MPI's progress while this worker computes.
+        piece_bytes: the size of the largest single MPI message.
     """
 
     def __init__(
@@ -117,12 +117,12 @@ class MpiTransport(BaseTransport):
         self._outboxes: dict[tuple[int, str], _MpiOutbox] = {}
         self._pending: deque[tuple[Any, object]] = deque()
         self._status = MPI.Status()
-        self._spin = partial(_offer_core, YIELD_S) if oversubscribed else partial(_keep_core, SPIN_S)
+        self._spin = partial(_yield_until, YIELD_S) if oversubscribed else partial(_spin_until, SPIN_S)
         self.bytes_sent = 0
         self._closed = threading.Event()
-        self._mover = threading.Thread(target=self._keep_moving, daemon=True, name="mpi-progress")
+        self._progress_thread = threading.Thread(target=self._drive_progress, daemon=True, name="mpi-progress")
         if remote:
-            self._mover.start()
+            self._progress_thread.start()
 
     # --- sending
 
@@ -145,7 +145,7 @@ class MpiTransport(BaseTransport):
                     self._pending.append((outbox.isend(piece, to, tag), tensor))
 
     def _announce(self, outbox: _MpiOutbox, to: int, tag: int, tensors: Tensors) -> Tensors:
-        """Tells the receiver of new layouts; returns the tensors in that layout."""
+        """Send the new layouts to the receiver, and return the tensors made dense."""
         tensors = tuple(dense(tensor) for tensor in tensors)
         layouts = tuple(layout_of(tensor) for tensor in tensors)
         outbox.layouts = tuple((*layout, layout.nbytes) for layout in layouts)
@@ -155,12 +155,12 @@ class MpiTransport(BaseTransport):
         return tensors
 
     def _pieces(self, address: int, nbytes: int) -> list[Any]:
-        """The memory in pieces that MPI can count; one piece for a tensor without elements."""
+        """Split memory into pieces whose size fits MPI's 32-bit counts; an empty tensor gives one piece."""
         size = self._piece_bytes
         return [self._memory(address + at, min(size, nbytes - at)) for at in range(0, max(1, nbytes), size)]
 
     def _reap(self) -> None:
-        """Lets go of what has been sent."""
+        """Release the buffers of completed sends."""
         pending = self._pending
         while pending and pending[0][0].Test():
             pending.popleft()
@@ -198,13 +198,13 @@ class MpiTransport(BaseTransport):
 
     def _open(self, source: int, channel: str) -> _MpiInbox:
         communicator = self._communicators[channel]
-        first = self._ring(communicator, source, _NOTHING)
+        first = self._ring(communicator, source, _EMPTY_LAYOUT)
         return _MpiInbox(
             communicator, source, first, ahead=channel[0] in NEIGHBOUR_CHANNELS
-        )  # which always send another
+        )  # neighbours always send again
 
     def _announced(self, inbox: _MpiInbox, source: int, channel: str, microbatch: int) -> Tensors:
-        """The message that follows an announcement; an error if it is another than expected."""
+        """Receive the message that follows an announcement; raises PeerLost if it is the wrong micro-batch."""
         tag = self._status.tag
         if tag >> 1 != microbatch % _MICROBATCHES:
             ahead = (tag >> 1) - microbatch + _MICROBATCHES // 2
@@ -212,7 +212,7 @@ class MpiTransport(BaseTransport):
         layouts = self._description(inbox.communicator, source, channel, microbatch)
         for ring in (inbox.first, *inbox.rest):
             ring.clear()
-        rings = [self._ring(inbox.communicator, source, layout) for layout in layouts or (_NOTHING,)]
+        rings = [self._ring(inbox.communicator, source, layout) for layout in layouts or (_EMPTY_LAYOUT,)]
         inbox.first, inbox.rest = rings[0], tuple(rings[1:])
         tensors = tuple(self._take(ring, source, channel, microbatch) for ring in rings[: len(layouts)])
         inbox.posted = None
@@ -228,7 +228,7 @@ class MpiTransport(BaseTransport):
         return decode_layouts(list(struct.unpack(f"<{len(text) // 8}q", text)))
 
     def _ring(self, communicator: Any, source: int, layout: Layout) -> SlotRing:
-        """Memory for tensors of a layout, with requests that receive into it."""
+        """Create a ring of buffers of this layout, each with persistent receive requests."""
 
         def prepare(slot: ReceiveSlot) -> None:
             pieces = self._pieces(slot.flat.data_ptr(), layout.nbytes)
@@ -244,7 +244,7 @@ class MpiTransport(BaseTransport):
         return slot.fresh()
 
     def _finish(self, slot: ReceiveSlot, source: int, channel: str, microbatch: int) -> None:
-        """Waits until a tensor is there; its tag is then in the status."""
+        """Wait until the slot's tensor has arrived; its tag is then in `_status`."""
         self._await(slot.request, source, channel, microbatch)
         if slot.more and not self._status.tag & 1:
             for request in slot.more:
@@ -256,31 +256,31 @@ class MpiTransport(BaseTransport):
             raise self._who.lost(source, channel, microbatch, self._timeout_s)
 
     def _wait(self, test: Callable[[], bool]) -> bool:
-        """Waits for `test`, at first without giving up the core, then in growing pauses; False at the deadline."""
+        """Poll `test`, spinning at first and then sleeping ever longer. Returns False at the deadline."""
         deadline = time.perf_counter() + self._timeout_s
         if self._spin(test):
             return True
-        pause = SHORTEST_PAUSE_S
+        pause = MIN_SLEEP_S
         while not test():
             if time.perf_counter() >= deadline:
                 return False
             self._reap()
             time.sleep(pause)
-            pause = min(pause * 1.5, LONGEST_PAUSE_S)
+            pause = min(pause * 1.5, MAX_SLEEP_S)
         return True
 
-    # --- the rest
+    # --- progress and shutdown
 
-    def _keep_moving(self) -> None:
-        """Between hosts a large message moves only while its ends call into MPI: does so every millisecond."""
+    def _drive_progress(self) -> None:
+        """Call into MPI every millisecond: between hosts, a large message progresses only during MPI calls."""
         communicator = self._communicators["A"]
         while not self._closed.wait(1e-3):
             communicator.Iprobe()
 
     def close(self) -> None:
         self._closed.set()
-        if self._mover.is_alive():
-            self._mover.join()
+        if self._progress_thread.is_alive():
+            self._progress_thread.join()
         for inbox in self._inboxes.values():
             if inbox.posted is not None:
                 inbox.posted.request.Cancel()
@@ -295,8 +295,8 @@ def _free(slot: ReceiveSlot) -> None:
         request.Free()
 
 
-def _keep_core(spin_s: float, test: Callable[[], bool]) -> bool:
-    """Tests for some time without pause."""
+def _spin_until(spin_s: float, test: Callable[[], bool]) -> bool:
+    """Poll `test` without a pause for `spin_s` seconds."""
     until = time.perf_counter() + spin_s
     while time.perf_counter() < until:
         if test() or test() or test() or test():
@@ -304,8 +304,8 @@ def _keep_core(spin_s: float, test: Callable[[], bool]) -> bool:
     return False
 
 
-def _offer_core(spin_s: float, test: Callable[[], bool]) -> bool:
-    """Tests for some time, letting others run between the tests."""
+def _yield_until(spin_s: float, test: Callable[[], bool]) -> bool:
+    """Poll `test` for `spin_s` seconds, yielding the core between polls."""
     until = time.perf_counter() + spin_s
     while time.perf_counter() < until:
         if test():

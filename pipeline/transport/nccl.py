@@ -37,7 +37,7 @@ from pipeline.transport.protocol import (
 )
 
 HEADER_CHANNEL = "A"
-HEADER_UNIT = 64  # numbers; headers of one length need no announcement on the host's transport
+HEADER_UNIT = 64  # headers are padded to a multiple of this many integers, so their layout rarely changes
 POLL_S = 2e-4
 
 
@@ -63,11 +63,11 @@ class _LaunchedBatch(NamedTuple):
 
 
 class NcclTransport(BaseTransport):
-    """The transport of one worker with a GPU of its own; on the CPU it runs over Gloo groups, for tests.
+    """The endpoint of a worker with its own GPU. Tests run it on CPUs over Gloo groups.
 
     Args:
         host: carries headers, norms and batch numbers.
-        peers: by worker, those that device messages go to or come from.
+        peers: the workers with which device messages are exchanged, by index.
     """
 
     def __init__(
@@ -86,8 +86,8 @@ class NcclTransport(BaseTransport):
         self.bytes_sent = 0
 
     def warm_up(self) -> None:
-        """Connects all peers both ways, which holds up the host; every worker calls it before the first step."""
-        for peer in sorted(self._peers):  # which is the order of pairs on all workers
+        """Connect to all peers in both directions, blocking the host. Every worker calls it before the first step."""
+        for peer in sorted(self._peers):  # all workers visit the pairs in the same order
             self.send(peer, HEADER_CHANNEL, 0, (torch.zeros(1, device=self._device),))
             self.exchange(peer, sends=True, receives=True)
             self.recv(peer, HEADER_CHANNEL, 0)
@@ -143,7 +143,7 @@ class NcclTransport(BaseTransport):
 
     @contextmanager
     def _on_stream_of(self, peer: int, *, after: Sequence[Tensor]) -> Iterator[None]:
-        """Makes the peer's stream the current one, behind the computation of these tensors."""
+        """Switch to the peer's stream, which first waits for the computation of the tensors in `after`."""
         if not self._streams:
             yield
             return
@@ -207,5 +207,5 @@ class NcclTransport(BaseTransport):
     def close(self) -> None:
         self._queued.clear()
         self._arriving.clear()
-        self._peers = {}  # whose groups must end before Python does
+        self._peers = {}  # the groups must be destroyed before the interpreter exits
         self._host.close()

@@ -1,4 +1,4 @@
-"""What the executor asks of a transport, and what all transports share: names of channels, layouts, deadlines."""
+"""The `Transport` protocol, and what all transports share: channel names, tensor layouts and error messages."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ CHANNELS: Mapping[str, str] = {
     "T": "tied gradient",
     "W": "tied weight",
     "N": "norm",
-    "C": "ticket",
+    "C": "batch index",
 }
-NEIGHBOUR_CHANNELS = "AG"  # of these every lap of the pipeline has its own: A, G, then A1, G1 ...
-HOST_CHANNELS = frozenset("NC")  # numbers that hosts decide by: in host memory on both ends, whatever the device
+NEIGHBOUR_CHANNELS = "AG"  # with interleaving, each lap round the workers has its own: A, G, A1, G1 ...
+HOST_CHANNELS = frozenset("NC")  # values for control flow: in host memory at both ends, whatever the device
 DTYPES: tuple[torch.dtype, ...] = (
     torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int16, torch.int8,
     torch.uint8, torch.bool,
@@ -31,7 +31,7 @@ DTYPES: tuple[torch.dtype, ...] = (
 
 
 def channels_of(laps: int) -> list[str]:
-    """All channels of a pipeline whose workers hold so many stages each.
+    """Return the channels of a pipeline with `laps` stages per worker.
 
     >>> channels_of(2)
     ['A', 'G', 'T', 'W', 'N', 'C', 'A1', 'G1']
@@ -40,47 +40,47 @@ def channels_of(laps: int) -> list[str]:
 
 
 class Transport(Protocol):
-    """Messages of tensors between the workers of one pipeline; each holds a stage, and is called like it.
+    """Carries messages of tensors between the workers of one pipeline.
 
-    Messages of one (source, destination, channel) arrive in order. Sending never blocks; receiving has a deadline.
+    Messages of one (source, destination, channel) arrive in order. Sends never block; receives have a deadline.
     """
 
     bytes_sent: int
 
     def post(self, source: int, channel: str, microbatch: int) -> None:
-        """Announces that this message will be received soon; may be ignored, may be called twice."""
+        """Hint that this message will be received soon. It may be ignored, and may be repeated."""
 
     def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
-        """Sends `tensors` to worker `to`; the caller does not write to them afterwards."""
+        """Send `tensors` to worker `to`. The caller must not write to them afterwards."""
 
     def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
-        """The tensors that worker `source` sent, in memory of their own.
+        """Return the tensors that worker `source` sent, in memory that the caller may keep.
 
         Raises:
-            PeerLost: nothing came before the deadline, or another micro-batch than expected.
+            PeerLost: nothing arrived before the deadline, or the wrong micro-batch did.
         """
 
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
-        """Launches what was sent to `peer`, the receives of what it has sent, or both; `peer` does the same.
+        """Launch the queued sends to `peer`, the receives from it, or both; `peer` makes the matching call.
 
-        Only a transport that needs a shared launch order holds messages back until then.
+        Only a transport that needs a shared launch order holds messages back until this call.
         """
 
     def settle(self) -> None:
-        """Waits until the device transfers that exchanges have launched are complete (with the same deadline)."""
+        """Wait, up to the deadline, until the device transfers that `exchange` launched are complete."""
 
     def flush(self) -> None:
-        """Waits until everything sent has left this process (with the same deadline)."""
+        """Wait, up to the deadline, until all sends have left this process."""
 
     def unlimited(self) -> AbstractContextManager[object]:
-        """Whatever is sent inside travels at full speed, also over links that are slow for a simulation."""
+        """Return a context in which sends ignore the simulated bandwidth limits of `--hetero`."""
 
     def close(self) -> None:
-        """Gives up what is still posted."""
+        """Cancel posted receives and release resources."""
 
 
 class BaseTransport:
-    """The part of a `Transport` that holds nothing back."""
+    """Defaults for transports that need no launch order and have no bandwidth limit."""
 
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         return None
@@ -93,7 +93,7 @@ class BaseTransport:
 
 
 class Layout(NamedTuple):
-    """How a dense tensor lies in memory; equal layouts need no description on the wire."""
+    """The dtype, shape and strides of a dense tensor. A channel transmits them only when they change."""
 
     dtype: torch.dtype
     shape: torch.Size
@@ -109,22 +109,22 @@ def layout_of(tensor: Tensor) -> Layout:
 
 
 def bytes_of(tensor: Tensor) -> Tensor:
-    """The memory of a dense tensor as (n,) uint8, in the order it lies there."""
+    """View a dense tensor's memory as (nbytes,) uint8, in storage order."""
     return torch.as_strided(tensor.detach(), (tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def dense(tensor: Tensor) -> Tensor:
-    """`tensor` itself if its elements fill one piece of memory (in any order, as channels_last does), else a copy."""
+    """Return `tensor` if it is contiguous or channels-last, and otherwise a contiguous copy."""
     if tensor.is_contiguous() or (tensor.dim() == 4 and tensor.is_contiguous(memory_format=torch.channels_last)):
         return tensor
     return tensor.contiguous()
 
 
 def encode_layouts(layouts: tuple[Layout, ...]) -> list[int]:
-    """Layouts as plain integers: dtype number, rank, shape, stride of each.
+    """Encode layouts as integers: the dtype's index, the rank, the shape and the strides of each.
 
     Raises:
-        ValueError: a dtype that cannot be sent.
+        ValueError: a dtype cannot be sent.
     """
     numbers = []
     for layout in layouts:
@@ -135,7 +135,7 @@ def encode_layouts(layouts: tuple[Layout, ...]) -> list[int]:
 
 
 def decode_layouts(numbers: Sequence[int]) -> tuple[Layout, ...]:
-    """The inverse of `encode_layouts`."""
+    """Invert `encode_layouts`."""
     layouts, at = [], 0
     while at < len(numbers):
         dtype, rank = DTYPES[numbers[at]], numbers[at + 1]
@@ -148,9 +148,11 @@ def decode_layouts(numbers: Sequence[int]) -> tuple[Layout, ...]:
 
 @dataclass(frozen=True)
 class WorkerId:
-    """Who is on either end, for messages: this worker, its pipeline, and the hosts of the pipeline's workers.
+    """Identifies a worker and its peers in error messages.
 
-    laps: stages that each of them holds; it is called like its stage where that is one.
+    Attributes:
+        hosts: the host of each worker of the pipeline.
+        laps: stages per worker. With one stage each, messages call a worker "stage".
     """
 
     stage: int = 0
@@ -162,13 +164,13 @@ class WorkerId:
         return f"{self.name(self.stage)} of pipeline {self.pipeline}"
 
     def name(self, worker: int) -> str:
-        """What a worker of this pipeline is called."""
+        """Return the name of a worker of this pipeline, such as "stage 2"."""
         return f"{'stage' if self.laps == 1 else 'worker'} {worker}"
 
     def lost(
         self, source: int, channel: str, microbatch: int, timeout_s: float, why: str = "", *, late: bool = True
     ) -> PeerLost:
-        """The error when a message does not come; not `late`: nor will it, for the connection broke."""
+        """Build the error for a missing message: `Overdue` after a timeout (`late`), `PeerLost` for a broken link."""
         where = f" ({self.hosts[source]})" if source < len(self.hosts) else ""
         return (PeerOverdue if late else PeerLost)(
             f"{self} waited {round(timeout_s, 1):g} s for {CHANNELS[channel[0]]} "
@@ -176,5 +178,5 @@ class WorkerId:
         )
 
     def wrong(self, source: int, channel: str, expected: int, got: int) -> PeerLost:
-        """The error when another micro-batch comes."""
+        """Build the error for a message with an unexpected micro-batch."""
         return PeerLost(f"{self} expected {CHANNELS[channel[0]]} {expected} from {self.name(source)}, got {got}")

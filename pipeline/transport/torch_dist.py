@@ -1,18 +1,18 @@
-"""Stages as ranks of torch.distributed: Gloo for tensors on CPUs, and for the headers of `nccl.py`.
+"""Transport over torch.distributed's Gloo backend, for CPU tensors and for the headers of `nccl.py`.
 
-A message like the one before it on its channel is one Gloo message, since each costs a round of wake-ups:
+Every Gloo message costs a round of thread wake-ups, so a message with the previous one's layouts avoids extra ones:
 
-    small (<= 16 KiB)    header and tensors together
-    large                each tensor by itself, straight into memory laid out as last time; no header
+    small (<= 16 KiB)    header and tensors in one message
+    large                one message per tensor, straight into a buffer of the last layout; no header
 
-A header of its own comes before a large message that is not like the last one (other layouts, a micro-batch that does
-not follow) or when there is something to acknowledge. Gloo cannot wait for one of two messages, so the receiver waits
-for the tensor, and looks whether the header, which was posted and sent first, lies in its memory and is the one of this
-message (Gloo keeps no order between tags; a later header may have come). A message of other layouts therefore sends a
-byte in place of the tensor, to wake the receiver, then a description and its tensors.
+A large message gets a separate header when its layouts change, when its micro-batch is not the next one, or when
+acknowledgements are due. Gloo cannot wait for either of two messages. So the receiver waits for the tensor, then checks
+whether the header, which was posted and sent first, has arrived and belongs to this message (Gloo does not order
+different tags, so it may be a later one). A message with new layouts sends one byte in place of the tensor to wake the
+receiver, then the layouts and the tensors.
 
-Gloo does not say when a message has been taken without waiting for it. So headers carry how many messages of each
-channel of their lap have been received from the peer, and what is known to be taken is let go.
+Gloo reports a completed send only to a blocking wait. So headers acknowledge how many messages of each channel of their
+lap have been received, and the sender releases the buffers of those.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ from pipeline.transport.protocol import (
 )
 
 SMALL_BYTES = 16 << 10
-BRIEF_BYTES = 256 << 10  # the receive after such a message is posted after the next send, which somebody waits for
+BRIEF_BYTES = 256 << 10  # up to this size, the next receive is posted only after the next send, which is more urgent
 ACKNOWLEDGE_EVERY = 4  # messages from a peer
-HEAVY_BYTES = 2 << 20  # such a message is acknowledged with the next one back: its sender keeps it until then
-MAX_PENDING = 1024  # messages on one channel that nobody acknowledges; the next send waits for the oldest
-# micro-batch + 1, numbers described or -1, place on the channel, messages received on each of the peer's channels
+HEAVY_BYTES = 2 << 20  # from this size, the next header acknowledges a message, so that its sender can free it
+MAX_PENDING = 1024  # unacknowledged sends per channel; beyond it a send waits for the oldest
+# micro-batch + 1, length of the encoded layouts or -1, sequence number, messages received per channel
 _HEADER = struct.Struct(f"<{3 + len(CHANNELS)}q")
 _ALIGNED = 64
 _EMPTY = bytes(8)
@@ -57,11 +57,11 @@ _TAG_HEADER, _TAG_TENSOR, _TAG_OTHER = 0, 1, 2
 _NUMBER_OF = {channel: number for number, channel in enumerate(CHANNELS)}
 _NONE_RECEIVED = [0] * len(CHANNELS)
 _Lane = tuple[int, str]  # a peer and a lap, whose headers acknowledge the messages of both channels
-_Alive = tuple[int, Any, Any]  # number of the message, work, what has to stay in memory
+_PendingSend = tuple[int, Any, Any]  # sequence number, Gloo work, buffer to keep alive
 
 
 class _Envelope:
-    """A header with room for the tensors of a small message; the views lie in it."""
+    """A buffer for a header and the tensors of a small message; `views` are those tensors."""
 
     __slots__ = ("memory", "text", "views")
 
@@ -87,19 +87,19 @@ class _Envelope:
 
 
 class _DistEnd:
-    """One end of a channel: how its last message was laid out and numbered."""
+    """One end of a channel; it remembers the layouts and the micro-batch of the last message."""
 
     def __init__(self, peer: int, channel: str) -> None:
         self.peer, self.channel = peer, channel
         self.kind, lap = channel[0], channel[1:]
         self.lane: _Lane = peer, lap
-        self.acknowledged = [f"{kind}{lap}" for kind in CHANNELS]  # by its headers
+        self.acknowledged = [f"{kind}{lap}" for kind in CHANNELS]  # the channels that this one's headers acknowledge
         self.tag = 3 * (1 + _NUMBER_OF[self.kind] + len(CHANNELS) * int(lap or 0))
         self.layouts: tuple[Layout, ...] | None = None
         self.small = self.brief = True
         self.heavy = False
         self.count = 0  # messages so far
-        self.next_number = -1  # the micro-batch that follows
+        self.next_number = -1  # the micro-batch expected next
 
     def adopt(self, layouts: tuple[Layout, ...]) -> None:
         self.layouts = layouts
@@ -109,12 +109,12 @@ class _DistEnd:
 
 
 class _DistOutbox(_DistEnd):
-    """The sending end: what has been sent and not been acknowledged, and envelopes to use again."""
+    """The sending end of a channel: unacknowledged sends, and envelopes for reuse."""
 
     def __init__(self, peer: int, channel: str) -> None:
         super().__init__(peer, channel)
         self.taken = 0  # messages that the peer has received
-        self.pending: deque[_Alive] = deque()
+        self.pending: deque[_PendingSend] = deque()
         self.envelopes: list[_Envelope] = []
 
     def fits(self, tensors: Tensors) -> bool:
@@ -129,7 +129,7 @@ class _DistOutbox(_DistEnd):
 
 
 class _DistInbox(_DistEnd):
-    """The receiving end: the receives that are posted, and memory laid out like the last message."""
+    """The receiving end of a channel: posted receives, and buffers with the last message's layouts."""
 
     def __init__(self, peer: int, channel: str) -> None:
         super().__init__(peer, channel)
@@ -139,19 +139,19 @@ class _DistInbox(_DistEnd):
         self.rings: tuple[SlotRing, ...] = ()
 
     def expect(self, layouts: tuple[Layout, ...]) -> None:
-        """From now on messages are laid out like that."""
+        """Switch to new layouts."""
         self.adopt(layouts)
         self.envelope = _Envelope(layouts if self.small else ())
         self.rings = tuple(map(SlotRing, layouts))
 
 
 class TorchTransport(BaseTransport):
-    """The transport of one stage over a Gloo group of its pipeline.
+    """One worker's endpoint of the Gloo transport.
 
     Args:
-        group: the pipeline's stages, in order; rank s of the group is stage s.
-        who: this stage, for messages.
-        timeout_s: how long a receive waits.
+        group: the pipeline's process group; its rank s is worker s.
+        who: identifies this worker in error messages.
+        timeout_s: the deadline of a receive.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class TorchTransport(BaseTransport):
         self._outboxes: dict[tuple[int, str], _DistOutbox] = {}
         self._inboxes: dict[tuple[int, str], _DistInbox] = {}
         self._to_post: list[_DistInbox] = []
-        self._received: dict[_Lane, list[int]] = {}  # messages of every channel
+        self._received: dict[_Lane, list[int]] = {}  # messages received, per channel
         self._to_acknowledge: dict[_Lane, int] = {}
         self.bytes_sent = 0
 
@@ -204,7 +204,7 @@ class TorchTransport(BaseTransport):
         self._send_tensors(outbox, tensors, _TAG_TENSOR)
 
     def _send_described(self, outbox: _DistOutbox, microbatch: int, tensors: Tensors) -> None:
-        """Tells the receiver of new layouts, in a header as long as the old ones require at most."""
+        """Send a message with new layouts. Its bare header fits the receive that was posted for the old ones."""
         wake = not outbox.small
         tensors = tuple(dense(tensor) for tensor in tensors)
         layouts = tuple(layout_of(tensor) for tensor in tensors)
@@ -227,7 +227,7 @@ class TorchTransport(BaseTransport):
                 self._isend(outbox, bytes_of(tensor), tag, None)
 
     def _envelope(self, outbox: _DistOutbox, microbatch: int) -> _Envelope:
-        """A header for a message laid out like the last one, with room for its tensors if they are small."""
+        """Return a header for a message with unchanged layouts, with space for its tensors if they are small."""
         assert outbox.layouts is not None
         if outbox.envelopes:
             envelope = outbox.envelopes.pop()
@@ -246,15 +246,15 @@ class TorchTransport(BaseTransport):
         outbox.pending.append((outbox.count, work, envelope or memory))
 
     def _reap(self, outbox: _DistOutbox, most: float = inf) -> None:
-        """Lets go of what has been taken, and waits until no more than `most` are left."""
+        """Release acknowledged sends, and wait until at most `most` are pending."""
         pending = outbox.pending
         while pending and (pending[0][0] <= outbox.taken or len(pending) > most):
             number, work, kept = pending.popleft()
-            self._taken(work, outbox, number)
+            self._wait_sent(work, outbox, number)
             if isinstance(kept, _Envelope) and len(kept.views) == len(outbox.layouts or ()):
                 outbox.envelopes.append(kept)
 
-    def _taken(self, work: Any, outbox: _DistOutbox, number: int) -> None:
+    def _wait_sent(self, work: Any, outbox: _DistOutbox, number: int) -> None:
         try:
             work.wait(self._timeout)
         except RuntimeError as error:
@@ -267,7 +267,7 @@ class TorchTransport(BaseTransport):
         for outbox in self._outboxes.values():
             while outbox.pending:
                 number, work, _ = outbox.pending.popleft()
-                self._taken(work, outbox, number)
+                self._wait_sent(work, outbox, number)
 
     # --- receiving
 
@@ -278,7 +278,7 @@ class TorchTransport(BaseTransport):
         self._post(inbox)
 
     def _post(self, inbox: _DistInbox) -> None:
-        """Expects the next header and, of a large message, the first tensor; in this order."""
+        """Post the receive of the next header and then, for large messages, of the first tensor."""
         if inbox.header is None and not inbox.envelope.arrived:
             inbox.header = self._irecv(inbox, inbox.envelope.memory, _TAG_HEADER)
         if not inbox.small and inbox.tensor is None:
@@ -302,12 +302,12 @@ class TorchTransport(BaseTransport):
         else:
             tensors = self._tensors(inbox, microbatch, _TAG_TENSOR)
         self._count(inbox, microbatch)
-        if inbox.kind in NEIGHBOUR_CHANNELS:  # they always send another
+        if inbox.kind in NEIGHBOUR_CHANNELS:  # neighbours always send again
             self._to_post.append(inbox) if inbox.brief else self._post(inbox)
         return tensors
 
     def _header(self, inbox: _DistInbox, microbatch: int) -> tuple[int, int]:
-        """Waits for a message: its micro-batch, and the length of its description or -1."""
+        """Wait for a message. Returns its micro-batch, and the length of its encoded layouts (-1 if unchanged)."""
         if inbox.tensor is not None:
             self._await(inbox.tensor[1], inbox, microbatch)
             if not self._has_header(inbox, microbatch):
@@ -326,7 +326,7 @@ class TorchTransport(BaseTransport):
         return number - 1, description
 
     def _has_header(self, inbox: _DistInbox, microbatch: int) -> bool:
-        """Whether the header that has come is that of the next message; a later one stays where it is."""
+        """Whether a header has arrived and belongs to the next message; a later one is left in place."""
         if not inbox.envelope.arrived:
             return False
         if inbox.header is not None:
@@ -335,7 +335,7 @@ class TorchTransport(BaseTransport):
         return bool(_HEADER.unpack_from(inbox.envelope.text)[2] == inbox.count + 1)
 
     def _described(self, inbox: _DistInbox, microbatch: int, length: int) -> Tensors:
-        """The message after a header with a description."""
+        """Receive the new layouts that a header announced, and then the tensors."""
         numbers = torch.empty(length, dtype=torch.int64)
         if length:
             self._await(self._irecv(inbox, numbers, _TAG_OTHER), inbox, microbatch)
@@ -344,7 +344,7 @@ class TorchTransport(BaseTransport):
         return self._tensors(inbox, microbatch, _TAG_OTHER)
 
     def _tensors(self, inbox: _DistInbox, microbatch: int, tag: int) -> Tensors:
-        """The tensors of a large message, the first of which may have come."""
+        """Receive the tensors of a large message; the first may have arrived already."""
         tensors = []
         for ring in inbox.rings:
             if inbox.tensor is not None and ring.layout.nbytes:
@@ -379,4 +379,4 @@ class TorchTransport(BaseTransport):
         self._inboxes.clear()
         self._outboxes.clear()
         self._to_post.clear()
-        self._group = None  # whose threads must end before Python does
+        self._group = None  # Gloo's threads must end before the interpreter exits

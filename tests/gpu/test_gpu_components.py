@@ -49,7 +49,7 @@ def _train_rnn(kind, device, batches):
     blocks = (Block("rnn", "rnn.", partial(Recurrent, kind)), Block("head", "head.", partial(nn.Linear, 8, 5)))
     model = LayeredModel(name="rnn", blocks=blocks, stem=0, head=0, sample=lambda size: (torch.zeros(size, 12),))
     job = Job(model=model, counts=(1, 1), schedule="pipedream", batches=batches, device=device)
-    _, state = run_threads(job, local_transports(2, devices=[device] * 2))
+    _, state = run_threads(job, local_transports(2, devices=[device] * 2, timeout_s=15))
     assert all(tensor.device == device for name, tensor in state.items() if "weight" in name)
     return {name: tensor.cpu() for name, tensor in state.items()}
 

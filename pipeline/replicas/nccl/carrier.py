@@ -1,7 +1,7 @@
 """The carrier of `--replica-transport nccl`: tensors go from device to device, and over TCP where they cannot.
 
 There is one communicator per pair of replicas and generation, so any group can be served. The caller must have no
-pipeline transfer pending during a round, and must call from one thread. See `nccl_round.py` for the protocol.
+pipeline transfer pending during a round, and must call from one thread. See `handshake.py` for the protocol.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class NcclCarrier:
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
-        """All members use NCCL, or all use TCP."""
+        """Average over NCCL if all members can use it, and otherwise over TCP."""
         peers = [member for member in members if member != self._p2p.pipeline]
         if peers and generations is not None:
             content = [x.nbytes, str(x.dtype)] if x.device == self._device and x.dim() == 1 else None
@@ -141,8 +141,8 @@ class NcclCarrier:
         keys = {peer: PairKey(peer, generations.get(peer, 0), generations.get(me, 0)) for peer in peers}
         nccl = None
         try:
-            with self._p2p.open_round(number, sorted((me, *peers)), generations, stream) as talk:
-                yield (nccl := NcclRound(self._p2p, talk, self._table, keys, part))
+            with self._p2p.open_round(number, sorted((me, *peers)), generations, stream) as tcp_round:
+                yield (nccl := NcclRound(self._p2p, tcp_round, self._table, keys, part))
         except BaseException:
             if nccl is not None and nccl.launched:
                 self._table.abort(peers)
@@ -155,7 +155,7 @@ class NcclCarrier:
 
 
 def _mean_into(parts: Sequence[Tensor], result: Tensor) -> None:
-    """The bits of the mesh's `mean_of`. The divisor is a tensor: CUDA multiplies by the inverse of a number."""
+    """Compute the same bits as TCP's `mean_of`. The divisor is a tensor: CUDA multiplies by a scalar's inverse."""
     wide = result.dtype if result.dtype.itemsize >= 4 else torch.float32
     total = result if result.dtype == wide else torch.empty_like(result, dtype=wide)
     total.copy_(parts[0])

@@ -5,7 +5,7 @@
     transfer   launched pair by pair in ascending order, which is one order for all; the host polls
     verdict    to every peer: were all my transfers completed?
 
-Hello, connect and verdict are small messages over the mesh. An aborted transfer leaves partial data and raises nothing,
+Hello, connect and verdict are small messages over TCP. An aborted transfer leaves partial data and raises nothing,
 so data counts, and a communicator is kept, only if both ends report success.
 """
 
@@ -27,7 +27,7 @@ from pipeline.replicas.p2p.frames import view_of
 FIRST_PART, PARTS = 1 << 20, 4
 HELLO, CONNECT, VERDICT = 0, 1, 3  # CONNECT alternates between two parts
 CONNECT_SHARE, TRANSFER_SHARE = 1 / 4, 1 / 2  # of the timeout: peers must still be waiting when this one falls back
-LEAST_POLL_S, MOST_POLL_S = 5e-5, 5e-3
+MIN_POLL_S, MAX_POLL_S = 5e-5, 5e-3
 
 MakePair = Callable[[int], PairCommunicator]  # from this replica's rank in the pair
 
@@ -67,7 +67,7 @@ class PairTable:
 
 
 class NcclRound:
-    """One member's side of the protocol; every method may raise `GroupBroken` or `PeerLost`, as the mesh does.
+    """One member's side of the protocol; every method may raise `GroupBroken` or `PeerLost`, as a TCP round does.
 
     Attributes:
         completed: whether everything has succeeded here so far.
@@ -75,9 +75,9 @@ class NcclRound:
     """
 
     def __init__(
-        self, p2p: Communicator, talk: Round, table: PairTable, keys: Mapping[int, PairKey], part: int
+        self, p2p: Communicator, tcp_round: Round, table: PairTable, keys: Mapping[int, PairKey], part: int
     ) -> None:
-        self._p2p, self._talk, self._table, self._keys = p2p, talk, table, keys
+        self._p2p, self._tcp_round, self._table, self._keys = p2p, tcp_round, table, keys
         self._first_part = FIRST_PART + PARTS * part
         self._hellos: Mapping[int, Any] = {}
         self._errors: dict[int, str] = {}
@@ -126,7 +126,7 @@ class NcclRound:
             if mine["error"] or theirs["error"] or (mine["connected"] and theirs["connected"]):
                 return str(mine["error"] or theirs["error"])
             held[key].add_entries(theirs["entries"])
-            self._p2p.pause(MOST_POLL_S)
+            self._p2p.pause(MAX_POLL_S)
         raise AssertionError("count() has no end")
 
     def transfer(self, buffers: Mapping[int, tuple[Tensor, Tensor]]) -> bool:
@@ -147,14 +147,14 @@ class NcclRound:
             pending = {peer: work for peer, work in pending.items() if not self._has_ended(peer, work)}
             if not pending:
                 break
-            self._talk.check(pending)
+            self._tcp_round.check(pending)
             waited_s = self._p2p.now() - began
             if any(self._has_stopped(peer) for peer in pending):
                 self.completed = False
             elif waited_s > limit_s:
                 self._fail(min(pending), self._describe(min(pending), f"a transfer took over {limit_s:g} s"))
             else:
-                self._p2p.pause(min(MOST_POLL_S, max(LEAST_POLL_S, waited_s / 16)))
+                self._p2p.pause(min(MAX_POLL_S, max(MIN_POLL_S, waited_s / 16)))
         return self.completed
 
     def _has_ended(self, peer: int, work: PairTransfer) -> bool:
@@ -167,7 +167,7 @@ class NcclRound:
         return True
 
     def _has_stopped(self, peer: int) -> bool:
-        verdict = self._talk.peek(peer, self._first_part + VERDICT)
+        verdict = self._tcp_round.peek(peer, self._first_part + VERDICT)
         return verdict is not None and not _decode(verdict)["completed"]
 
     def verdict(self, peers: Sequence[int]) -> tuple[set[int], str]:
@@ -191,8 +191,8 @@ class NcclRound:
 
     def _swap_messages(self, messages: Mapping[int, Any], kind: int) -> dict[int, Any]:
         peers, part = list(messages), self._first_part + kind
-        self._talk.send_pieces({peer: [json.dumps(message).encode()] for peer, message in messages.items()}, part)
-        return dict(zip(peers, map(_decode, self._talk.collect_bytes(peers, part)), strict=True))
+        self._tcp_round.send_pieces({peer: [json.dumps(message).encode()] for peer, message in messages.items()}, part)
+        return dict(zip(peers, map(_decode, self._tcp_round.collect_bytes(peers, part)), strict=True))
 
 
 def _decode(memory: Tensor) -> Any:

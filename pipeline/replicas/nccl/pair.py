@@ -1,7 +1,7 @@
 """An abortable two-rank communicator between two replicas of a stage.
 
 Elastic pipelines share no torch.distributed world and no store. So each end builds its backend on a store of its own,
-in a thread, and the carrier copies new entries between the two stores over the mesh. That opens no further port for
+in a thread, and the carrier copies new entries between the two stores over p2p TCP. That opens no further port for
 the rendezvous, and the training thread stays free to notice a loss.
 """
 

@@ -1,8 +1,7 @@
-"""One round of averaging, as one of its members sees it.
+"""One round of averaging, from the view of one member.
 
-two       a <--- whole --> b                      each adds up the same parts in the same order
-more      1. everybody sends chunk i to member i  (reduce-scatter; member i adds chunk i up)
-          2. member i sends the sum to everybody  (all-gather)
+two members, or small tensors    all send their whole tensor to all, and sum in member order
+otherwise                        reduce-scatter (member i sums chunk i), then all-gather
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.protocol import bytes_of
 
-SMALL_BYTES = 1 << 16  # up to here everybody sends everything to everybody: one exchange instead of two
+SMALL_BYTES = 1 << 16  # up to this size, one all-to-all exchange is faster than two phases
 BLOCK = 1 << 17  # elements
 
 
 class RoundSender(Protocol):
-    """What a round needs of the mesh."""
+    """The part of a `Communicator` that a round uses."""
 
     pipeline: int
     memory: BufferPool  # for results
@@ -36,7 +35,7 @@ class RoundSender(Protocol):
 
 
 class Round:
-    """One round under way: what goes to and comes from its other members."""
+    """The sends and receives of one member during one round."""
 
     def __init__(
         self,
@@ -53,21 +52,21 @@ class Round:
         self._generations = members
         self._members = tuple(members)
         self._place = self._members.index(p2p.pipeline)
-        self._others = self._members[self._place + 1 :] + self._members[: self._place]  # not all at the same one first
+        self._others = self._members[self._place + 1 :] + self._members[: self._place]  # staggers the first receiver
 
     def mean(self, x: Tensor, part: int) -> Tensor:
-        """The mean of the members' x, (n,) in host memory."""
+        """Return the mean of the members' x, (n,) in host memory."""
         direct = len(self._members) == 2 or x.nbytes <= SMALL_BYTES
         return self.exchange(x, part) if direct else self.scatter_gather(x, part)
 
     def exchange(self, x: Tensor, part: int) -> Tensor:
-        """Everybody sends everything to everybody."""
+        """Average by sending the whole of x to every member."""
         self.send_to_others(x, 2 * part)
         theirs = dict(zip(self._others, self.collect(self._others, 2 * part, x), strict=True))
         return mean_of([theirs.get(member, x) for member in self._members], self._p2p.memory.like(x))
 
     def scatter_gather(self, x: Tensor, part: int) -> Tensor:
-        """Every member adds up its chunk and sends the mean to the others."""
+        """Average by a reduce-scatter and an all-gather."""
         result = self._p2p.memory.like(x)
         chunks = dict(
             zip(self._members, zip(_split(x, self._members), _split(result, self._members), strict=True), strict=True)
@@ -81,9 +80,9 @@ class Round:
         mean_of([theirs.get(member, mine) for member in self._members], mean)
         self.send_to_others(mean, 2 * part + 1)
         targets = [chunks[member][1] for member in self._others]
-        for target, came in zip(targets, self.collect(self._others, 2 * part + 1, *targets), strict=True):
-            if came.data_ptr() != target.data_ptr():
-                target.copy_(came)
+        for target, received in zip(targets, self.collect(self._others, 2 * part + 1, *targets), strict=True):
+            if received.data_ptr() != target.data_ptr():
+                target.copy_(received)
         return result
 
     def send_to_others(self, x: Tensor, part: int) -> None:
@@ -98,19 +97,19 @@ class Round:
         return Header(kind, self._p2p.pipeline, generation, self._number, part, stream=self._stream)
 
     def collect(self, senders: Sequence[int], part: int, *like: Tensor) -> list[Tensor]:
-        """The parts of these members, shaped like `like`: one for each, or one for all."""
+        """Wait for a part from each sender, viewed with the dtype of `like` (one per sender, or one for all)."""
         return [
             shaped_like(memory, like[at % len(like)], f"pipeline {sender} sent in round {self._number}")
             for at, (sender, memory) in enumerate(zip(senders, self.collect_bytes(senders, part), strict=True))
         ]
 
     def collect_bytes(self, senders: Sequence[int], part: int) -> list[Tensor]:
-        """The parts of these members as they came, (bytes,) uint8 each."""
+        """Wait for a part from each sender, as (bytes,) uint8."""
         keys = [PartKey(sender, self._number, part, self._stream) for sender in senders]
         return self._mailbox.collect(keys, self._generations, deadline=self._deadline, probe=self._p2p.is_disconnected)
 
     def peek(self, sender: int, part: int) -> Tensor | None:
-        """A member's part if it has come, (bytes,) uint8; it stays for `collect_bytes`."""
+        """Return a sender's part if it has arrived, leaving it for `collect_bytes`."""
         return self._mailbox.peek(PartKey(sender, self._number, part, self._stream))
 
     def check(self, senders: Iterable[int]) -> None:
@@ -118,7 +117,7 @@ class Round:
         self._mailbox.check([PartKey(sender, self._number, 0, self._stream) for sender in senders], self._generations)
 
     def abort_round(self, lost: int) -> None:
-        """Tells the others, who may wait for parts that will not come."""
+        """Tell the other members that pipeline `lost` broke the round, so that they stop waiting."""
         header = self._header(FrameKind.ABORT, lost)
         for member in self._others:
             if member != lost:
@@ -127,9 +126,9 @@ class Round:
 
 
 def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
-    """The mean of (n,) tensors of one dtype, added in order in float32 at least and rounded once, as `result`."""
+    """Write the mean of (n,) tensors to `result`: summed in order in at least float32, and rounded once."""
     wide = result.dtype if result.dtype.itemsize >= 4 else torch.float32
-    for start in range(0, result.numel(), BLOCK):  # what stays in the cache is divided there
+    for start in range(0, result.numel(), BLOCK):  # in blocks, so that the division finds the sum in the cache
         first, *rest = (part[start : start + BLOCK].to(wide) for part in parts)
         block = result[start : start + BLOCK]
         total = block if block.dtype == wide else torch.empty_like(first)
@@ -143,7 +142,7 @@ def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
 
 
 def _split(x: Tensor, members: Sequence[int]) -> list[Tensor]:
-    """One chunk of x per member, as equal as can be."""
+    """Split x into one chunk per member, of nearly equal sizes."""
     count = len(members)
     return [x[x.numel() * at // count : x.numel() * (at + 1) // count] for at in range(count)]
 

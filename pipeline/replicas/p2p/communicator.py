@@ -1,8 +1,10 @@
-"""What replicas say to each other, whatever carries it: averages, exchanges, and their state for those who join.
+"""Operations between replicas, independent of the network: averages, exchanges, requests and state transfer.
 
-average, exchange  --- parts ---->  mailbox -> the same        `TcpCommunicator` carries it over TCP,
-exchange, served   -- question -->  `_reply_to`                `simulation.p2p.VirtualCommunicator` on a virtual clock
-                   <--- answer ---
+    average, numbered exchange    --- parts --->   the peer's mailbox
+    request                       -- request -->   the peer's handler (`serve`)
+                                  <--- reply ---
+
+`tcp.TcpCommunicator` implements them over TCP, and `simulation/events/p2p.py` on a virtual clock.
 """
 
 from __future__ import annotations
@@ -30,28 +32,30 @@ from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 Pieces = list[frames.View | bytes]
-Server = Callable[[Peer, Payload], "Payload | None"]
+Handler = Callable[[Peer, Payload], "Payload | None"]
 StateProvider = Callable[[], tuple[dict[str, Tensor], dict[str, Any]]]
 
 
 class RpcConnection(Protocol):
-    """A way to a peer, for one who asks: answers come in the order of the questions."""
+    """The client's end of a connection to a peer; replies arrive in the order of the requests."""
 
     def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
-        """Sends them; `in_background`: while the caller goes on, since answers may have to be read before all have left."""
+        """Send requests; `in_background` if replies may have to be read before all requests have left."""
 
-    def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:
-        """Lets so many come while the caller waits for those of others; `take` as for `answer`."""
+    def read_ahead(self, num_replies: int, take: Callable[[int], Any]) -> None:
+        """Read this many replies in the background while the caller waits for other peers; `take` as in `answer`."""
 
     def answer(self, take: Callable[[int], Any]) -> tuple[int, Any]:
-        """The next one's kind, and its bytes in what `take` gives for so many; raises as `Communicator.ask`."""
+        """Return the next reply's kind and its bytes, in a buffer from `take(nbytes)`; raises as `Communicator.ask`."""
 
 
 class Communicator(ABC):
-    """One replica among the others of its stage; averages follow each other with ascending rounds.
+    """One replica's endpoint among the replicas of its stage. Round numbers must ascend.
 
     Args:
-        pipeline: who this is. timeout_s: the deadline of everything, by `now`.
+        pipeline: this replica's peer number.
+        timeout_s: the deadline of every operation, measured by `now`.
+        waiter: waits for copies from and to a GPU.
     """
 
     def __init__(
@@ -65,19 +69,19 @@ class Communicator(ABC):
     ) -> None:
         self.pipeline, self.memory = pipeline, BufferPool()
         self._mailbox, self.timeout_s, self.now = mailbox, timeout_s, now
-        self._servers: dict[int, Server] = {}  # by stream
+        self._handlers: dict[int, Handler] = {}  # by stream
         self._provide: StateProvider | None = None
         self.sent = SentBytes()
         self.waiter, self._copier = waiter, HostCopier(waiter)
 
-    # what carries it
+    # implemented by the network layer
 
     @abstractmethod
     def send(self, peer: Peer, header: Header, *payload: frames.View | bytes) -> None:
-        """Sends one frame of a round; a connection that is gone shows itself in the waiting for its owner.
+        """Send one frame of a round. A broken connection is reported later, by the wait for that peer.
 
         Raises:
-            PeerLost: the peer took nothing before the deadline.
+            PeerLost: the peer accepted no data before the deadline.
         """
 
     def send_all(self, header: Header, payloads: Mapping[Peer, Sequence[frames.View | bytes]]) -> None:
@@ -87,18 +91,18 @@ class Communicator(ABC):
 
     @abstractmethod
     def is_disconnected(self, peer: Peer) -> bool:
-        """Whether the connection on which parts go to this peer is gone."""
+        """Whether the connection that carries parts to this peer is broken."""
 
     @abstractmethod
     def _rpc(self, peer: Peer, purpose: str, within_s: float | None = None) -> AbstractContextManager[RpcConnection]:
-        """For this caller alone, who reads all answers to what it asks; raises as `ask`.
+        """Borrow a connection exclusively. The caller must read all its replies. Raises as `ask`.
 
-        within_s: the deadline on it, if it has to be made; else that of everything.
+        `within_s` is the timeout of a new connection; it defaults to `timeout_s`.
         """
 
     @abstractmethod
     def _rpc_at(self, peer: Peer, address: str) -> AbstractContextManager[RpcConnection]:
-        """The same, to one who need not be known yet; the connection is of no use to anybody else."""
+        """Like `_rpc`, but open a single-use connection to an address that need not be a known peer's."""
 
     def count_sent(self, nbytes: int) -> None:
         """Add bytes of tensors that another carrier has sent to this replica's traffic."""
@@ -108,7 +112,7 @@ class Communicator(ABC):
         self.sent = self.sent.plus(sent)
 
     def pause(self, seconds: float) -> None:
-        """Waits a while before something is tried again."""
+        """Sleep before a retry, or until the membership changes."""
         self._mailbox.pause(seconds)
 
     # averages
@@ -122,15 +126,15 @@ class Communicator(ABC):
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
-        """The mean of the members' x, in new memory, equal bit for bit on all of them.
+        """Return the mean of the members' x as a new tensor, bit-identical on all members.
 
-        It is added up in the order of `members`, in float32 at least, divided, and rounded to x's dtype once.
+        It is summed in the order of `members` in at least float32, divided, and rounded to x's dtype once.
 
         Args:
-            x: (n,) of a floating dtype, on any device; not written.
+            x: (n,) of a floating dtype, on any device; not modified.
             round: a number that no other group of the stage has.
-            part: tells several tensors apart that are averaged in one round.
-            generations: the members' when the group was formed; it is broken if one was lost since.
+            part: distinguishes several tensors that are averaged in one round.
+            generations: those of the members when the group was formed; the group is broken if one has changed.
 
         Raises:
             GroupBroken: a member was lost.
@@ -139,8 +143,8 @@ class Communicator(ABC):
         if tuple(members) == (self.pipeline,):
             return x.clone()
         host = self._flat_on_host(x)
-        with self.open_round(round, members, generations) as talk:
-            mean = talk.mean(host, part)
+        with self.open_round(round, members, generations) as active:
+            mean = active.mean(host, part)
         return self._copier.to_device(mean, x.device)
 
     def broadcast_from(
@@ -153,14 +157,14 @@ class Communicator(ABC):
         part: int = 0,
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
-        """The root's x, in new memory. Arguments and errors as in `average`; the root outlives lost receivers."""
+        """Return the root's x as a new tensor. As `average`, except that a lost receiver does not affect the root."""
         if root == self.pipeline:
             host = self._flat_on_host(x)
-            with self.open_round(round, members, None) as talk:
-                talk.send_to_others(host, 2 * part)
+            with self.open_round(round, members, None) as active:
+                active.send_to_others(host, 2 * part)
             return x.clone()
-        with self.open_round(round, members, generations) as talk:
-            (theirs,) = talk.collect([root], 2 * part, x)
+        with self.open_round(round, members, generations) as active:
+            (theirs,) = active.collect([root], 2 * part, x)
         return self._copier.to_device(theirs, x.device)
 
     def _flat_on_host(self, x: Tensor) -> Tensor:
@@ -174,19 +178,19 @@ class Communicator(ABC):
     def open_round(
         self, number: int, members: Sequence[int], generations: Mapping[int, int] | None, stream: int = 0
     ) -> Iterator[Round]:
-        """A round under way; the other members hear of it when it breaks here."""
+        """Open a round. If it breaks here, the other members are notified."""
         known = {member: self._mailbox.generation_of(member) for member in members}
         known[self.pipeline] = self._mailbox.generation
         expected = {member: (generations or known).get(member, known[member]) for member in members}
-        talk = Round(self, self._mailbox, number, expected, self.now() + self.timeout_s, stream=stream)
+        active = Round(self, self._mailbox, number, expected, self.now() + self.timeout_s, stream=stream)
         with self._mailbox.round(number, stream):
             try:
-                yield talk
+                yield active
             except GroupBroken as broken:
-                talk.abort_round(broken.pipeline)
+                active.abort_round(broken.pipeline)
                 raise
 
-    # payloads of any kind
+    # exchanges and requests
 
     def exchange(
         self,
@@ -196,21 +200,21 @@ class Communicator(ABC):
         *,
         generations: Mapping[int, int] | None = None,
     ) -> Mapping[Peer, Payload | None]:
-        """Gives every peer its payload and returns theirs, in new host memory.
+        """Send every peer its payload and return theirs, in new host memory.
 
-        Without a `number` they serve the stream, and answer at once or decline (None); with one they exchange too, with
-        the same number; numbers of a stream ascend. `generations` as in `average`.
+        Without a `number` this is a request: peers that `serve` the stream reply at once or decline (None). With one,
+        the peers call `exchange` with the same number; a stream's numbers ascend. `generations` as in `average`.
 
         Raises:
-            GroupBroken: a peer was lost; it may have taken its payload.
-            PeerLost: one did not answer before the deadline, or could not.
+            GroupBroken: a peer was lost; it may have received its payload.
+            PeerLost: a peer did not answer before the deadline, or its handler failed.
         """
         if number is None:
             return dict(zip(payloads, self.ask(list(payloads.items()), stream), strict=True))
         peers = list(payloads)
-        with self.open_round(number, sorted((self.pipeline, *peers)), generations, stream_id(stream)) as talk:
-            talk.send_pieces(self._pack_all(payloads), 0)
-            return dict(zip(peers, map(unpack, talk.collect_bytes(peers, 0)), strict=True))
+        with self.open_round(number, sorted((self.pipeline, *peers)), generations, stream_id(stream)) as active:
+            active.send_pieces(self._pack_all(payloads), 0)
+            return dict(zip(peers, map(unpack, active.collect_bytes(peers, 0)), strict=True))
 
     def _pack(self, payload: Payload) -> Pieces:
         return pack(tuple(self._copier.to_host(payload)))
@@ -230,68 +234,68 @@ class Communicator(ABC):
         within_s: float | None = None,
         keep: Callable[[Payload], Payload] = lambda answer: answer,
     ) -> list[Payload | None]:
-        """What each peer, who serves the stream, answers to its payload, in this order; None where one declines.
+        """Send requests to peers that `serve` the stream, and return the replies in order; None where one declines.
 
-        All are sent before the first answer is waited for, those to one peer in their order.
+        All requests are sent before the first reply is awaited; those to one peer keep their order.
 
         Args:
-            within_s: the deadline of all questions of the stream, if it is not that of everything.
-            keep: makes of every answer, as soon as those before it and it have come, what is returned of it.
+            within_s: a timeout for this stream's connections in place of `timeout_s`.
+            keep: applied to each reply, in order, as soon as it has arrived; its result is returned.
 
         Raises:
-            GroupBroken: a peer was lost; it may have taken what it was asked.
-            PeerLost: one did not answer before the deadline, or could not.
+            GroupBroken: a peer was lost; it may have received the request.
+            PeerLost: a peer did not answer before the deadline, or its handler failed.
         """
         several = len(requests) > 1
         own = self._mailbox.generation
         header = Header(FrameKind.REQUEST, self.pipeline, own, part=int(several), stream=stream_id(stream))
-        of_peer: dict[Peer, list[Payload]] = {}
+        by_peer: dict[Peer, list[Payload]] = {}
         for peer, payload in requests:
-            of_peer.setdefault(peer, []).append(payload)
+            by_peer.setdefault(peer, []).append(payload)
         with contextlib.ExitStack() as using:
-            lines = {peer: using.enter_context(self._rpc(peer, stream, within_s)) for peer in of_peer}
-            for peer, line in lines.items():
-                line.ask(header, map(self._pack, of_peer[peer]), in_background=several)
-                if len(lines) > 1:
-                    line.read_ahead(len(of_peer[peer]), self.memory.take)
-            answers = (self._read_payload(peer, lines[peer]) for peer, _ in requests)
-            return [None if answer is None else keep(answer) for answer in answers]
+            connections = {peer: using.enter_context(self._rpc(peer, stream, within_s)) for peer in by_peer}
+            for peer, connection in connections.items():
+                connection.ask(header, map(self._pack, by_peer[peer]), in_background=several)
+                if len(connections) > 1:
+                    connection.read_ahead(len(by_peer[peer]), self.memory.take)
+            replies = (self._read_payload(peer, connections[peer]) for peer, _ in requests)
+            return [None if answer is None else keep(answer) for answer in replies]
 
-    def _read_payload(self, peer: Peer, line: RpcConnection) -> Payload | None:
-        kind, memory = line.answer(self.memory.take)
+    def _read_payload(self, peer: Peer, connection: RpcConnection) -> Payload | None:
+        kind, memory = connection.answer(self.memory.take)
         if kind == FrameKind.REFUSED:
-            _refused(peer, bytes(frames.view_of(memory)))
+            _raise_if_refused(peer, bytes(frames.view_of(memory)))
             return None
         return unpack(memory)
 
-    def serve(self, stream: str, answer: Server) -> None:
-        """Lets `answer` be called, on threads, with a peer and its payload; it returns what that gets, or declines."""
-        self._servers[stream_id(stream)] = answer
+    def serve(self, stream: str, answer: Handler) -> None:
+        """Register a stream's handler. Reader threads call it with (peer, payload); it returns the reply or None."""
+        self._handlers[stream_id(stream)] = answer
 
-    # state for those who join
+    # state transfer to joining replicas
 
     def serve_state(self, provide: StateProvider) -> None:
-        """Lets `provide` be called, on a thread, when a replica joins: tensors that nobody writes, and JSON values."""
+        """Register what a joining replica receives: tensors that are not modified afterwards, and JSON values."""
         self._provide = provide
 
     def pull_state(self, pipeline: int, address: str) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """What the replica of `pipeline` at `address` provides, bit for bit, on the CPU.
+        """Fetch the state of `pipeline`'s replica at `address`, bit for bit, on the CPU.
 
         Raises:
-            GroupBroken: it was lost meanwhile.
-            PeerLost: it did not answer before the deadline, or had nothing to give.
+            GroupBroken: the source was lost meanwhile.
+            PeerLost: the source did not answer before the deadline, or had no state yet.
         """
-        with self._rpc_at(pipeline, address) as line:
-            line.ask(Header(FrameKind.STATE, self.pipeline, self._mailbox.generation), [[]], in_background=False)
-            kind, data = line.answer(bytearray)
+        with self._rpc_at(pipeline, address) as connection:
+            connection.ask(Header(FrameKind.STATE, self.pipeline, self._mailbox.generation), [[]], in_background=False)
+            kind, data = connection.answer(bytearray)
         if kind == FrameKind.REFUSED:
-            _refused(pipeline, bytes(data) or b"it has nothing to give yet")
+            _raise_if_refused(pipeline, bytes(data) or b"it has nothing to give yet")
         return frames.unpack_state(data)
 
-    # answers
+    # replies
 
     def _reply_to(self, header: Header, memory: Tensor | None) -> tuple[Header, Pieces]:
-        """The answer to a question, with its bytes in `memory`; what goes wrong here is told to whoever asked."""
+        """Build the reply to a request (to a state request if `memory` is None); errors are sent to the requester."""
         try:
             payload = self._provided() if memory is None else self._served(header, memory)
             kind = FrameKind.REFUSED if payload is None else FrameKind.REPLY
@@ -300,7 +304,7 @@ class Communicator(ABC):
         return Header(kind, self.pipeline, self._mailbox.generation), payload or []
 
     def _served(self, header: Header, memory: Tensor) -> Pieces | None:
-        server = self._servers.get(header.stream)
+        server = self._handlers.get(header.stream)
         if server is None or header.generation < self._mailbox.generation_of(header.sender):
             return None
         mine = server(header.sender, unpack(memory))
@@ -310,6 +314,6 @@ class Communicator(ABC):
         return None if self._provide is None else frames.pack_state(*self._provide())
 
 
-def _refused(peer: Peer, why: bytes) -> None:
+def _raise_if_refused(peer: Peer, why: bytes) -> None:
     if why:
         raise PeerLost(f"{named(peer)} refused: {why.decode(errors='replace')}")

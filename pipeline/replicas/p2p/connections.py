@@ -1,8 +1,8 @@
-"""Connections between replicas: one that goes out, `OutgoingConnection`, and one that came in, `IncomingConnection`.
+"""The two ends of a connection between replicas, `OutgoingConnection` and `IncomingConnection`.
 
-Answers to one who asks much at once: a thread sends them, so that questions go on coming in meanwhile.
+Replies to pipelined requests leave from their own thread, so that further requests can be read meanwhile:
 
-reader thread    question 1, 2, 3, 4 ──► answers that wait, `AHEAD` at most ──► sender thread    answer 1, 2, 3
+    reader thread    request 1, 2, 3, 4 ──► queue of at most MAX_QUEUED_REPLIES ──► sender thread    reply 1, 2, 3
 """
 
 from __future__ import annotations
@@ -20,39 +20,39 @@ from pipeline.replicas.p2p.frames import Header, SentBytes
 if TYPE_CHECKING:
     from pipeline.replicas.p2p.communicator import Pieces
 
-AHEAD = 4
+MAX_QUEUED_REPLIES = 4
 
 
 class ReplySender:
-    """Those that go out on one connection, in order, as a context; for the thread that reads it.
+    """Sends the replies of one connection in order. A context manager, used by the connection's reader thread.
 
     Args:
-        count: is told of bytes that were sent.
+        count: called with the bytes sent.
     """
 
     def __init__(self, sock: socket.socket, count: Callable[[SentBytes], None]) -> None:
         self._sock, self._count = sock, count
-        self._waiting: Queue[tuple[Header, Pieces] | None] = Queue(AHEAD)
+        self._waiting: Queue[tuple[Header, Pieces] | None] = Queue(MAX_QUEUED_REPLIES)
         self._sender: threading.Thread | None = None
         self._failure: Exception | None = None
 
     def send(self, header: Header, payload: Pieces) -> None:
-        """Sends the answer to a question that came alone; raises `OSError` when it cannot."""
+        """Send a reply from this thread; raises `OSError` if the connection is broken."""
         self._count(frames.send_frame(self._sock, header, *payload))
 
-    def send_beside(self, header: Header, payload: Pieces) -> None:
-        """Lets the answer to one of several follow those before it; waits only where too many do."""
+    def send_in_background(self, header: Header, payload: Pieces) -> None:
+        """Queue a reply for the sender thread; blocks only while the queue is full."""
         if self._sender is None:
-            self._sender = threading.Thread(target=self._send_all, name="mesh-answers", daemon=True)
+            self._sender = threading.Thread(target=self._send_all, name="p2p-replies", daemon=True)
             self._sender.start()
         self._waiting.put((header, payload))
 
     def _send_all(self) -> None:
-        while (answer := self._waiting.get()) is not None:
+        while (reply := self._waiting.get()) is not None:
             if self._failure is None:
                 try:
-                    self.send(*answer)
-                except Exception as error:  # raised by the reader, whose connection ends now
+                    self.send(*reply)
+                except Exception as error:  # re-raised by the reader thread, which the shutdown wakes
                     self._failure = error
                     frames.shutdown(self._sock)
 
@@ -60,7 +60,7 @@ class ReplySender:
         return self
 
     def __exit__(self, error: object, *_: object) -> None:
-        """When all have left; those that cannot any more are dropped, and why is the error."""
+        """Wait for the queued replies. After a failed send the rest are dropped, and its error is raised."""
         if error is not None:
             frames.shutdown(self._sock)
         if self._sender is not None:
@@ -71,7 +71,7 @@ class ReplySender:
 
 
 class OutgoingConnection:
-    """An outgoing connection, made when it is first used, by one thread at a time."""
+    """A connection that is opened on first use, and used by one thread at a time."""
 
     def __init__(self, address: str, key: bytes, timeout_s: float, generation: int, once: bool) -> None:
         self.address, self.generation, self.once = address, generation, once
@@ -82,14 +82,14 @@ class OutgoingConnection:
 
     @contextlib.contextmanager
     def use(self) -> Iterator[socket.socket]:
-        """The connected socket, for this thread alone; raises `OSError` when it cannot be had."""
+        """Borrow the connected socket exclusively; raises `OSError` if it cannot connect."""
         try:
             with self._using:
                 if not self._ready:
                     frames.connect_to(self.address, self._key, timeout_s=self.timeout_s, keep=self._keep)
                     self._ready = True
                 if self._ended or self._sock is None:
-                    raise ConnectionAbortedError("the connection was given up")
+                    raise ConnectionAbortedError("the connection was closed")
                 yield self._sock
         finally:
             if self._ended:
@@ -98,7 +98,7 @@ class OutgoingConnection:
     def _keep(self, sock: socket.socket) -> None:
         self._sock = sock
         if self._ended:
-            raise ConnectionAbortedError("the connection was given up")
+            raise ConnectionAbortedError("the connection was closed")
 
     @property
     def in_use(self) -> bool:
@@ -106,11 +106,11 @@ class OutgoingConnection:
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether the other end has gone away, of a connection on which it never sends."""
+        """Whether the peer has closed the connection; valid only if the peer never sends on it."""
         return self._ready and self._sock is not None and frames.is_disconnected(self._sock)
 
     def end(self) -> None:
-        """Wakes whoever is using it, who then closes it; if nobody is, says goodbye and closes it."""
+        """Close the connection: with a BYE frame if it is idle, and otherwise by waking the thread that uses it."""
         self._ended = True
         if self._sock is None:
             return
@@ -127,15 +127,15 @@ class OutgoingConnection:
 
 
 class IncomingConnection:
-    """An incoming connection: whose it is, with which generations of both it was made, and how it ended."""
+    """An accepted connection: its sender, the generations of both ends, and whether it closed cleanly."""
 
     def __init__(self, sock: socket.socket, own: int, count: Callable[[SentBytes], None]) -> None:
         self.sock, self.own = sock, own
-        self.answers = ReplySender(sock, count)
+        self.replies = ReplySender(sock, count)
         self.sender, self.generation, self.kind = -1, 0, -1
-        self.in_order = False
+        self.closed_cleanly = False
 
-    def heard(self, header: Header) -> None:
+    def record_header(self, header: Header) -> None:
         self.sender, self.generation, self.kind = header.sender, header.generation, header.kind
 
 

@@ -1,9 +1,9 @@
-"""How much may be asked on a connection before answers have come: enough to keep it busy, too little to fill a queue.
+"""Credit-based flow control: enough unanswered requests to keep a link busy, but too few to fill its queue.
 
-    all at once    questions ████████████ ack ──►     TCP's receipts for answers wait behind all questions,
-    on credit      questions ███ ack ███ ack ──►      and the way back stands idle meanwhile
+    all at once    requests ████████████ ack ──►     TCP's ACKs for the replies queue behind all requests,
+    on credit      requests ███ ack ███ ack ──►      which would leave the return direction idle
 
-Peng et al., "A Generic Communication Scheduler for Distributed DNN Training Acceleration", SOSP 2019, send on credit.
+After Peng et al., "A Generic Communication Scheduler for Distributed DNN Training Acceleration", SOSP 2019.
 """
 
 from __future__ import annotations
@@ -11,30 +11,30 @@ from __future__ import annotations
 from collections import deque
 from threading import Condition
 
-QUESTIONS = 3  # of any size: one on its way, one being answered, and one whose answer is on its way
-LEAST_BYTES = 256 << 10
-FASTEST_BYTES_S = 1.25e9  # 10 Gbit/s: of a link that is kept busy however long it is
+MIN_REQUESTS = 3  # always allowed, whatever their size: one in transit, one being served, one whose reply is in transit
+MIN_WINDOW_BYTES = 256 << 10
+MAX_BYTES_PER_S = 1.25e9  # 10 Gbit/s: links up to this speed stay busy at any latency
 
 
 class Credit:
-    """That of one thread that asks, while another reads the answers.
+    """The send window of one connection, shared by the thread that sends requests and the one that reads replies.
 
     Args:
-        round_trip_s: of the connection when nothing waits on it; inf, where that is not known, holds nothing back.
+        round_trip_s: the idle connection's round-trip time; inf (unknown) disables the limit.
     """
 
     def __init__(self, round_trip_s: float) -> None:
-        self._left = LEAST_BYTES + round_trip_s * FASTEST_BYTES_S
+        self._left = MIN_WINDOW_BYTES + round_trip_s * MAX_BYTES_PER_S
         self._unanswered: deque[int] = deque()  # their bytes
         self._changed = Condition()
         self._closed = False
 
     @property
     def exhausted(self) -> bool:
-        return len(self._unanswered) >= QUESTIONS and self._left <= 0
+        return len(self._unanswered) >= MIN_REQUESTS and self._left <= 0
 
     def take(self, nbytes: int) -> bool:
-        """Returns when a question of this size may leave; False if the reader, who has the deadline, has given up."""
+        """Block until a request of this size may be sent; returns False after `close`. The reader has the deadline."""
         with self._changed:
             while self.exhausted and not self._closed:
                 self._changed.wait()
@@ -43,13 +43,13 @@ class Credit:
             return not self._closed
 
     def answered(self) -> None:
-        """The oldest question has its answer."""
+        """Return the credit of the oldest request, whose reply has arrived."""
         with self._changed:
             self._left += self._unanswered.popleft() if self._unanswered else 0
             self._changed.notify()
 
     def close(self) -> None:
-        """Nobody reads answers any more."""
+        """Unblock the sender, because no more replies will be read."""
         with self._changed:
             self._closed = True
             self._changed.notify()

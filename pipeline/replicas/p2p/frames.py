@@ -1,8 +1,8 @@
-"""Frames between replicas: a fixed header, then raw bytes, over authenticated TCP.
+"""The wire format and socket calls of p2p connections: a fixed header, then raw bytes, over authenticated TCP.
 
-    | kind | sender | its generation | round | part | bytes that follow | stream | bytes ...
+    | kind | sender | sender's generation | round | part | payload length | stream | payload ...
 
-Sockets block in the kernel with the kernel's deadlines, so that a frame costs one or two system calls, without the GIL.
+Sockets block with kernel timeouts, so that a frame costs one or two system calls, which release the GIL.
 """
 
 from __future__ import annotations
@@ -27,33 +27,31 @@ from pipeline.cluster.channel import client_handshake, split_address
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.transport.protocol import DTYPES
 
-LOOPBACK_BUFFER_BYTES = (
-    4 << 20
-)  # a buffer that takes a whole small model, so that its sender need not wait for its receiver
-MAX_BYTES = 1 << 40  # that may follow a header
-MAX_PIECES = 512  # of one system call; Linux takes 1024
-ALIGNED = 64  # bytes, where a tensor of a state begins
+LOOPBACK_BUFFER_BYTES = 4 << 20  # holds a small model, so that the sender need not wait for the receiver
+MAX_BYTES = 1 << 40  # of one payload
+MAX_PIECES = 512  # per sendmsg call; Linux allows 1024
+ALIGNED = 64  # bytes; alignment of the tensors in a payload
 DTYPES_BY_NAME = {str(dtype).removeprefix("torch."): dtype for dtype in DTYPES}
-_OF_NUMPY = frozenset({torch.uint8, torch.int32, torch.int64, torch.float32, torch.float64})
+_NUMPY_DTYPES = frozenset({torch.uint8, torch.int32, torch.int64, torch.float32, torch.float64})
 
 View = memoryview
 
 
 class FrameKind(IntEnum):
-    """What a frame says; of those below the line, each gets one answer on its own connection."""
+    """Frame types. REQUEST and STATE each get one REPLY or REFUSED on the same connection."""
 
     PART = 0  # one member's part of a round
     ABORT = 1  # this member cannot finish the round, since pipeline `part` was lost
-    BYE = 2  # the connection ends in good order
+    BYE = 2  # a clean close
     # ----
-    REQUEST = 3  # `part` 1: of several, which do not wait for each other's answers
+    REQUEST = 3  # `part` is 1 if requests are pipelined
     STATE = 4
     REPLY = 5
-    REFUSED = 6  # the bytes say why
+    REFUSED = 6  # the payload is the reason
 
 
 class Header(NamedTuple):
-    """`sender` is a peer; `stream` is `stream_id` of what the frame belongs to, and `round` its number there."""
+    """A frame's header. `stream` is a `stream_id`, and `round` is the round's number within that stream."""
 
     kind: int
     sender: int
@@ -65,7 +63,7 @@ class Header(NamedTuple):
 
 
 def stream_id(name: str) -> int:
-    """A stream as it stands in a header; "" is that of averages.
+    """Hash a stream's name for the header; averages use the stream "".
 
     >>> stream_id(""), stream_id("swap")
     (0, 630424929)
@@ -76,11 +74,11 @@ def stream_id(name: str) -> int:
 _HEADER = struct.Struct("!BIIqIQI")
 _KINDS = frozenset(FrameKind)
 _LENGTH = struct.Struct("!Q")
-_LEAST_ROUND_TRIP = struct.Struct("=148xI")  # tcpi_min_rtt of Linux' tcp_info, in microseconds
+_MIN_RTT = struct.Struct("=148xI")  # tcpi_min_rtt of Linux' tcp_info, in microseconds
 
 
 class SentBytes(NamedTuple):
-    """Bytes that have left: all, and those of them that are tensors' own."""
+    """Bytes sent: `frames` in total, of which `payload` is tensor data."""
 
     frames: int = 0
     payload: int = 0
@@ -90,16 +88,16 @@ class SentBytes(NamedTuple):
 
 
 def tensor_bytes(payload: Iterable[View | bytes]) -> int:
-    """Those of the pieces that are tensors' memory; what is said about them is `bytes`."""
+    """Count the bytes of tensor data, which are the memoryviews; metadata and padding are `bytes`."""
     return sum(len(piece) for piece in payload if isinstance(piece, View))
 
 
 def send_frame(sock: socket.socket, header: Header, *payload: View | bytes) -> SentBytes:
-    """Sends one frame, whose payload may lie in pieces.
+    """Send one frame whose payload is the concatenation of the pieces.
 
     Raises:
-        TimeoutError: the other end took nothing before the socket's deadline.
-        OSError: the connection is gone.
+        TimeoutError: the peer accepted no data before the socket's timeout.
+        OSError: the connection is broken.
     """
     nbytes = sum(map(len, payload))
     pieces: Sequence[View | bytes] = [_HEADER.pack(*header._replace(nbytes=nbytes)), *payload]
@@ -114,7 +112,7 @@ def send_frame(sock: socket.socket, header: Header, *payload: View | bytes) -> S
 
 
 def _rest(pieces: Sequence[View | bytes], sent: int) -> Sequence[View | bytes]:
-    """What is left of the pieces when so many bytes have gone."""
+    """Return what remains of the pieces after `sent` bytes."""
     for first, piece in enumerate(pieces):
         if sent < len(piece):
             return [View(piece)[sent:], *pieces[first + 1 :]]
@@ -123,18 +121,18 @@ def _rest(pieces: Sequence[View | bytes], sent: int) -> Sequence[View | bytes]:
 
 
 def receive_header(sock: socket.socket) -> Header:
-    """The next frame's header.
+    """Read the next frame's header.
 
     Raises:
-        EOFError: the other end closed the connection.
-        OSError: it is gone, the deadline passed, or what came is no header.
+        EOFError: the peer closed the connection.
+        OSError: the connection is broken, the timeout passed, or the bytes are not a header.
     """
     head = bytearray(_HEADER.size)
     receive_into(sock, View(head))
     header = Header(*_HEADER.unpack(head))
     if header.kind not in _KINDS or header.nbytes > MAX_BYTES:
         raise ConnectionError(
-            f"a frame of kind {header.kind} and {header.nbytes} bytes: the other end speaks otherwise"
+            f"invalid frame (kind {header.kind}, {header.nbytes} bytes): the peer uses another protocol"
         )
     return header
 
@@ -151,7 +149,7 @@ def receive_into(sock: socket.socket, view: View) -> None:
 
 @contextlib.contextmanager
 def _deadlines_are_timeouts() -> Iterator[None]:
-    """The kernel reports its deadline as EAGAIN."""
+    """Turn EAGAIN, by which the kernel reports a socket timeout, into TimeoutError."""
     try:
         yield
     except BlockingIOError as error:
@@ -159,15 +157,15 @@ def _deadlines_are_timeouts() -> Iterator[None]:
 
 
 def p2p_key(key: bytes) -> bytes:
-    """The job's key as it is used here: who may speak to the launcher does not thereby speak to replicas."""
+    """Derive the p2p key from the job's key, so that a proof for the launcher is not valid for replicas."""
     return hmac.digest(key, b"mesh", "sha256")
 
 
 def connect_to(address: str, key: bytes, *, timeout_s: float, keep: Callable[[socket.socket], object]) -> socket.socket:
-    """Connects and proves the key; `keep` gets the socket before anything can block, so that others may end it.
+    """Connect and authenticate. `keep` gets the socket before anything blocks, so that other threads can close it.
 
     Raises:
-        OSError: nobody listens there, it does not hold the key, or no answer in time.
+        OSError: the connection was refused, the peer lacks the key, or the timeout passed.
     """
     host, port = split_address(address)
     family, kind, protocol, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
@@ -190,9 +188,7 @@ def listen(host: str) -> socket.socket:
     family, _, _, _, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        tune(
-            sock, str(where[0])
-        )  # accepted connections inherit it, the size of buffers in time for the window to scale
+        tune(sock, str(where[0]))  # accepted sockets inherit the options, early enough for window scaling
         sock.bind(where)
         sock.listen(1024)
     except OSError:
@@ -215,7 +211,7 @@ def tune(sock: socket.socket, ip: str) -> None:
 
 
 def set_deadline(sock: socket.socket, timeout_s: float, *, receiving: bool = True) -> None:
-    """From now on calls block in the kernel, each for this long at most."""
+    """Make the socket blocking, with a kernel timeout on sends and, if `receiving`, on receives."""
     sock.settimeout(None)
     seconds = int(timeout_s)
     value = struct.pack("ll", seconds, max(1, int((timeout_s - seconds) * 1e6)))
@@ -225,28 +221,28 @@ def set_deadline(sock: socket.socket, timeout_s: float, *, receiving: bool = Tru
 
 
 def round_trip_s(sock: socket.socket) -> float:
-    """The shortest that the kernel has seen on this connection; inf where it does not tell."""
+    """Return the connection's minimum round-trip time as the kernel measured it, or inf if that is unavailable."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError, struct.error):
-            told = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LEAST_ROUND_TRIP.size)
-            return float(_LEAST_ROUND_TRIP.unpack(told)[0]) / 1e6 or inf
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
+            return float(_MIN_RTT.unpack(info)[0]) / 1e6 or inf
     return inf
 
 
 def send_bye(sock: socket.socket) -> None:
-    """Says that the end of this connection is in good order, if that costs no waiting; nobody may be sending."""
+    """Announce a clean close, if that is possible without blocking. No other thread may be sending."""
     with contextlib.suppress(OSError):
         sock.send(_HEADER.pack(*Header(FrameKind.BYE, 0, 0)), socket.MSG_DONTWAIT)
 
 
 def shutdown(sock: socket.socket) -> None:
-    """Ends a connection whoever uses it: blocked calls return."""
+    """Shut a connection down, which wakes any thread that is blocked on it."""
     with contextlib.suppress(OSError):  # it was not connected any more
         sock.shutdown(socket.SHUT_RDWR)
 
 
 def is_disconnected(sock: socket.socket) -> bool:
-    """Whether the other end of a connection on which it never sends has gone away."""
+    """Whether the peer has closed the connection; valid only if the peer never sends on it."""
     try:
         sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         return True
@@ -257,14 +253,14 @@ def is_disconnected(sock: socket.socket) -> bool:
 
 
 def view_of(tensor: Tensor) -> View:
-    """The bytes of a contiguous (n,) tensor in host memory."""
-    if tensor.dtype in _OF_NUMPY and not tensor.requires_grad:  # each call of torch's lets other threads go first
+    """Return a memoryview of a contiguous (n,) host tensor's bytes."""
+    if tensor.dtype in _NUMPY_DTYPES and not tensor.requires_grad:  # faster, since every torch call releases the GIL
         return tensor.numpy().view("B").data
     return tensor.detach().view(torch.uint8).numpy().data
 
 
 def pack_state(tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> list[View | bytes]:
-    """Tensors and JSON values as the pieces of one payload, which are the tensors' own memory.
+    """Serialise tensors and JSON values as the pieces of one payload, without copying the tensors.
 
     | length of the head | head: JSON, padded | tensor, padded | tensor, padded ...
     """
@@ -282,10 +278,10 @@ def pack_state(tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> list
 
 
 def unpack_state(data: bytearray) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """The inverse of `pack_state`; the tensors lie in `data`.
+    """Invert `pack_state`; the tensors are views of `data`.
 
     Raises:
-        ValueError: these bytes are not what `pack_state` returns.
+        ValueError: the bytes are malformed.
     """
     try:
         (length,) = _LENGTH.unpack_from(data)

@@ -1,10 +1,10 @@
-"""Where parts of rounds wait for whoever averages, and the knowledge of who can still send them.
+"""Buffers the received parts of rounds, and tracks which peers can still send.
 
-    reader threads --put--> | (sender, round, part): memory | --collect--> the thread that averages or exchanges
-    coordinator --update, lose--> | generations, who is gone | --wakes--^  GroupBroken: a missing part's sender is gone
+    reader threads --put--> | (sender, round, part): buffer | --collect--> the thread that averages or exchanges
+    coordinator --update, lose--> | generations, lost peers | --wakes--^  GroupBroken: a part's sender is lost
 
-A generation is a fence: it grows when a pipeline is declared lost, and what an older one sends is dropped. Rounds of a
-stream come in ascending order, so whatever belongs to one before the oldest under way there is garbage.
+A pipeline's generation grows when it is declared lost, and parts from older generations are dropped (fencing). The
+rounds of a stream ascend, so parts of rounds before the oldest open one are dropped too.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from torch import Tensor
 from pipeline.core.peers import is_server, named
 from pipeline.errors import GroupBroken, PeerOverdue
 
-PROBE_S = 0.05  # how often a waiting average looks whether connections to those it waits for still stand
+PROBE_S = 0.05  # interval at which a wait checks the connections to the missing senders
 
 
 class PartKey(NamedTuple):
-    """What came from whom: part `part` of round `round` of a stream (`frames.stream_id`)."""
+    """Identifies a part: its sender, its round, its index in that round, and its stream (`frames.stream_id`)."""
 
     sender: int
     round: int
@@ -35,7 +35,7 @@ class PartKey(NamedTuple):
 
 
 class Changed(Protocol):
-    """A lock, and waiting for a change under it: `threading.Condition`."""
+    """The part of `threading.Condition` that the mailbox uses; the simulator has a virtual one."""
 
     def __enter__(self) -> Any: ...
     def __exit__(self, *error: Any) -> Any: ...
@@ -44,32 +44,32 @@ class Changed(Protocol):
 
 
 class Mailbox:
-    """Parts that came, of one replica; every method may be called by any thread.
+    """The received parts of one replica. Thread-safe.
 
     Args:
-        changed, now: by which it waits.
+        changed, now: the condition variable and the clock of its waits.
     """
 
     def __init__(self, pipeline: int, *, changed: Changed | None = None, now: Callable[[], float] = monotonic) -> None:
         self.pipeline, self._now = pipeline, now
         self.generation = 0
         self._generations: Mapping[int, int] = {}
-        self._known: AbstractSet[int] | None = None  # pipelines that live; None: nobody has said yet
-        self._gone: dict[int, tuple[int, int]] = {}  # pipeline -> (its generation, own generation) that are over
+        self._known: AbstractSet[int] | None = None  # live pipelines; None before the first update
+        self._gone: dict[int, tuple[int, int]] = {}  # pipeline -> (its, our) generation at the loss
         self._parts: dict[PartKey, Tensor] = {}
         self._posted: dict[PartKey, Tensor] = {}
-        self._missing: list[set[PartKey]] = []  # of each thread that collects
+        self._missing: list[set[PartKey]] = []  # one set per thread in `collect`
         self._gave_up: dict[tuple[int, int, int], int] = {}  # (sender, stream, round) -> the pipeline that was lost
         self._active: defaultdict[int, list[int]] = defaultdict(list)  # stream -> rounds
         self._floors: dict[int, int] = {}  # stream -> the round below which all are over
         self._closed = False
-        self._error: Exception | None = None  # of a thread that reads
+        self._error: Exception | None = None  # from a reader thread
         self._changed: Changed = changed or threading.Condition()
 
-    # who can send
+    # membership
 
     def update(self, live: AbstractSet[int], generations: Mapping[int, int], own: int) -> None:
-        """Replaces who lives, and with which generation; neither is changed by anybody afterwards."""
+        """Replace the live pipelines and their generations; the caller must not modify either afterwards."""
         with self._changed:
             self._known = live
             self._generations = {**self._generations, **generations} if self._generations else generations
@@ -84,10 +84,10 @@ class Mailbox:
             return self._generations.get(pipeline, 0)
 
     def lose(self, pipeline: int, *, before: int | None = None) -> None:
-        """The coordinator's word: a pipeline sends no more until `update` names it again.
+        """Mark a pipeline as lost, on the coordinator's decision, until `update` lists it again.
 
         Args:
-            before: its new generation, if known; then not even a late `update` revives an older one.
+            before: its new generation, if known; then a delayed `update` cannot revive an older one.
         """
         with self._changed:
             if self._known is not None:
@@ -98,9 +98,9 @@ class Mailbox:
             self._changed.notify_all()
 
     def cut(self, pipeline: int, generation: int, own: int) -> bool:
-        """A connection broke that the two had made with these generations; False when it was over anyway.
+        """Record that a connection between these generations broke. Returns False if it was obsolete anyway.
 
-        That to a server may be made anew.
+        A server is never marked as lost here, since a connection to it can be reopened.
         """
         if is_server(pipeline):
             return False
@@ -126,38 +126,38 @@ class Mailbox:
         return self._known is not None and pipeline != self.pipeline and pipeline not in self._known
 
     def pause(self, seconds: float) -> None:
-        """Waits for so long, or until something changes."""
+        """Wait for this long, or until the mailbox changes."""
         with self._changed:
             self._changed.wait(seconds)
 
     def close(self) -> None:
-        """Nobody sends any more."""
+        """End all current and future waits with `GroupBroken`."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
 
     def fail(self, error: Exception) -> None:
-        """A thread that reads has failed in a way that nobody foresaw: whoever waits here, now or later, is told."""
+        """Record an unexpected error of a reader thread; all current and future waits raise it."""
         with self._changed:
             self._error = self._error or error
             self._changed.notify_all()
 
-    # what came
+    # received parts
 
     def posted(self, key: PartKey, nbytes: int) -> Tensor | None:
-        """The memory that waits for this part, if some does."""
+        """Return the buffer that `post` registered for this part, if there is one of this size."""
         with self._changed:
             memory = self._posted.get(key)
             return memory if memory is not None and memory.nbytes == nbytes else None
 
     def put(self, key: PartKey, memory: Tensor, generation: int) -> None:
-        """Takes a part, unless its sender's generation or its round is over."""
+        """Store a part, unless its sender's generation or its round is obsolete."""
         with self._changed:
             if generation >= self._generations.get(key.sender, 0) and self._is_open(key.stream, key.round):
                 self._parts[key] = memory
                 for missing in self._missing:
                     missing.discard(key)
-                if not all(self._missing):  # somebody has everything now
+                if not all(self._missing):  # one waiting thread has all its parts
                     self._changed.notify_all()
 
     def put_abort(self, sender: int, round: int, lost: int, stream: int = 0) -> None:
@@ -169,11 +169,11 @@ class Mailbox:
     def _is_open(self, stream: int, round: int) -> bool:
         return round >= self._floors.get(stream, -1)
 
-    # who waits
+    # waiting
 
     @contextlib.contextmanager
     def round(self, number: int, stream: int = 0) -> Iterator[None]:
-        """While a round is under way; forgets what belongs to earlier ones of its stream."""
+        """Keep a round open, and drop what belongs to earlier rounds of its stream."""
         with self._changed:
             active = self._active[stream]
             active.append(number)
@@ -190,7 +190,7 @@ class Mailbox:
                 active.remove(number)
 
     def post(self, key: PartKey, memory: Tensor) -> None:
-        """Lets this part, unless it is here already, come straight into `memory`."""
+        """Register `memory` as the receive buffer of this part, unless the part has arrived already."""
         with self._changed:
             if key not in self._parts:
                 self._posted[key] = memory
@@ -203,17 +203,17 @@ class Mailbox:
         deadline: float,
         probe: Callable[[int], bool],
     ) -> list[Tensor]:
-        """The parts `keys`, in that order; waits for them.
+        """Wait for the parts `keys` and return them in that order.
 
         Args:
-            members: pipelines of the round with the generations they had when it began.
-            deadline: by its clock.
-            probe: whether the connection to a pipeline is cut; asked now and then.
+            members: the round's pipelines, with their generations at its start.
+            deadline: a time of the mailbox's clock.
+            probe: whether the connection to a pipeline is broken; polled every `PROBE_S`.
 
         Raises:
-            GroupBroken: a missing part's sender is gone, or a member gave up since another was.
-            PeerOverdue: the deadline passed.
-            RuntimeError: a thread that reads has failed.
+            GroupBroken: a missing part's sender is lost, or a member aborted the round.
+            Overdue: the deadline passed.
+            RuntimeError: a reader thread failed.
         """
         started = self._now()
         while True:
@@ -226,7 +226,7 @@ class Mailbox:
                 self._check(missing, members)
                 now = self._now()
                 if now >= deadline:
-                    raise PeerOverdue(self._complaint(missing, now - started))
+                    raise PeerOverdue(self._timeout_message(missing, now - started))
                 if self._wait(missing, min(PROBE_S, deadline - now)):
                     continue
             for sender in {key.sender for key in missing}:
@@ -244,7 +244,7 @@ class Mailbox:
             self._check(keys, members)
 
     def _wait(self, missing: set[PartKey], seconds: float) -> bool:
-        """Until all have come or something else has changed; False after so many seconds."""
+        """Wait until all missing parts have arrived or the membership has changed. Returns False on timeout."""
         self._missing.append(missing)
         try:
             return self._changed.wait(seconds)
@@ -269,7 +269,7 @@ class Mailbox:
             if self._is_gone(sender) or self._generations.get(sender, 0) != members[sender]:
                 raise GroupBroken(sender)
 
-    def _complaint(self, missing: Iterable[PartKey], waited_s: float) -> str:
+    def _timeout_message(self, missing: Iterable[PartKey], waited_s: float) -> str:
         names = ", ".join(named(sender) for sender in sorted({key.sender for key in missing}))
         return (
             f"pipeline {self.pipeline} waited {round(waited_s, 1):g} s for the weights of {names} "

@@ -1,6 +1,6 @@
-"""Payloads of an exchange as bytes: any dense tensors in one piece of memory, which is read where it lies.
+"""Serialises a payload, a tuple of dense host tensors, without copying their data.
 
-| how many numbers follow | types, shapes and strides | padding | tensor | padding | tensor | padding ...
+| number of integers | dtypes, shapes and strides | padding | tensor | padding | tensor | padding ...
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from pipeline.replicas.p2p.frames import ALIGNED, View, view_of
 from pipeline.sync.comm_ops import Payload
 from pipeline.transport.protocol import Layout, bytes_of, decode_layouts, dense, encode_layouts, layout_of
 
-_WORD = 8  # bytes of a number
-MOST_NUMBERS = 1 << 16
-KNOWN = 128  # heads that are remembered: the same ones come at every update
+_WORD = 8  # bytes of a header integer
+MAX_HEADER_WORDS = 1 << 16
+CACHED_HEADERS = 128  # the same headers recur at every update
 
 
 def pack(payload: Payload) -> list[View | bytes]:
-    """The pieces of a frame, which are the tensors' own memory; those of a GPU are copied first.
+    """Return the pieces of a frame: a header, and views of the host tensors' memory with padding.
 
     Raises:
-        ValueError: a type that cannot be sent.
+        ValueError: a dtype cannot be sent.
     """
     tensors = [dense(tensor) for tensor in payload]
     pieces: list[View | bytes] = [_head(tuple(map(layout_of, tensors)))]
@@ -35,7 +35,7 @@ def pack(payload: Payload) -> list[View | bytes]:
     return pieces
 
 
-@lru_cache(KNOWN)
+@lru_cache(CACHED_HEADERS)
 def _head(layouts: tuple[Layout, ...]) -> bytes:
     numbers = encode_layouts(layouts)
     head = struct.pack(f"={1 + len(numbers)}q", len(numbers), *numbers)
@@ -43,27 +43,27 @@ def _head(layouts: tuple[Layout, ...]) -> bytes:
 
 
 def unpack(memory: Tensor) -> Payload:
-    """The inverse, of (n,) uint8; the tensors lie in `memory`.
+    """Invert `pack`. `memory` is (n,) uint8, and the tensors are views of it.
 
     Raises:
-        ValueError: these bytes are no payload.
+        ValueError: the bytes are malformed.
     """
     try:
         data = view_of(memory)
         (count,) = struct.unpack_from("=q", data)
-        if not 0 <= count <= min(MOST_NUMBERS, len(data) // _WORD - 1):
-            raise ValueError(f"it would begin with {count} numbers")
+        if not 0 <= count <= min(MAX_HEADER_WORDS, len(data) // _WORD - 1):
+            raise ValueError(f"its header claims {count} integers")
         places, end = _places(bytes(data[: _WORD * (1 + count)]))
         if end != memory.nbytes:
-            raise ValueError(f"{end} bytes would be it")
+            raise ValueError(f"its header describes {end} bytes")
         return tuple(_tensor(memory, at, layout) for at, layout in places)
     except (struct.error, IndexError, RuntimeError, TypeError, ValueError) as error:
         raise ValueError(f"{memory.nbytes} bytes are no payload: {error}") from None
 
 
-@lru_cache(KNOWN)
+@lru_cache(CACHED_HEADERS)
 def _places(head: bytes) -> tuple[tuple[tuple[int, Layout], ...], int]:
-    """At which byte each tensor begins, and how it lies; and where all ends."""
+    """Return each tensor's byte offset and layout, and the payload's total size."""
     layouts = decode_layouts(struct.unpack(f"={len(head) // _WORD}q", head)[1:])
     *starts, end = accumulate([_padded(len(head)), *(_padded(layout.nbytes) for layout in layouts)])
     return tuple(zip(starts, layouts, strict=True)), end

@@ -1,8 +1,8 @@
-"""Questions and answers on one connection, both ways at once: a thread sends what is long while answers are read.
+"""Pipelined requests and replies on one socket. Sending and reading overlap, so neither buffer can fill up unread.
 
-caller     ask(5 questions) ──► answer 1, answer 2, ...
-thread     question 1, 2, 3, 4, 5                          neither end's buffers can fill up with nobody reading
-another    answer 1, 2, 3, 4, 5                            where the caller listens to other connections first
+caller           ask(5 requests) ──► reply 1, reply 2, ...
+sender thread    request 1, 2, 3, 4, 5
+reader thread    reply 1, 2, 3, 4, 5        only while the caller reads from other connections first
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from pipeline.replicas.p2p.frames import Header, SentBytes
 
 
 class SocketRpcConnection:
-    """`talking.RpcConnection` over a connected socket that nobody else uses meanwhile.
+    """An `RpcConnection` on a connected socket, of which it has exclusive use.
 
     Args:
-        blaming: what fails inside is the other end's fault. count: is told of bytes that were sent.
+        blaming: returns a context that turns socket errors into errors that name the peer.
+        count: called with the bytes sent.
     """
 
     def __init__(
@@ -37,45 +38,45 @@ class SocketRpcConnection:
     ) -> None:
         self._sock, self._blaming, self._count = sock, blaming, count
         self._credit = Credit(frames.round_trip_s(sock))
-        self._failure: Exception | None = None  # of the thread that sends
-        self._came: SimpleQueue[tuple[int, Any] | Exception] | None = None  # of the one that reads
+        self._failure: Exception | None = None  # from the sender thread
+        self._replies: SimpleQueue[tuple[int, Any] | Exception] | None = None  # filled by the reader thread
 
     def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
         if in_background:
-            threading.Thread(target=self._send_beside, args=(header, requests), daemon=True).start()
+            threading.Thread(target=self._send_in_background, args=(header, requests), daemon=True).start()
         else:
             with self._blaming():
                 self._send(header, requests)
 
     def _send(self, header: Header, requests: Iterable[Pieces]) -> None:
-        for question in requests:
-            if not self._credit.take(sum(map(len, question))):
+        for request in requests:
+            if not self._credit.take(sum(map(len, request))):
                 return
-            self._count(frames.send_frame(self._sock, header, *question))
+            self._count(frames.send_frame(self._sock, header, *request))
 
-    def _send_beside(self, header: Header, requests: Iterable[Pieces]) -> None:
+    def _send_in_background(self, header: Header, requests: Iterable[Pieces]) -> None:
         try:
             self._send(header, requests)
-        except Exception as error:  # raised by whoever waits for the answer, which will not come
+        except Exception as error:  # re-raised by the wait for the reply
             self._failure = error
             frames.shutdown(self._sock)
 
-    def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:
-        self._came = SimpleQueue()
-        threading.Thread(target=self._read_beside, args=(answers, take, self._came), daemon=True).start()
+    def read_ahead(self, num_replies: int, take: Callable[[int], Any]) -> None:
+        self._replies = SimpleQueue()
+        threading.Thread(target=self._read_in_background, args=(num_replies, take, self._replies), daemon=True).start()
 
-    def _read_beside(
-        self, answers: int, take: Callable[[int], Any], came: SimpleQueue[tuple[int, Any] | Exception]
+    def _read_in_background(
+        self, num_replies: int, take: Callable[[int], Any], replies: SimpleQueue[tuple[int, Any] | Exception]
     ) -> None:
         try:
-            for _ in range(answers):
-                came.put(self._read(take))
-        except Exception as error:  # raised by whoever waits for the answer
-            came.put(error)
+            for _ in range(num_replies):
+                replies.put(self._read(take))
+        except Exception as error:  # re-raised by the wait for the reply
+            replies.put(error)
 
     def answer(self, take: Callable[[int], Any]) -> tuple[int, Any]:
         with self._blaming():
-            answer = self._read(take) if self._came is None else self._came.get()
+            answer = self._read(take) if self._replies is None else self._replies.get()
             if isinstance(answer, Exception):
                 raise answer
         return answer
@@ -94,5 +95,5 @@ class SocketRpcConnection:
         return head.kind, memory
 
     def close(self) -> None:
-        """Questions that have not left yet stay here."""
+        """Drop the requests that have not been sent."""
         self._credit.close()

@@ -1,7 +1,8 @@
-"""Replicas of one stage, and servers, talk over TCP: a connection per direction and purpose, made when first used.
+"""Peer-to-peer TCP between the replicas of a stage and parameter servers.
 
-Every incoming connection has a thread, so that whoever sends is always listened to. A connection that ends without a
-goodbye, a lost pipeline or a deadline ends every wait for it.
+There is one connection per direction and purpose, opened on first use. Every incoming connection has a reader thread,
+so a sender never waits for the receiver's program. A wait for a peer ends when its connection closes without a BYE
+frame, when it is declared lost, or at the deadline.
 """
 
 from __future__ import annotations
@@ -28,18 +29,20 @@ from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 from pipeline.transport.sender_thread import SenderThread
 
 MIN_PARALLEL_BYTES = 1 << 20  # a smaller frame is sent about as fast as a thread wakes up
-CONNECTED = 16  # connections made before they are needed
+EAGER_CONNECTIONS = 16
 
 
 class TcpCommunicator(Communicator):
-    """One replica's connections to the others of its stage; every method may be called by any thread.
+    """A `Communicator` over authenticated TCP. Thread-safe.
 
     Args:
-        pipeline: who this is.
-        key: the job's secret; whoever does not hold it is turned away.
-        address: of the interface to listen on; the others reach this replica there.
-        timeout_s: the deadline of everything.
-        on_broken: called, on a thread, with a pipeline whose connection broke.
+        pipeline: this replica's peer number.
+        key: the job's secret; connections without it are rejected.
+        address: the IP address of the interface to listen on.
+        timeout_s: the deadline of every operation.
+        on_broken: called on a reader thread with a pipeline whose connection broke.
+        pin_memory: receive into pinned buffers, for a replica on a GPU.
+        waiter: waits for copies from and to a GPU.
     """
 
     def __init__(
@@ -66,14 +69,14 @@ class TcpCommunicator(Communicator):
         self._closed = False
         listener = frames.listen(address)
         self.address = join_address(address, listener.getsockname()[1])
-        self._porch = PendingConnections(listener)
-        self._threads = [threading.Thread(target=self._accept, name="mesh", daemon=True)]
+        self._pending = PendingConnections(listener)
+        self._threads = [threading.Thread(target=self._accept, name="p2p-listener", daemon=True)]
         self._threads[0].start()
 
-    # who is there
+    # membership
 
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
-        """Replaces who lives, where they listen, and the generations below which nothing counts any more."""
+        """Replace the live peers, their addresses and their generations; older generations are fenced off."""
         renewed = own_generation != self._mailbox.generation
         self._mailbox.update(peers.keys(), generations, own_generation)
         with self._lock:
@@ -89,7 +92,7 @@ class TcpCommunicator(Communicator):
         end_all(links, callers)
 
     def lost(self, pipeline: int, generation: int | None = None) -> None:
-        """Ends every wait for this pipeline (its own: every wait at all), until `set_peers` names it again.
+        """End all waits for this pipeline (all waits, if it is ours) until `set_peers` lists it again.
 
         Args:
             generation: its new generation, if known; then the order of this call and `set_peers` does not matter.
@@ -105,12 +108,12 @@ class TcpCommunicator(Communicator):
         end_all(links, callers)
 
     def connect(self) -> None:
-        """Makes the connections on which parts will go to the others, those to many others when they are first used."""
+        """Open the connections for parts to the first `EAGER_CONNECTIONS` peers; the others open on first use."""
         with self._lock:
             peers = [peer for peer in self._peers if peer != self.pipeline]
-        for peer in peers[:CONNECTED]:
+        for peer in peers[:EAGER_CONNECTIONS]:
             with contextlib.suppress(GroupBroken, OSError), self._link(peer, "parts").use():
-                pass  # whoever cannot be reached will be found out when it is needed
+                pass  # an unreachable peer is reported when it is first needed
 
     @contextlib.contextmanager
     def _rpc_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
@@ -138,13 +141,13 @@ class TcpCommunicator(Communicator):
                 with blaming():
                     sock = using.enter_context(link.use())
                 yield using.enter_context(contextlib.closing(SocketRpcConnection(sock, blaming, self._count)))
-        except Exception:  # an answer was not read to its end, and the next one begins behind it
+        except Exception:  # the rest of an unread reply would be taken for the next one
             self._drop(peer, purpose, link)
             raise
 
     @contextlib.contextmanager
     def _blaming(self, peer: Peer, link: OutgoingConnection, own: int) -> Iterator[None]:
-        """A connection that fails inside is this peer's."""
+        """Turn socket errors into `PeerLost` or `GroupBroken` for this peer."""
         try:
             yield
         except TimeoutError as error:
@@ -203,7 +206,7 @@ class TcpCommunicator(Communicator):
         return link is not None and link.is_disconnected
 
     def _link(self, peer: int, purpose: str, within_s: float | None = None) -> OutgoingConnection:
-        with self._lock:  # so that whoever is lost from now on finds this link, and ends it
+        with self._lock:  # so that a concurrent `lost` finds this link and ends it
             if self._closed or self._mailbox.is_gone(peer) or peer not in self._peers:
                 raise GroupBroken(peer)
             if (peer, purpose) not in self._links:
@@ -229,11 +232,11 @@ class TcpCommunicator(Communicator):
     # incoming connections
 
     def _accept(self) -> None:
-        for sock in self._porch.arrivals():
-            thread = threading.Thread(target=self._serve, args=(sock,), name="mesh-reader", daemon=True)
+        for sock in self._pending.arrivals():
+            thread = threading.Thread(target=self._serve, args=(sock,), name="p2p-reader", daemon=True)
             try:
                 thread.start()
-            except RuntimeError as error:  # no more threads can be had
+            except RuntimeError as error:  # the thread limit is reached
                 sock.close()
                 self._mailbox.fail(error)
                 continue
@@ -241,41 +244,41 @@ class TcpCommunicator(Communicator):
                 self._threads = [t for t in self._threads if t.is_alive()] + [thread]
 
     def _serve(self, sock: socket.socket) -> None:
-        """Reads one connection to its end; an error that nobody foresaw is raised by whoever waits for what it read."""
+        """Read one connection until it ends. An unexpected error is raised in the threads that wait on the mailbox."""
         try:
             self._read(sock)
         except Exception as error:
             self._mailbox.fail(error)
 
     def _read(self, sock: socket.socket) -> None:
-        """The first frame says whose the connection is."""
+        """Authenticate a connection and handle its frames; their headers identify the sender."""
         caller = IncomingConnection(sock, own=self._mailbox.generation, count=self._count)
         with self._lock:
             if self._closed:
-                self._porch.reject(sock)
+                self._pending.reject(sock)
                 return
             self._callers[sock] = caller
         try:
-            if self._porch.admit(sock, self._key) is not None:
-                frames.set_deadline(sock, self.timeout_s, receiving=False)  # the next frame may be long in coming
-                with caller.answers:
+            if self._pending.admit(sock, self._key) is not None:
+                frames.set_deadline(sock, self.timeout_s, receiving=False)  # an idle connection must not time out
+                with caller.replies:
                     while (header := frames.receive_header(sock)).kind != FrameKind.BYE:
-                        caller.heard(header)
+                        caller.record_header(header)
                         self._take(caller, header)
-                caller.in_order = True
+                caller.closed_cleanly = True
         except (OSError, EOFError):
-            pass  # told below
+            pass  # reported by `_on_closed`
         finally:
             with self._lock:
                 del self._callers[sock]
             sock.close()
-        self._gone(caller)
+        self._on_closed(caller)
 
-    def _gone(self, caller: IncomingConnection) -> None:
+    def _on_closed(self, caller: IncomingConnection) -> None:
         if caller.sender < 0 or caller.kind == FrameKind.STATE:
             return
         counted = self._mailbox.cut(caller.sender, caller.generation, caller.own)
-        if counted and not caller.in_order and not self._closed:
+        if counted and not caller.closed_cleanly and not self._closed:
             self.on_broken(caller.sender)
 
     def _take(self, caller: IncomingConnection, header: Header) -> None:
@@ -291,20 +294,20 @@ class TcpCommunicator(Communicator):
         elif header.kind == FrameKind.REQUEST:
             memory = self.memory.take(header.nbytes)
             frames.receive_into(caller.sock, frames.view_of(memory))
-            send = caller.answers.send_beside if header.part else caller.answers.send
+            send = caller.replies.send_in_background if header.part else caller.replies.send
             send(*self._reply_to(header, memory))
         elif header.kind == FrameKind.STATE:
-            caller.answers.send(*self._reply_to(header, None))
+            caller.replies.send(*self._reply_to(header, None))
         else:
-            raise ConnectionError(f"a frame of kind {header.kind}, which is no beginning")
+            raise ConnectionError(f"unexpected frame of kind {header.kind} on an incoming connection")
 
     @property
     def is_used(self) -> bool:
-        """Whether anybody is connected to this end."""
+        """Whether any peer is connected to this endpoint."""
         return bool(self._callers)
 
     def wait_until_unused(self) -> None:
-        """Returns when nobody is connected to this end any more."""
+        """Block until no peer is connected to this endpoint."""
         while self._callers:
             with self._lock:
                 readers = self._threads[1:]
@@ -312,7 +315,7 @@ class TcpCommunicator(Communicator):
                 thread.join()
 
     def close(self) -> None:
-        """Ends every connection in good order, and every wait."""
+        """Close all connections cleanly and end all waits."""
         with self._lock:
             self._closed = True
             links, callers, threads = list(self._links.values()), list(self._callers.values()), list(self._threads)
@@ -320,7 +323,7 @@ class TcpCommunicator(Communicator):
             while self._senders:
                 self._senders.popitem()[1].close()
         self._mailbox.close()
-        self._porch.close()
+        self._pending.close()
         end_all(links, callers)
         for thread in threads:
             if thread is not threading.current_thread():

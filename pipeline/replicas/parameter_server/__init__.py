@@ -1,0 +1,1 @@
+"""The parameter-server process, and how workers find, monitor and restore servers."""

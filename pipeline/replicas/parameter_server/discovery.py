@@ -1,4 +1,4 @@
-"""Where the processes are that keep a job's weights."""
+"""Finds the addresses of a job's parameter servers, and starts one if the launcher has none."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from pipeline.cluster.world import World
 from pipeline.errors import PeerLost, UntrustedMessage
 
 MODULE = "pipeline.replicas.parameter_server.main"
-OWN = "the server of rank 0"
+RANK_0_SERVER_KEY = "the server of rank 0"
 
 
 def find_servers(world: World, key: bytes) -> tuple[list[tuple[str, str]], Popen[bytes] | None]:
-    """The host and the mesh address of each: the launcher's, which start now, or one that rank 0 starts and keeps.
+    """Return each server's (host, p2p address), and the server process if this rank started it.
 
-    The launcher has none where it could not see that the command needs them, as when that is a script of the user's.
+    The launcher starts no servers when it cannot see that the command needs them, as with a user's own script. Rank 0
+    then starts one.
 
     Raises:
-        PeerLost: one did not say in time where it listens.
+        PeerLost: a server did not publish its address in time.
     """
     if world.identity.servers:
         return [(host, lookup_server(world, name)) for name, host in world.identity.servers], None
@@ -30,14 +31,14 @@ def find_servers(world: World, key: bytes) -> tuple[list[tuple[str, str]], Popen
         process, address = spawn(MODULE, "the server", key, world.address)
         own = json.dumps([world.host, address])
         if world.control is not None:
-            world.control.publish(OWN, own)
+            world.control.publish(RANK_0_SERVER_KEY, own)
         else:
-            world.store.set(OWN, own)
-    return [_of_rank_0(world)], process
+            world.store.set(RANK_0_SERVER_KEY, own)
+    return [_rank_0_server(world)], process
 
 
 def lookup_server(world: World, name: str) -> str:
-    """Where the launcher knows a server of that name to listen now; raises as `find_servers`."""
+    """Ask the launcher for the current address of the named server; raises as `find_servers`."""
     assert world.control is not None, "servers are named by the launcher"
     try:
         return world.control.lookup(name, timeout_s=world.timeout_s)
@@ -45,14 +46,14 @@ def lookup_server(world: World, name: str) -> str:
         raise PeerLost(f"no server: {error}") from error
 
 
-def _of_rank_0(world: World) -> tuple[str, str]:
+def _rank_0_server(world: World) -> tuple[str, str]:
     if world.control is not None:
-        told = json.loads(lookup_server(world, OWN))
+        value = json.loads(lookup_server(world, RANK_0_SERVER_KEY))
     else:
-        world.store.wait([OWN], timedelta(seconds=world.timeout_s))
-        told = read_value(world.store, OWN)
+        world.store.wait([RANK_0_SERVER_KEY], timedelta(seconds=world.timeout_s))
+        value = read_value(world.store, RANK_0_SERVER_KEY)
     try:
-        host, address = map(str, told)
+        host, address = map(str, value)
     except (TypeError, ValueError):
-        raise UntrustedMessage(f"the store names {told!r:.60} as a server, which no rank 0 would") from None
+        raise UntrustedMessage(f"the store names {value!r:.60} as a server, which no rank 0 would") from None
     return host, address

@@ -1,10 +1,10 @@
-"""Whether servers are there: where others have copies, every replica asks each of them time and again.
+"""Health checks of replicated parameter servers: every replica pings each server periodically.
 
-    ask ── answer ── pause ── ask ── answer ── pause ── ask ─ ─ ─ ─ ─ ─ ─ ask ─ ─ ─ ─ ─ ─►  to be declared lost
-                                                        └── heartbeat timeout ──────────┘
-    the first pipeline goes on asking a lost one ─ ─ ─ ─ ask ── answer ── pause ── ask ─►  it returns (`returning`)
+    ping ── reply ── pause ── ping ─ ─ ─ ─ ─ ─ ─ ping ─ ─ ─ ─ ─ ─►  reported as lost
+                              └── heartbeat timeout ──────────┘
+    the first pipeline keeps pinging a lost server ─ ─ ping ── reply ─►  restored (`recovery.py`)
 
-Weights may be on their way for minutes on a slow link, so these questions have connections of their own.
+Weights can occupy a slow link for minutes, so pings have their own connections.
 """
 
 from __future__ import annotations
@@ -16,49 +16,49 @@ from pipeline.core.peers import returning, server
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p.communicator import Communicator
 
-PING = "there"  # the stream of these questions
-MOST_PAUSE_S = 0.5
+PING = "there"  # the stream's name
+MAX_INTERVAL_S = 0.5
 
 
 class HealthListener(Protocol):
-    """Who hears what was found: `servers.returning.ServerRecovery`."""
+    """Receives the results of health checks; `recovery.ServerRecovery` implements it."""
 
-    def counts(self, number: int) -> bool:
-        """Whether this server is not lost."""
+    def is_live(self, number: int) -> bool:
+        """Whether the server is live, that is, not declared lost."""
 
-    def seeks(self, number: int) -> bool:
-        """Whether this replica is to ask for a lost one, too; raises `PeerLost` when nobody knows where it is."""
+    def should_probe(self, number: int) -> bool:
+        """Whether this replica should ping this lost server; raises `PeerLost` if its address is unknown."""
 
-    def gone(self, number: int, why: str) -> None:
-        """It ended, or was silent for too long."""
+    def on_unreachable(self, number: int, why: str) -> None:
+        """Report that the server has exited or has been silent for too long."""
 
-    def there(self, number: int) -> None:
-        """It answered."""
+    def on_reply(self, number: int) -> None:
+        """Report that the server has replied."""
 
 
 def watch(
-    wires: Communicator, judge: HealthListener, number: int, *, limit_s: float, pause: Callable[[float], object]
+    p2p: Communicator, listener: HealthListener, number: int, *, limit_s: float, pause: Callable[[float], object]
 ) -> None:
-    """Says when a server answers, and when it has not for `limit_s`, or has ended.
+    """Ping one server until stopped, and report its replies, its exit, or a silence of `limit_s`.
 
     Args:
-        pause: waits for so many seconds; true when nobody wants to know any more.
+        pause: sleeps for the given seconds, and returns true to stop the checks.
     """
-    pause_s, silent_s, counted = min(limit_s / 8, MOST_PAUSE_S), 0.0, True
+    pause_s, silent_s, was_live = min(limit_s / 8, MAX_INTERVAL_S), 0.0, True
     while not pause(pause_s):
-        counts = judge.counts(number)
-        if counts != counted:
-            counted, silent_s = counts, 0.0
-        within_s, began = min(limit_s / 2, limit_s - silent_s), wires.now()
+        is_live = listener.is_live(number)
+        if is_live != was_live:
+            was_live, silent_s = is_live, 0.0
+        within_s, began = min(limit_s / 2, limit_s - silent_s), p2p.now()
         try:
-            if counts or judge.seeks(number):
-                wires.ask([((server if counts else returning)(number), ())], PING, within_s=within_s)
+            if is_live or listener.should_probe(number):
+                p2p.ask([((server if is_live else returning)(number), ())], PING, within_s=within_s)
                 silent_s = 0.0
-                judge.there(number)
+                listener.on_reply(number)
         except (GroupBroken, PeerLost) as error:
-            silent_s += min(wires.now() - began, within_s) + pause_s  # more of it, this process stood still
+            silent_s += min(p2p.now() - began, within_s) + pause_s  # any excess means that this process was frozen
             ended = isinstance(error.__cause__, ConnectionRefusedError)
             if ended or silent_s >= limit_s:
                 why = "nobody listens there any more" if ended else f"it was silent for {limit_s:g} s"
-                judge.gone(number, f"{why}, as pipeline {wires.pipeline} found")
+                listener.on_unreachable(number, f"{why}, as pipeline {p2p.pipeline} found")
                 silent_s = 0.0

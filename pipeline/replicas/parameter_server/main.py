@@ -1,8 +1,7 @@
-"""A process that keeps weights for a job: `python -m pipeline.replicas.parameter_server.main`, the job's key in
-HETURUN_KEY.
+"""A parameter-server process: `python -m pipeline.replicas.parameter_server.main`, with the key in HETURUN_KEY.
 
-heturun starts one for every server of the cluster file when a job's synchroniser uses them, and ends them after the
-workers; without heturun rank 0 starts one on its host. Replicas reach it over the mesh, as they do each other.
+If the synchroniser uses servers, heturun starts one for every server in the cluster file, and ends them after the
+workers. Without heturun, rank 0 starts one on its host. Replicas connect over p2p TCP, as they do to each other.
 """
 
 from __future__ import annotations
@@ -30,12 +29,14 @@ TIMEOUT_S = 300.0
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="where to listen")
-    parser.add_argument("--until-eof", action="store_true", help="end when stdin is closed and nobody is connected")
+    parser.add_argument(
+        "--address", default=os.environ.get("HETURUN_ADDRESS") or "127.0.0.1", help="IP address to listen on"
+    )
+    parser.add_argument("--until-eof", action="store_true", help="exit once stdin is closed and no peer is connected")
     options = parser.parse_args()
     raise_file_limit()
     keep_freed_memory()
-    torch.set_num_threads(1)  # a thread for everybody who asks is enough
+    torch.set_num_threads(1)  # each connection already has its own thread
     name = os.environ.get("HETURUN_HELPER", "server")
     number = re.search(r"\d*$", name)
     assert number is not None
@@ -46,7 +47,7 @@ def main() -> None:
         address=options.address,
         timeout_s=timeout_s,
     )
-    store, diary = ShardStore(), Diary.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
+    store, event_log = ShardStore(), Diary.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
     serve(p2p, store)
     ended = threading.Event()
     _end_on_signals(p2p, ended)
@@ -61,14 +62,14 @@ def main() -> None:
     else:
         ended.wait()
     p2p.close()
-    if diary.open:
-        diary.note("ledger", rows=store.ledger())
+    if event_log.open:
+        event_log.note("ledger", rows=store.ledger())
     if control is not None:
         control.close()
 
 
 def _end_on_signals(p2p: TcpCommunicator, ended: threading.Event) -> None:
-    """Ended from outside while workers still need it, it has failed them."""
+    """Exit on SIGTERM or SIGINT: cleanly if no worker is connected, and otherwise with a failure status."""
 
     def end(number: int, frame: FrameType | None) -> None:
         if p2p.is_used:

@@ -1,9 +1,9 @@
-"""The optimiser on a server, for one slice of the weights; and what is known against gradients that are old.
+"""The server-side optimiser of one shard, with corrections for stale gradients.
 
-    plain              w <- update(w, g, rate)
-    dc-asgd            g + lambda g g (w - w_bak)        w_bak: what this pipeline was given last
-    dc-asgd-adaptive   lambda / sqrt(mean square of g)
-    staleness-lr       rate / max(1, tau)                tau: updates since then
+    plain              w <- update(w, g, lr)
+    dc-asgd            g + lambda g g (w - w_bak)        w_bak: the weights that this pipeline last pulled
+    dc-asgd-adaptive   lambda / sqrt(running mean of g^2)
+    staleness-lr       lr / max(1, tau)                  tau: updates since that pull
 
 Zheng et al., "Asynchronous Stochastic Gradient Descent with Delay Compensation", ICML 2017, equations 10 and 12; Zhang,
 Gupta, Lian, Liu, "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016.
@@ -24,13 +24,19 @@ from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.parameter_server.dist_async import SQUARES
 
-COMPENSATION, ADAPTIVE_COMPENSATION, REMEMBERS, TINY = 0.04, 2.0, 0.95, 1e-7
+COMPENSATION, ADAPTIVE_COMPENSATION, SQUARES_DECAY, EPSILON = 0.04, 2.0, 0.95, 1e-7
 STEP = "step"
 
 
 class ShardOptimizer:
-    """`rules`: "optimizer" (arguments of `make_optimizer`), "keys" of its state, "async": which rule of the above,
-    "parts": [start, *shape] of every parameter, "spares_norms" from weight decay, "whole": it measures parameters.
+    """Applies gradients to one slice of a stage's flat weights.
+
+    Args:
+        rules: "optimizer" (arguments of `make_optimizer`), "keys" (of its state), "async" (one of the rules above),
+            "parts" ([start, *shape] of every parameter), "spares_norms" (no weight decay on 1-D parameters), and
+            "whole" (the optimiser needs whole parameters, for their norms).
+        state: one vector per key, or empty.
+        start: the slice's offset in the flat weights.
     """
 
     def __init__(self, rules: Mapping[str, Any], x: Tensor, state: Payload, *, start: int) -> None:
@@ -38,10 +44,10 @@ class ShardOptimizer:
         self._keys: Sequence[str] = rules["keys"]
         self._w = nn.Parameter(x.clone())
         self._optimizer = build_optimizer(make_optimizer(**rules["optimizer"]), _groups(self._w.data, rules, start))
-        # by where it lies in this slice, where each parameter starts in the whole vector: perhaps in an earlier slice
+        # offset in this slice -> the parameter's start in the flat weights, which may be in an earlier slice
         self._starts = {max(0, begin - start): begin for begin, *shape in rules["parts"] if prod(shape)}
         self._updates = 0
-        self._given: dict[Peer, tuple[Tensor, int]] = {}
+        self._pulled: dict[Peer, tuple[Tensor, int]] = {}
         self._squares: Tensor | None = None
         if state:
             self._restore(dict(zip(self._keys, state, strict=True)))
@@ -50,18 +56,18 @@ class ShardOptimizer:
     def _parameters(self) -> list[nn.Parameter]:
         return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
 
-    def given(self, peer: Peer, x: Tensor) -> None:
-        """This pipeline has these weights now."""
-        self._given[peer] = (x, self._updates)
+    def record_pull(self, peer: Peer, x: Tensor) -> None:
+        """Record that this pipeline has pulled these weights."""
+        self._pulled[peer] = (x, self._updates)
 
     @torch.no_grad()
     def update(self, peer: Peer, x: Tensor, gradient: Tensor, *, rate: float, unused: Collection[int] = ()) -> Tensor:
-        """The weights after an update, in new memory; x are those before. Parameters that start at `unused` stay."""
-        last, made = self._given.get(peer, (x, self._updates))
+        """Return the updated weights as a new tensor. x: the current ones. Parameters that start at `unused` stay."""
+        last, pulled_at = self._pulled.get(peer, (x, self._updates))
         if self._kind.startswith("dc-asgd"):
             gradient = gradient + self._compensation(gradient) * gradient * gradient * (x - last)
         elif self._kind == "staleness-lr":
-            rate /= max(1, self._updates - made)
+            rate /= max(1, self._updates - pulled_at)
         for group in self._optimizer.param_groups:
             group["lr"] = rate
             for parameter in group["params"]:
@@ -76,13 +82,13 @@ class ShardOptimizer:
         if self._kind == "dc-asgd":
             return COMPENSATION
         squares = gradient.square()
-        self._squares = squares if self._squares is None else self._squares.lerp_(squares, 1 - REMEMBERS)
-        return ADAPTIVE_COMPENSATION / (self._squares + TINY).sqrt()
+        self._squares = squares if self._squares is None else self._squares.lerp_(squares, 1 - SQUARES_DECAY)
+        return ADAPTIVE_COMPENSATION / (self._squares + EPSILON).sqrt()
 
-    # --- what the optimiser remembers, a number for every weight
+    # --- optimiser state, with one value per weight
 
-    def remembered(self) -> list[Tensor]:
-        """In the order of the keys; nothing before the first update."""
+    def state_vectors(self) -> list[Tensor]:
+        """Return the optimiser's state as one vector per key; empty before the first update."""
         if not self._updates and not self._optimizer.state:
             return []
         return [self._vector(key) for key in self._keys]
@@ -109,7 +115,7 @@ class ShardOptimizer:
 
 
 def _groups(w: Tensor, rules: Mapping[str, Any], start: int) -> list[dict[str, Any]]:
-    """The parameters in a slice that begins at `start`, views of w, in groups; the second has no weight decay."""
+    """Return the slice's parameters, as views of w, in groups with and without weight decay."""
     groups: list[dict[str, Any]] = [{"params": []}, {"params": [], "weight_decay": 0.0}]
     for begin, *shape in rules["parts"]:
         at, count = begin - start, prod(shape)

@@ -1,9 +1,9 @@
-"""How servers that were lost come back: at a stop, when nobody changes anything, from the copies that others have.
+"""Restores lost parameter servers from their replicas' copies, at a sync point, when no shard changes.
 
-    lost ── it answers again ──► there ── the next stop: the first replica of each stage ─┬─ copy ◄── who has it too
-                                          counts for all when every stage is there ◄──────┴─ fill ──► the lost one
+    lost ── replies to a ping ──► reachable ── next sync point: the first replica of each stage ─┐
+                live again once all stages are done ◄── "fill" to it ◄── "copy" from a live one ─┘
 
-It may have thawed, have its cable back, or be a new process at another address; whatever it kept is replaced.
+The server may have been frozen, disconnected, or restarted at another address; whatever it still holds is replaced.
 """
 
 from __future__ import annotations
@@ -21,66 +21,68 @@ from pipeline.sync.protocol import Slice
 
 
 class ServerRecovery:
-    """What one replica knows of lost servers: a `watching.HealthListener`.
+    """One replica's view of lost servers; a `health_check.HealthListener`.
 
     Args:
-        find: where the server of that number listens now.
+        find: returns the current address of the server with this number.
     """
 
     def __init__(self, elastic_group: ElasticGroup, find: Callable[[int], str]) -> None:
         self._elastic_group, self._find = elastic_group, find
-        self._there: set[int] = set()
+        self._reachable: set[int] = set()
 
-    def counts(self, number: int) -> bool:
+    def is_live(self, number: int) -> bool:
         return number not in self._elastic_group.client.lost_servers
 
-    def seeks(self, number: int) -> bool:
-        """Only the first pipeline's replicas do, who fill it; they find out first where it is now."""
+    def should_probe(self, number: int) -> bool:
+        """Only the first pipeline, which restores servers, probes them. It looks up the current address first."""
         elastic_group = self._elastic_group
         if min(elastic_group.client.live, default=-1) != elastic_group.pipeline:
             return False
         elastic_group.seek_server(number, self._find(number))
         return True
 
-    def gone(self, number: int, why: str) -> None:
-        self._there.discard(number)
-        if self.counts(number):
+    def on_unreachable(self, number: int, why: str) -> None:
+        self._reachable.discard(number)
+        if self.is_live(number):
             self._elastic_group.client.suspect_server(number, why)
         else:
             self._elastic_group.seek_server(number, None)
 
-    def there(self, number: int) -> None:
-        if not self.counts(number):
-            self._there.add(number)
+    def on_reply(self, number: int) -> None:
+        if not self.is_live(number):
+            self._reachable.add(number)
 
     def fill(self, slices: Sequence[Slice]) -> None:
-        """At a stop: those that are there get what others keep for them of this stage, and the coordinator is told."""
-        for number in sorted(self._there):
+        """At a sync point, restore this stage's shards on the reachable lost servers, and tell the coordinator."""
+        for number in sorted(self._reachable):
             address = self._elastic_group.sought.get(number)
             if (
                 address is not None
-                and not self.counts(number)
+                and not self.is_live(number)
                 and fill(number, slices, self._elastic_group.comm_context)
             ):
                 self._elastic_group.client.server_filled(number, address)
 
 
 def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> bool:
-    """Whether this server has now what it is to keep of the stage."""
+    """Copy this stage's slices that belong on the server to it, and return whether all succeeded."""
     own = [each for each in slices if number in comm_context.ring.places(each.server)]
     try:
-        return bool(slices) and all(_copied(each, number, comm_context) for each in own)
+        return bool(slices) and all(_copy_slice(each, number, comm_context) for each in own)
     except (GroupBroken, PeerLost):
         return False
 
 
-def _copied(slice: Slice, number: int, comm_context: CommContext) -> bool:
-    """False where servers have heard that this pipeline was lost."""
-    standing, keeper = comm_context.standing, comm_context.ring.keepers(slice.server)[0]
+def _copy_slice(slice: Slice, number: int, comm_context: CommContext) -> bool:
+    """Copy one slice from a live server to this one. Returns False if the servers have fenced this pipeline."""
+    standing, source = comm_context.standing, comm_context.ring.keepers(slice.server)[0]
     life = standing.generations.get(standing.pipeline, 0)
-    lives = torch.tensor([*standing.generations.items()], dtype=torch.int64)
+    generation_table = torch.tensor([*standing.generations.items()], dtype=torch.int64)
     heading = torch.tensor(SliceHeading(standing.stage, slice.start, life, 0))
-    (kept,) = comm_context.communicator.ask([(server(keeper), (heading,))], "copy")
-    if kept is None:
+    (snapshot,) = comm_context.communicator.ask([(server(source), (heading,))], "copy")
+    if snapshot is None:
         return False
-    return comm_context.communicator.ask([(returning(number), (heading, lives, *kept))], "fill") != [None]
+    return comm_context.communicator.ask([(returning(number), (heading, generation_table, *snapshot))], "fill") != [
+        None
+    ]

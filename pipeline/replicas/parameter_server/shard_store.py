@@ -1,15 +1,17 @@
-"""What a server keeps: slices of the stages' weights, each on a shelf of its own, and what is done to them.
+"""The state of a parameter server: shards of the stages' flat weights, and the requests that act on them.
 
-    start   the first who comes brings the weights         add     w <- w + factor C(delta)
-    read    w, and what the optimiser remembers            step    w <- update(w, C(gradient), rate)
-    offer, mean    what pipelines have left, and the mean of some of it
-    unused         the parameters for which none of the gradients in a mean had a value
-    copy, fill     all that is to be known of a slice, for a server that was lost and is there again
+    start         the first pipeline to arrive provides the weights
+    read          return w and the optimiser's state
+    add           w <- w + factor C(delta)
+    step          w <- update(w, C(gradient), lr)
+    offer, mean   store a pipeline's vector; return the mean over a group's vectors
+    unused        the parameters for which no member of that group had a gradient
+    copy, fill    export and import a whole shard, to restore a lost server
 
-The other end is `pipeline.sync.parameter_server.client`. Nothing here waits for anybody. A pipeline's changes are
-numbered in each of
-its lives, so one that is asked for again is not made again, and those of an earlier life are refused. Servers that have
-copies of a slice do not know of each other: they are told the same, each pipeline's changes in their order.
+The client is `pipeline.sync.parameter_server.client`. No request waits for another pipeline. A pipeline's writes are
+numbered within each of its generations (`life`), so a retried write is applied once, and writes of an older generation
+are refused. Servers that replicate a shard do not talk to each other: clients send all of them the same writes, in
+order.
 """
 
 from __future__ import annotations
@@ -32,94 +34,103 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.parameter_server.client import SliceHeading
 
-MEANS = 2  # that are remembered: who is slow may ask for the one before the newest
+CACHED_MEANS = 2  # a slow member may still ask for the previous round's mean
 
 
 class LedgerEntry(NamedTuple):
-    """The changes that a pipeline has made in one of its lives: the number of the last, and how many there were."""
+    """The writes of one pipeline in one generation: the last sequence number, and their count."""
 
     last: int = 0
     changes: int = 0
 
 
 class Shard:
-    """One slice, x: (n,); every method is called under `lock`.
+    """One slice x, (n,), of a stage's weights. Every method must be called under `lock`.
 
     Args:
-        told: rules, as JSON.
+        config: the rules for compression and the optimiser, as JSON bytes.
 
     Attributes:
-        made: the ledger, (pipeline, life) -> its changes.
+        made: the ledger of applied writes, by (pipeline, generation).
     """
 
-    def __init__(self, told: Tensor, x: Tensor, *state: Tensor, start: int) -> None:
+    def __init__(self, config: Tensor, x: Tensor, *state: Tensor, start: int) -> None:
         self.lock = threading.Lock()
-        self.x, self._config_json = x.clone(), told.clone()
-        rules: Mapping[str, Any] = json.loads(bytes(told.numpy()).decode())
-        given = rules.get("compressor")
-        self._coder = None if given is None else make_compressor(given, SimpleNamespace())
-        self._rule = ShardOptimizer(rules, self.x, state, start=start) if "optimizer" in rules else None
+        self.x, self._config_json = x.clone(), config.clone()
+        rules: Mapping[str, Any] = json.loads(bytes(config.numpy()).decode())
+        spec = rules.get("compressor")
+        self._compressor = None if spec is None else make_compressor(spec, SimpleNamespace())
+        self._optimizer = ShardOptimizer(rules, self.x, state, start=start) if "optimizer" in rules else None
         self.made: dict[tuple[Peer, int], LedgerEntry] = {}
-        self._slows = rules.get("async") == "staleness-lr"  # updates that come with their rates in them
-        self._added, self._seen = 0, dict[Peer, int]()  # in all, and when each pipeline was last given w
-        self._lives: dict[Peer, int] = {}
+        self._scales_by_staleness = (
+            rules.get("async") == "staleness-lr"
+        )  # pushed deltas include the learning rate, so scale them
+        self._added, self._seen = 0, dict[Peer, int]()  # total, and at each pipeline's last pull
+        self._generations: dict[Peer, int] = {}
         self._offered: dict[Peer, Tensor] = {}
         self._waves: dict[Peer, tuple[int, int, int]] = {}  # life, segment, wave
-        self._unused: dict[Peer, frozenset[int]] = {}  # starts of the parameters that its offer has no gradient for
+        self._unused: dict[Peer, frozenset[int]] = {}  # offsets of the parameters without a gradient in each offer
         self._means: dict[int, tuple[Tensor, frozenset[int]]] = {}  # by round, with what all members left unused
 
     def is_outdated(self, peer: Peer, life: int) -> bool:
-        """Whether this pipeline has been lost since; notes the life."""
-        self._lives[peer] = max(life, self._lives.get(peer, 0))
-        return life < self._lives[peer]
+        """Record the pipeline's generation, and return whether a newer one is known."""
+        self._generations[peer] = max(life, self._generations.get(peer, 0))
+        return life < self._generations[peer]
 
     def is_new(self, peer: Peer, heading: SliceHeading) -> bool:
-        """Whether this change was not made yet; notes it."""
+        """Record a write in the ledger, and return False if it was applied before."""
         made = self.made.get((peer, heading.life), LedgerEntry())
         if heading.number <= made.last:
             return False
         self.made[peer, heading.life] = LedgerEntry(heading.number, made.changes + 1)
         return True
 
-    def hear(self, lives: Tensor) -> None:
-        """How often each pipeline has been lost, (pipelines, 2)."""
-        for pipeline, life in lives.view(-1, 2).tolist():
+    def record_generations(self, generations: Tensor) -> None:
+        """Record the pipelines' generations, given as (pipeline, generation) rows."""
+        for pipeline, life in generations.view(-1, 2).tolist():
             self.is_outdated(pipeline, life)
 
-    def give(self, peer: Peer) -> Payload:
-        """The weights, which this pipeline has from now on."""
+    def pull(self, peer: Peer) -> Payload:
+        """Return the weights, and record that this pipeline has pulled them."""
         self._seen[peer] = self._added
-        if self._rule is not None:
-            self._rule.given(peer, self.x)
+        if self._optimizer is not None:
+            self._optimizer.record_pull(peer, self.x)
         return (self.x,)
 
-    # --- streams
+    # --- request handlers
 
-    def read(self, peer: Peer, heading: SliceHeading, lives: Tensor) -> Payload:
-        self.hear(lives)
-        return (*self.give(peer), *self._remembered())
+    def read(self, peer: Peer, heading: SliceHeading, generations: Tensor) -> Payload:
+        self.record_generations(generations)
+        return (*self.pull(peer), *self._optimizer_state())
 
-    def _remembered(self) -> Payload:
-        return () if self._rule is None else tuple(self._rule.remembered())
+    def _optimizer_state(self) -> Payload:
+        return () if self._optimizer is None else tuple(self._optimizer.state_vectors())
 
     def copy(self, peer: Peer, heading: SliceHeading) -> Payload:
-        """What another shelf is to be like, when all have read this one and nobody changes it."""
+        """Export the shard. Valid only while all pipelines have its current weights and none writes."""
         ledger = [[*whose, *made] for whose, made in self.made.items()]
-        return (torch.tensor(ledger, dtype=torch.int64).view(-1, 4), self._config_json, self.x, *self._remembered())
+        return (
+            torch.tensor(ledger, dtype=torch.int64).view(-1, 4),
+            self._config_json,
+            self.x,
+            *self._optimizer_state(),
+        )
 
-    def become(self, ledger: Tensor, lives: Tensor) -> None:
-        """Takes over what pipelines have done and had, which all have these weights."""
+    def restore(self, ledger: Tensor, generations: Tensor) -> None:
+        """Import a ledger and generations, and record that all pipelines have the current weights."""
         self.made = {(pipeline, life): LedgerEntry(last, changes) for pipeline, life, last, changes in ledger.tolist()}
-        self.hear(lives)
-        for pipeline in self._lives:
-            self.give(pipeline)
+        self.record_generations(generations)
+        for pipeline in self._generations:
+            self.pull(pipeline)
 
     def add(self, peer: Peer, heading: SliceHeading, numbers: Tensor, *payload: Tensor) -> Payload:
         if self.is_new(peer, heading):
-            factor = float(numbers[0]) / (max(1, self._added - self._seen.get(peer, 0)) if self._slows else 1)
+            factor = float(numbers[0]) / (
+                max(1, self._added - self._seen.get(peer, 0)) if self._scales_by_staleness else 1
+            )
             self.x = torch.add(self.x, self._decoded(payload), alpha=factor)
             self._added += 1
-        return self.give(peer)
+        return self.pull(peer)
 
     def add_only(self, peer: Peer, heading: SliceHeading, numbers: Tensor, *payload: Tensor) -> Payload:
         others = self._added - self._seen.get(peer, 0)  # updates that this pipeline has not seen
@@ -128,24 +139,24 @@ class Shard:
         return ()
 
     def step(self, peer: Peer, heading: SliceHeading, numbers: Tensor, *payload: Tensor) -> Payload:
-        assert self._rule is not None, "the servers were told of an optimiser"
+        assert self._optimizer is not None, "the shard was started with an optimiser"
         if self.is_new(peer, heading):
             gradient = self._decoded(payload) * float(numbers[0])
-            self.x = self._rule.update(peer, self.x, gradient, rate=float(numbers[1]), unused=_starts(numbers))
-        return self.give(peer)
+            self.x = self._optimizer.update(peer, self.x, gradient, rate=float(numbers[1]), unused=_starts(numbers))
+        return self.pull(peer)
 
     def offer(self, peer: Peer, heading: SliceHeading, numbers: Tensor, *payload: Tensor) -> Payload:
         if self.is_new(peer, heading):
-            self._offered[peer] = self._decoded(payload) * float(numbers[0]) if self._coder else payload[0]
+            self._offered[peer] = self._decoded(payload) * float(numbers[0]) if self._compressor else payload[0]
             self._unused[peer] = _starts(numbers)
         return ()
 
     def mean(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
-        """All members have offered before they joined the group, and offer nothing new before they have this."""
+        """Return a group's mean. Members offer before they join the group, and not again until they have it."""
         return (self._combined(numbers)[0],)
 
     def unused(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
-        """The starts of the parameters that no member of that group used."""
+        """Return the offsets of the parameters that no member of the group used."""
         return (torch.tensor(sorted(self._combined(numbers)[1]), dtype=torch.int64),)
 
     def _combined(self, numbers: Tensor) -> tuple[Tensor, frozenset[int]]:
@@ -156,32 +167,33 @@ class Shard:
                 total += self._offered[member]
             unused = frozenset.intersection(*(self._unused[member] for member in members))
             self._means[round] = total.div_(len(members)), unused
-            if len(self._means) > MEANS:
+            if len(self._means) > CACHED_MEANS:
                 del self._means[next(iter(self._means))]
         return self._means[round]
 
     def note(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
-        """How far this pipeline is, for those who check it."""
-        if heading.number >= self.made.get((peer, heading.life), LedgerEntry()).last:  # else it was long on its way
+        """Record this pipeline's segment and wave, which other pipelines read through `waves`."""
+        # otherwise it is a delayed, obsolete message
+        if heading.number >= self.made.get((peer, heading.life), LedgerEntry()).last:
             segment, wave = numbers.tolist()
             self._waves[peer] = (heading.life, segment, wave)
         return ()
 
     def waves(self, peer: Peer, heading: SliceHeading) -> Payload:
-        """What everybody has noted: (pipeline, life, segment, wave) each."""
+        """Return the recorded progress as (pipeline, generation, segment, wave) rows."""
         return (torch.tensor([[other, *noted] for other, noted in self._waves.items()], dtype=torch.int64).view(-1, 4),)
 
     def _decoded(self, payload: Payload) -> Tensor:
-        return payload[0] if self._coder is None else self._coder.decode(payload, self.x)
+        return payload[0] if self._compressor is None else self._compressor.decode(payload, self.x)
 
 
 def _starts(numbers: Tensor) -> frozenset[int]:
-    """The starts of the unused parameters, which follow the factor and the rate of a push."""
+    """Return the offsets of the unused parameters, which follow a push's factor and learning rate."""
     return frozenset(map(int, numbers.tolist()[2:]))
 
 
 STREAMS: Mapping[str, Callable[..., Payload]] = {
-    "start": lambda shelf, peer, heading, *told: shelf.give(peer),
+    "start": lambda shard, peer, heading, *config: shard.pull(peer),
     "read": Shard.read,
     "copy": Shard.copy,
     "add": Shard.add,
@@ -196,10 +208,10 @@ STREAMS: Mapping[str, Callable[..., Payload]] = {
 
 
 class ShardStore:
-    """All shelves of a server; called by many threads.
+    """All shards of a server. Thread-safe.
 
     Attributes:
-        shards: (stage, first number of the slice) -> shelf.
+        shards: by (stage, offset of the slice).
     """
 
     streams = (*STREAMS, "fill")
@@ -209,11 +221,10 @@ class ShardStore:
         self._lock = threading.Lock()
 
     def answer(self, stream: str, peer: Peer, payload: Payload) -> Payload | None:
-        """The answer to a question of `pipeline.sync.parameter_server.client`; None to a pipeline that has been lost
-        since.
+        """Handle a client's request. Returns None to a pipeline of an obsolete generation.
 
         Raises:
-            LookupError: this server has no such weights: it was started again.
+            LookupError: the shard is missing, because this server was restarted.
         """
         heading = SliceHeading(*payload[0].tolist())
         place = (heading.stage, heading.start)
@@ -223,29 +234,35 @@ class ShardStore:
             with self._lock:
                 if place not in self.shards:
                     self.shards[place] = Shard(*payload[1:], start=heading.start)
-        shelf = self.shards.get(place)
-        if shelf is None:
+        shard = self.shards.get(place)
+        if shard is None:
             raise LookupError(f"the weights of stage {heading.stage} are not here (any more)")
-        with shelf.lock:
-            if shelf.is_outdated(peer, heading.life):
+        with shard.lock:
+            if shard.is_outdated(peer, heading.life):
                 return None
-            answer = STREAMS[stream](shelf, peer, heading, *payload[1:])
+            answer = STREAMS[stream](shard, peer, heading, *payload[1:])
         return answer if heading.answered else ()
 
     def ledger(self) -> list[tuple[int, ...]]:
-        """Who has made how many changes where: (stage, first number of the slice, pipeline, life, changes)."""
+        """Return the applied writes as (stage, offset of the slice, pipeline, generation, count) rows."""
         return [
             (*place, *whose, made.changes)
-            for place, shelf in sorted(self.shards.items())
-            for whose, made in sorted(shelf.made.items())
+            for place, shard in sorted(self.shards.items())
+            for whose, made in sorted(shard.made.items())
         ]
 
     def _fill(
-        self, place: tuple[int, int], peer: Peer, heading: SliceHeading, lives: Tensor, ledger: Tensor, *told: Tensor
+        self,
+        place: tuple[int, int],
+        peer: Peer,
+        heading: SliceHeading,
+        generations: Tensor,
+        ledger: Tensor,
+        *config: Tensor,
     ) -> Payload | None:
-        """A shelf as it is elsewhere, in place of what may be here from before this server was lost."""
-        filled = Shard(*told, start=heading.start)
-        filled.become(ledger, lives)
+        """Install a copied shard, replacing any that remains from before this server was lost."""
+        filled = Shard(*config, start=heading.start)
+        filled.restore(ledger, generations)
         with self._lock:
             before = self.shards.get(place)
             if before is not None:
@@ -257,7 +274,7 @@ class ShardStore:
 
 
 def serve(p2p: Communicator, store: ShardStore) -> None:
-    """Lets the store answer whoever asks over the mesh."""
+    """Register the store's request handlers, and the health check, with a communicator."""
     for stream in store.streams:
         p2p.serve(stream, partial(store.answer, stream))
     p2p.serve(PING, lambda peer, nothing: ())

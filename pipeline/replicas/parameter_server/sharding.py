@@ -1,9 +1,9 @@
-"""How much of a stage each server keeps.
+"""Sharding strategies: the fraction of a stage's weights that each parameter server holds.
 
-even     as much as every other
-mixed    BytePS (Jiang et al., OSDI 2020), section 4: n hosts with workers and a server each, k <= n with servers only,
-         which take 2 (n - 1) / (n^2 + k n - 2 k) each, the others (n - k) / (n^2 + k n - 2 k)
-local    HetPipe's ED-local: a stage whose replicas are all on one host stays there, and no parameter leaves it
+even     equal fractions
+mixed    BytePS (Jiang et al., OSDI 2020), section 4: n hosts have workers and a server, k <= n have only a server.
+         The latter hold 2 (n - 1) / (n^2 + k n - 2 k) each, the former (n - k) / (n^2 + k n - 2 k).
+local    HetPipe's ED-local: a stage whose replicas share a host is kept on that host's servers.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ def even(servers: int) -> tuple[float, ...]:
 def shares(
     kind: str, *, servers: Sequence[str], stage: Sequence[str], workers: Sequence[str]
 ) -> tuple[float, ...] | None:
-    """The part of a stage that each server keeps; None where the cluster has not the form that `kind` needs.
+    """Return each server's fraction of a stage, or None if the cluster does not meet `REQUIREMENTS[kind]`.
 
     Args:
-        servers: the host of each. stage: the hosts of this stage's replicas. workers: those of all workers.
+        servers: the host of each server.
+        stage: the hosts of this stage's replicas.
+        workers: the hosts of all workers.
 
     >>> shares("mixed", servers=["a", "b", "c"], stage=["a", "b"], workers=["a", "b"])
     (0.25, 0.25, 0.5)
@@ -34,12 +36,12 @@ def shares(
 
 
 def _mixed(servers: Sequence[str], workers: set[str]) -> tuple[float, ...] | None:
-    beside = [host in workers for host in servers]
-    n, k = sum(beside), len(servers) - sum(beside)
+    colocated = [host in workers for host in servers]
+    n, k = sum(colocated), len(servers) - sum(colocated)
     if n < 2 or k > n or len(set(servers)) < len(servers) or n < len(workers):
         return None
     total = n * n + k * n - 2 * k
-    return tuple((n - k) / total if here else 2 * (n - 1) / total for here in beside)
+    return tuple((n - k) / total if here else 2 * (n - 1) / total for here in colocated)
 
 
 def _local(servers: Sequence[str], stage: set[str]) -> tuple[float, ...] | None:

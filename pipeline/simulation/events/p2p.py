@@ -220,7 +220,7 @@ class VirtualRpcConnection:
         for question in requests:
             self._asked.append(self._p2p.question(self._peer, self._address, header, question, self._within_s))
 
-    def read_ahead(self, answers: int, take: Callable[[int], Any]) -> None:
+    def read_ahead(self, num_replies: int, take: Callable[[int], Any]) -> None:
         """They come anyway."""
 
     def answer(self, take: Callable[[int], Any]) -> tuple[int, Any]:
