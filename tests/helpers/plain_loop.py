@@ -60,7 +60,7 @@ def samples(size=44, *, ignored=True):
 
 
 def task_of(x, labels, weights, *, criterion=None):
-    """Return a task that reads the samples in order and copies each stage's weights into `weights` after every epoch."""
+    """Return a task that reads samples in order and copies each stage's weights into `weights` after every epoch."""
     blocks = tuple(Block(str(index), f"{index}.", build) for index, build in enumerate(BUILDERS))
     data = Points(Column(x), Column(labels), len(x))
     return Task(

@@ -115,7 +115,7 @@ class Replicas:
         self.models[pipeline] = result if now is given else now + (result - given)
 
     def _replies(self, requests: Mapping[int, Request]) -> dict[int, tuple[str, Any]]:
-        """Return the replies that are ready: one to a one-sided request if there is one, else those to all collectives."""
+        """Return the reply to one one-sided request if there is any, else the replies to all collectives."""
         for pipeline, request in requests.items():
             if isinstance(request, Locate):
                 return {pipeline: ("send", ReplicaContext(0, pipeline, tuple(self.models)))}
