@@ -29,6 +29,7 @@ from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
+from pipeline.sync.config import ReplicaConfig
 from pipeline.train.profiling.memory_check import memory_table, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
@@ -78,7 +79,7 @@ def propose(
     return "\n".join(filter(None, said)), [*(word for word in kept if word not in _switches(settings)), *chosen]
 
 
-def _switches(settings: Settings) -> tuple[str, ...]:
+def _switches(settings: ReplicaConfig) -> tuple[str, ...]:
     """Short forms of --sync."""
     return ("--preduce", "--adpsgd", "--local-sgd") if settings.sync is None else ()
 

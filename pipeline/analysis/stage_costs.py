@@ -11,6 +11,8 @@ from typing import Any
 import torch
 
 from pipeline.core.actions import Op
+from pipeline.core.config.base import Config
+from pipeline.core.config.training import TrainingConfig
 from pipeline.core.limits import quoted, shorten
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.spec import parse_emulate
@@ -21,6 +23,7 @@ from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, Share
 from pipeline.models.profiler import tied_size
 from pipeline.models.registry import find_model, numbers_of, stem_for
 from pipeline.placement import Placement
+from pipeline.schedules.config import ScheduleConfig
 from pipeline.schedules.pipeline_spec import TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
@@ -126,12 +129,12 @@ def stage_seconds(blocks: Sequence[BlockCost]) -> Seconds:
     }
 
 
-def input_bytes(settings: Settings, inputs: str, data: ProfiledData | None = None) -> int:
+def input_bytes(settings: TrainingConfig, inputs: str, data: ProfiledData | None = None) -> int:
     """Bytes of a batch as the first stage gets it; `inputs` ("3x32x32") and `data` are a profile's."""
     return settings.batch_size * sum(tensor.nbytes for tensor in _example(settings, inputs, data))
 
 
-def _example(settings: Settings, inputs: str, data: ProfiledData | None) -> tuple[torch.Tensor, ...]:
+def _example(settings: Config, inputs: str, data: ProfiledData | None) -> tuple[torch.Tensor, ...]:
     """The inputs of one sample, as zeros that take no memory. Without `data` they are tokens or images."""
     shapes = shapes_of(inputs)
     names = data.dtypes if data else ["int64" if settings.task == "bert" else "float32"] * len(shapes)
@@ -192,7 +195,7 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
     return model
 
 
-def _check_batch(settings: Settings, measured: int) -> None:
+def _check_batch(settings: ScheduleConfig, measured: int) -> None:
     batch = microbatch_size(settings)
     if measured != batch:
         raise UserError(

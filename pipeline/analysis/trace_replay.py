@@ -18,6 +18,7 @@ from statistics import median
 from pipeline.analysis.simulate import build_job, link_speed
 from pipeline.analysis.stage_costs import StageCosts
 from pipeline.core.actions import Op
+from pipeline.core.config.training import PlacementConfig
 from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import SLOWED
 from pipeline.models.profile_file import BlockCost
@@ -104,7 +105,7 @@ def _costs(deeds: Sequence[Deed], worker: int, stages: int, pace: float) -> list
     return [{op: times or [0.0] for op, times in stage.items()} for stage in found]
 
 
-def _messages(past: Deeds, hosts: Mapping[WorkerId, str], settings: Settings, stages: int) -> list[int]:
+def _messages(past: Deeds, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int) -> list[int]:
     """The bytes that each stage would have to give the next one for a message to last as long as it usually did."""
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), deeds in past.items():
@@ -115,7 +116,7 @@ def _messages(past: Deeds, hosts: Mapping[WorkerId, str], settings: Settings, st
     return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
 
 
-def _averages(past: Deeds, hosts: Mapping[WorkerId, str], settings: Settings) -> list[int]:
+def _averages(past: Deeds, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
     """The same of the weights that each worker mixes: of the shortest times, in which nobody was waited for."""
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), deeds in past.items():

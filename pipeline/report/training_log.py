@@ -31,6 +31,7 @@ from pipeline.report.summary import peak_memory_bytes
 from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard, group_sizes
 
 if TYPE_CHECKING:
+    from pipeline.core.config.output import LoggingConfig
     from pipeline.settings import Settings
 
 
@@ -440,7 +441,9 @@ class WhoeverSpeaks:
             self._carefully(writer, writer.close)
 
 
-def _writers(settings: Settings, run_name: str, means: tuple[str, ...], *, append: bool) -> tuple[ScalarWriter, ...]:
+def _writers(
+    settings: LoggingConfig, run_name: str, means: tuple[str, ...], *, append: bool
+) -> tuple[ScalarWriter, ...]:
     writers: list[ScalarWriter] = [TensorBoard(Path(settings.runs) / run_name, means=means)]
     if settings.metrics is not None:
         writers.append(JsonLines(Path(settings.metrics), append=append))

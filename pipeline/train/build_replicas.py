@@ -31,11 +31,11 @@ from pipeline.replicas.momentum import (
 )
 from pipeline.replicas.reducer import SynchroniserReducer, averages_gradients
 from pipeline.replicas.static import StaticReplicas
-from pipeline.settings import Settings
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.optim.state import state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync import FullSynchroniser, make_synchroniser
+from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
 from pipeline.sync.protocol import begin_anew, pushes_early
@@ -170,7 +170,7 @@ def _elastic(
     return SyncComponents(replicas, (SynchroniserState(sync, vector),))
 
 
-def _make_vector(settings: Settings, sync: FullSynchroniser, stage: Stage) -> StageVector:
+def _make_vector(settings: AveragingConfig, sync: FullSynchroniser, stage: Stage) -> StageVector:
     vector = StageVector(
         stage,
         gradients=sync.updates_elsewhere,
@@ -262,7 +262,7 @@ def _make_mixer(
     )
 
 
-def _momentum_policy(settings: Settings, sync: FullSynchroniser, stage: Stage) -> MomentumPolicy:
+def _momentum_policy(settings: AveragingConfig, sync: FullSynchroniser, stage: Stage) -> MomentumPolicy:
     if settings.sync_momentum not in ("reset", "quasi-global"):
         return KeepMomentum()
     if sync.timing == "background" or (sync.every > 1 and settings.sync_momentum == "quasi-global"):

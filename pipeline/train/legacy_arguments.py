@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, cast
 
+from pipeline.core.config.base import Config
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.settings import Settings, option
 from pipeline.train.plan import Task
@@ -24,7 +25,7 @@ def drop_ignored_options(settings: Settings, say: Callable[[str], None]) -> Sett
     return settings
 
 
-def with_log_lines(task: Task, settings: Settings) -> Task:
+def with_log_lines(task: Task, settings: Config) -> Task:
     """Give a criterion that has no `wording` the log lines and metrics of the built-in criterion of its script."""
     if hasattr(task.criterion, "wording"):
         return task

@@ -26,7 +26,7 @@ from pipeline.models.layered import LayeredModel, Tensors
 from pipeline.models.min_batch_size import least_samples
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.report.writers import ScalarWriter
-from pipeline.schedules.config import staleness_warning
+from pipeline.schedules.config import ScheduleConfig, staleness_warning
 from pipeline.schedules.orders import Schedule, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.validator import validate
@@ -35,6 +35,7 @@ from pipeline.stage.build import ties_of
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
+from pipeline.sync.config import ReplicaConfig
 from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.sgd_defaults import with_sgd_defaults
 
@@ -202,7 +203,7 @@ def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> No
         )
 
 
-def _runs_across_epochs(settings: Settings, calendar: StepSchedule, *, stale: bool) -> bool:
+def _runs_across_epochs(settings: ReplicaConfig, calendar: StepSchedule, *, stale: bool) -> bool:
     """Whether all-reduce between threads must keep the pipeline full at the end of an epoch, as processes do.
 
     Draining changes the result only where weights are `stale`, and only if no validation or checkpoint drains anyway.
@@ -261,12 +262,12 @@ def _shape(
     )
 
 
-def microbatch_size(settings: Settings) -> int:
+def microbatch_size(settings: ScheduleConfig) -> int:
     """The samples of a micro-batch, as blocks are measured with them."""
     return max(1, settings.batch_size // settings.num_microbatches)
 
 
-def min_microbatch_size(settings: Settings, task: Task, position: DataPosition, *, pipelines: int) -> int:
+def min_microbatch_size(settings: ScheduleConfig, task: Task, position: DataPosition, *, pipelines: int) -> int:
     """The fewest samples of a micro-batch: one, unless it came to that and the model cannot do with one."""
     if position.samples:  # what is left of that epoch is cut anew, and may end in a smaller batch than whole ones
         return task.least_samples
@@ -299,7 +300,7 @@ def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team:
 
 
 def data_plan(
-    settings: Settings,
+    settings: ScheduleConfig,
     size: int,
     *,
     pipelines: int,

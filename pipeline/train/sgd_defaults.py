@@ -18,6 +18,7 @@ from pipeline.core.options.default import Default
 from pipeline.core.options.flags import option
 from pipeline.settings import Settings
 from pipeline.sync.compression.registry import COMPRESSORS
+from pipeline.sync.config import CompressionConfig
 from pipeline.sync.registry import SYNCHRONISERS, chosen, momentum_order
 
 FIELDS = ("momentum", "learning_rate")
@@ -111,6 +112,6 @@ def _names(values: Mapping[str, float]) -> str:
     return " or ".join(map(option, values))
 
 
-def _described(settings: Settings) -> str:
+def _described(settings: CompressionConfig) -> str:
     compressor = settings.compressor if settings.gc_type == "none" else settings.gc_type
     return settings.synchroniser + (f" with the {compressor} compressor" if compressor else "")

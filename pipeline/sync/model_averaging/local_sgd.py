@@ -21,7 +21,7 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, broadcast, unless_broken
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import AveragingConfig
 from pipeline.sync.model_averaging.outer_optimizers import OuterOptimiser
 from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 from pipeline.sync.registry import resolve_local_steps
@@ -54,7 +54,7 @@ class LocalSteps:
         return gcd(regular, self.initial_steps) if self.single_process else 1
 
 
-def exchanges(settings: SyncConfig, *, of: str) -> LocalSteps:
+def exchanges(settings: AveragingConfig, *, of: str) -> LocalSteps:
     """Return the `--local-steps` schedule of the synchroniser `of`, which also communicates after each initial step."""
     steps = resolve_local_steps(of, settings.local_steps)
     return LocalSteps(local_steps=steps, initial_steps=settings.initial_steps, single_process=False)

@@ -24,7 +24,7 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average, locat
 from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_biased
 from pipeline.sync.compression.per_parameter import buckets
 from pipeline.sync.compression.sign import ScaledSign
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import AveragingConfig
 from pipeline.sync.model_averaging.local_sgd import LocalSteps, exchanges
 from pipeline.sync.model_averaging.outer_optimizers import ANCHOR
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, Part, Partners
@@ -124,9 +124,9 @@ def fingerprint(x: Tensor) -> Tensor:
     return x.view(INT_OF_SIZE[x.dtype.itemsize]).sum(dtype=torch.int64)
 
 
-def local_sign_sgd(settings: SyncConfig) -> LocalSign:
+def local_sign_sgd(settings: AveragingConfig) -> LocalSign:
     return LocalSign(SignWithoutFeedback(), steps=exchanges(settings, of="local_sign_sgd"))
 
 
-def local_ef_sign_sgd(settings: SyncConfig) -> LocalSign:
+def local_ef_sign_sgd(settings: AveragingConfig) -> LocalSign:
     return LocalSign(ScaledSign(), steps=exchanges(settings, of="local_ef_sign_sgd"))

@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 
+from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.data.epochs import StepSchedule
 from pipeline.settings import Settings
 
@@ -36,7 +37,7 @@ def multiplier(strategy: str, scale: int, *, seen: int, warmup: int) -> float:
     return 1 + (scale - 1) * GROWTH[strategy](seen / warmup) if seen < warmup else float(scale)
 
 
-def multipliers(settings: Settings, *, batches_per_epoch: int) -> Callable[[int], float]:
+def multipliers(settings: LearningRateConfig, *, batches_per_epoch: int) -> Callable[[int], float]:
     """The number of an update of lbsgd, from 0 -> what its rate is multiplied with."""
     strategy = settings.warmup_strategy
     if strategy not in GROWTH:
@@ -47,7 +48,7 @@ def multipliers(settings: Settings, *, batches_per_epoch: int) -> Callable[[int]
     return lambda update: multiplier(strategy, seen(update + 1) - seen(update), seen=seen(update + 1), warmup=warmup)
 
 
-def batches_per_update(settings: Settings, *, pipelines: int) -> int:
+def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
     """Of each pipeline: so many that all have --macrobatch-size samples together, or what --accumulate says."""
     if not settings.macrobatch_size:
         return settings.accumulate
@@ -64,7 +65,7 @@ def with_macrobatch(settings: Settings, *, pipelines: int, say: Callable[[str], 
     return replace(settings, accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
 
 
-def describe_large_batch(settings: Settings, calendar: StepSchedule) -> str:
+def describe_large_batch(settings: LearningRateConfig, calendar: StepSchedule) -> str:
     """What lbsgd is about to do, in a few words."""
     scale = min(settings.accumulate, calendar.batches_per_epoch)
     updates, strategy = settings.warmup_updates(calendar.updates_per_epoch), settings.warmup_strategy

@@ -14,6 +14,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
+from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.options.piecewise_lr import Piece, parse_lr_pieces, rate_at
 from pipeline.errors import UserError
 from pipeline.settings import Settings
@@ -21,6 +22,7 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.stage import OptimizerFactory
 from pipeline.sync import make_synchroniser
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.lr.large_batch import multipliers
 
@@ -31,7 +33,7 @@ STEP_FACTOR = 0.1
 POLY_POWER = 2.0
 
 
-def make_optimizer_factory(settings: Settings) -> OptimizerFactory:
+def make_optimizer_factory(settings: SyncConfig) -> OptimizerFactory:
     """The update rule that the settings ask for; where servers update, only their gradients are kept here."""
     if make_synchroniser(settings).updates_elsewhere:
         return GradientStash
@@ -65,7 +67,7 @@ def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
 
 
 def make_learning_rate(
-    settings: Settings, *, updates_per_epoch: int, batches_per_epoch: int | None = None, photos: bool = False
+    settings: LearningRateConfig, *, updates_per_epoch: int, batches_per_epoch: int | None = None, photos: bool = False
 ) -> LearningRate:
     """The rate of every update: linear warm-up, then the schedule of --lr-schedule; lbsgd has a warm-up of its own.
 
@@ -144,7 +146,7 @@ def decay_by_epoch(lr: float, *, factor: float, every: int, updates_per_epoch: i
     return lambda update: lr * factor ** (max(0, update // updates_per_epoch - 1) // every)
 
 
-def _reference(settings: Settings, updates_per_epoch: int, *, photos: bool) -> LearningRate:
+def _reference(settings: OptimizerConfig, updates_per_epoch: int, *, photos: bool) -> LearningRate:
     if settings.task == "bert":
         return constant(settings.learning_rate)
     factor, every = PHOTOS_DECAY if photos else REFERENCE_DECAY

@@ -30,6 +30,7 @@ from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.stage.optim.state import STEP, state_keys
 from pipeline.stage.optim.unwrapped_step import bare_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
@@ -162,7 +163,7 @@ def estimate_workers(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> l
     ]  # fmt: skip
 
 
-def num_moments(settings: Settings) -> int:
+def num_moments(settings: SyncConfig) -> int:
     """How many values the optimiser keeps for every weight."""
     if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)

@@ -9,8 +9,8 @@ from pipeline.core.memory_footprint import ALONE, Footprint
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.carrier import mixes_on_device
-from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
+from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import topology_of
 from pipeline.sync.registry import AVERAGING, GOSSIPING, SERVED, SYNCHRONISERS
 
@@ -20,7 +20,7 @@ OUTER = Footprint(2, 7, 6)
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
 
-def sync_footprint(settings: Settings, pipelines: int, *, moments: int) -> Footprint:
+def sync_footprint(settings: SyncConfig, pipelines: int, *, moments: int) -> Footprint:
     """That of a replica among so many; of the user's own synchroniser what is usual.
 
     moments: that the optimiser keeps of every weight.
@@ -39,14 +39,14 @@ def sync_footprint(settings: Settings, pipelines: int, *, moments: int) -> Footp
     return found.plus(Footprint(3, 3, 3), moments * (settings.sync_momentum == "average"))  # sent, received, mixed
 
 
-def _mixes_over_nccl(settings: Settings) -> bool:
+def _mixes_over_nccl(settings: SyncConfig) -> bool:
     if settings.replica_transport != "nccl":
         return False
     sync = attempt(lambda: make_synchroniser(settings))  # a plan also tries combinations that a run would refuse
     return not isinstance(sync, UserError) and mixes_on_device(settings.replica_transport, sync)
 
 
-def _num_neighbours(settings: Settings, pipelines: int) -> float:
+def _num_neighbours(settings: GossipConfig, pipelines: int) -> float:
     """Whom a replica hears at once, on average: the hub of a star needs more, and the host of a whole star does not."""
     matrices = attempt(lambda: topology_of(settings).of(max(2, pipelines // settings.team)))
     if isinstance(matrices, UserError):  # a plan may take fewer; a run is refused by its synchroniser
