@@ -25,7 +25,7 @@ from heturun.launch import hosts
 from heturun.launch.backends import ssh
 from heturun.launch.backends.launchers import isolated_command
 from heturun.launch.cluster_config import Cluster, Node
-from pipeline.core.clock_offset import HostClock, compared
+from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.errors import UserError
 
 CONNECT_S = 5  # for ssh
@@ -186,7 +186,7 @@ def _clock(probe: Probe, within_s: float) -> HostClock:
     """How far its clock is ahead of the one here."""
     asked, began = time.time(), time.perf_counter()
     theirs = probe.ask("clock", within_s=within_s)["time"]
-    return compared(asked, theirs, asked + time.perf_counter() - began)
+    return estimate_offset(asked, theirs, asked + time.perf_counter() - began)
 
 
 def _ways(seen: Sequence[HostReport], probes: Mapping[str, Probe], together: Callable[..., Any]) -> list[LinkResult]:

@@ -19,7 +19,7 @@ from typing import Any
 
 from pipeline.cluster import channel
 from pipeline.cluster.version_check import version_info
-from pipeline.core.clock_offset import HostClock, compared
+from pipeline.core.clock_offset import HostClock, estimate_offset
 
 CONNECT_S = 20.0
 ACK_S = 5.0  # timeout for the launcher to acknowledge a failure
@@ -148,7 +148,7 @@ class LauncherClient:
             reply = self._request({"type": "time"}, self._lost_s)
         except Empty:
             raise ConnectionError(f"the launcher did not answer a clock request within {self._lost_s:g} s") from None
-        return compared(sent_s, float(reply["now_s"]), time.time())
+        return estimate_offset(sent_s, float(reply["now_s"]), time.time())
 
     def add_status_provider(self, provider: Callable[[], dict[str, Any]]) -> None:
         """Register a function that returns a worker's status as JSON values, for `heturun top` and hang reports.

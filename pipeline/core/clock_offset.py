@@ -20,7 +20,7 @@ class HostClock(NamedTuple):
     within_s: float = math.inf
 
 
-def compared(asked_s: float, told_s: float, heard_s: float) -> HostClock:
+def estimate_offset(asked_s: float, told_s: float, heard_s: float) -> HostClock:
     """The clock here, by what it showed before and after the question, and what the other one was told to show.
 
     >>> compared(10.0, 13.5, 11.0)

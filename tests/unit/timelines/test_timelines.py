@@ -17,7 +17,7 @@ from pipeline.analysis.stage_costs import emulated_costs
 from pipeline.analysis.trace_replay import replay_throughput
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.core.actions import Action, Handlers, Op
-from pipeline.core.clock_offset import HostClock, compared
+from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.core.options.flags import from_values
 from pipeline.core.trace import Recorder, Span
 from pipeline.errors import UserError
@@ -243,7 +243,7 @@ def test_the_ring_holds_as_many_actions_as_it_may_and_the_last_steps_in_any_case
 
 
 def test_the_middle_of_the_quickest_question_tells_the_others_clock() -> None:
-    assert compared(10.0, 13.5, 11.0) == HostClock(3.0, 0.5)
+    assert estimate_offset(10.0, 13.5, 11.0) == HostClock(3.0, 0.5)
     with hub() as launcher:
         control = LauncherClient(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
         clock = control.host_clock()
