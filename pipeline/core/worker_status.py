@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-LAST = 10  # actions that are told
+RECENT_ACTIONS = 10  # actions that are told
 
 
 class WorkerStatus(NamedTuple):

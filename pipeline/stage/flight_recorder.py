@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from pipeline.core.actions import Action
-from pipeline.core.worker_status import LAST, WorkerStatus
+from pipeline.core.worker_status import RECENT_ACTIONS, WorkerStatus
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 
@@ -18,7 +18,7 @@ class FlightRecorder:
 
     def __init__(self, worker: int, shape: PipelineSpec) -> None:
         self._worker, self._shape = worker, shape
-        self.begun: deque[tuple[Action | None, float]] = deque(maxlen=LAST + 1)
+        self.begun: deque[tuple[Action | None, float]] = deque(maxlen=RECENT_ACTIONS + 1)
 
     def standing(self, now: float) -> WorkerStatus:
         """Where the worker stands at this time, on the clock of the entries."""

@@ -11,7 +11,7 @@ from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.hang_report import HangReporter, format_hang_report
 from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.actions import parse
-from pipeline.core.worker_status import LAST, WorkerStatus
+from pipeline.core.worker_status import RECENT_ACTIONS, WorkerStatus
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.flight_recorder import FlightRecorder
 from tests.conftest import ROOT, thorough
@@ -29,7 +29,7 @@ def flight_recorder(text: str, worker: int = 0) -> FlightRecorder:
 def test_a_worker_stands_in_the_last_action_that_it_began_and_knows_ten_before() -> None:
     assert flight_recorder("F0 SA0 RG0").standing(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
     many = " ".join(f"F{i}" for i in range(40))
-    assert flight_recorder(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - LAST, 39))
+    assert flight_recorder(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - RECENT_ACTIONS, 39))
     assert FlightRecorder(0, PipelineSpec(stages=2)).standing(5.0).doing == "getting ready"
 
 
