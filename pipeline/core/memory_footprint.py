@@ -25,4 +25,4 @@ class Footprint(NamedTuple):
         return Footprint(*(mine + times * more for mine, more in zip(self, other, strict=True)))
 
 
-ALONE = Footprint()  # of a pipeline without replicas
+NO_FOOTPRINT = Footprint()  # of a pipeline without replicas

@@ -15,7 +15,7 @@ from itertools import accumulate, pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from pipeline.core.memory_footprint import ALONE
+from pipeline.core.memory_footprint import NO_FOOTPRINT
 from pipeline.planning.problem import Manner, Question, Seats, at_once
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -57,7 +57,7 @@ class WayTables:
         key = stages, replicas > 1
         if key not in self._needs:
             versions, flying = np.array(self.held(stages), np.float64).T[:, :, None, None]
-            sync, weights = self.way.footprint if replicas > 1 else ALONE, self.weights
+            sync, weights = self.way.footprint if replicas > 1 else NO_FOOTPRINT, self.weights
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
             messages = messages + (stages > 1) * (versions + 1) * self._lent

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from pipeline.core.memory_footprint import ALONE, Footprint
+from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.models.profile_file import BlockCost, SharedCores, TiedSize
 from pipeline.placement import Device
 from pipeline.schedules.orders import SCHEDULES
@@ -52,7 +52,7 @@ class Manner:
     microbatches: int
     synchroniser: str
     shared: bool
-    footprint: Footprint = ALONE
+    footprint: Footprint = NO_FOOTPRINT
 
     @property
     def parts(self) -> int | None:

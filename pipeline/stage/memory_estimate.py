@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 
 from pipeline.core.actions import Action, Op
-from pipeline.core.memory_footprint import ALONE, Footprint
+from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink, worker_of
@@ -78,7 +78,7 @@ def estimate_memory(
     worker: int,
     *,
     moments: int = 1,
-    footprint: Footprint = ALONE,
+    footprint: Footprint = NO_FOOTPRINT,
     tied: Sequence[TiedSize] = (),
     input_bytes: int = 0,
     recompute: bool = False,

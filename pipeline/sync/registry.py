@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from pipeline.core.memory_footprint import ALONE, Footprint
+from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.core.plugins import constant, is_plugin, places
 from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
@@ -57,7 +57,7 @@ class SynchroniserEntry(RegistryEntry):
     footprint: Footprint = AVERAGING
     neighbour: Footprint = ONE_VECTOR
     whole_mean: bool = False
-    varying: Footprint = ALONE
+    varying: Footprint = NO_FOOTPRINT
 
 
 CHOCO = SynchroniserEntry(

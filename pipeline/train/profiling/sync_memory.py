@@ -5,7 +5,7 @@ The figures are those of `bench/sync_memory.py --with OPTIONS` and `--replicas N
 
 from __future__ import annotations
 
-from pipeline.core.memory_footprint import ALONE, Footprint
+from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.carrier import mixes_on_device
@@ -27,7 +27,7 @@ def sync_footprint(settings: SyncConfig, pipelines: int, *, moments: int) -> Foo
     """
     name = settings.synchroniser
     if pipelines == 1 and name not in SERVED:
-        return ALONE
+        return NO_FOOTPRINT
     known = SYNCHRONISERS.get(name)
     found = AVERAGING if known is None else known.footprint.plus(known.varying, pipelines > 2)
     if name in GOSSIPING:
