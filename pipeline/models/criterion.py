@@ -35,11 +35,11 @@ class LogFormat(NamedTuple):
     window: str  # what stands after the speed
 
 
-OF_IMAGES = LogFormat(  # the reference's, and MXNet's Speedometer's
+CLASSIFICATION_FORMAT = LogFormat(  # the reference's, and MXNet's Speedometer's
     "{epoch} TRAIN loss {loss:.4f} acc {acc:.4f} lr {lr:.2e}, time {seconds:.4f}", EVAL, "accuracy={acc:f}"
 )
 
-OF_TEXT = LogFormat(
+LANGUAGE_MODEL_FORMAT = LogFormat(
     "{epoch} TRAIN loss {loss:.4f} ppl {ppl:.2f} lr {lr:.2e}, time {seconds:.4f}",
     "{epoch} EVAL  loss {loss:.4f} ppl {ppl:.2f}",
     "perplexity={ppl:f}",
@@ -88,7 +88,7 @@ class Classification:
         *,
         label_smoothing: float = 0.0,
         top_k: tuple[int, ...] = (1,),
-        wording: LogFormat = OF_IMAGES,
+        wording: LogFormat = CLASSIFICATION_FORMAT,
         ignore_index: int | None = IGNORE_INDEX,
     ) -> None:
         if not 0.0 <= label_smoothing < 1.0:
@@ -138,8 +138,8 @@ class Classification:
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
         samples = sums.get("samples", 0.0)
-        result = {"loss": per(sums, "loss", samples), "acc": per(sums, "correct", samples)}
-        return result | {f"acc{k}": per(sums, f"correct{k}", samples) for k in self.top_k}
+        result = {"loss": mean_of(sums, "loss", samples), "acc": mean_of(sums, "correct", samples)}
+        return result | {f"acc{k}": mean_of(sums, f"correct{k}", samples) for k in self.top_k}
 
 
 class BertPretraining:
@@ -189,8 +189,8 @@ class BertPretraining:
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
         samples = sums.get("samples", 0.0)
         masked = max(sums.get("masked", 0.0), 1.0) if samples else 0.0  # where nothing was masked, it costs nothing
-        lm, ns = per(sums, "lm", masked), per(sums, "ns", samples)
-        hits = {"acc": per(sums, "correct", masked), "ns_acc": per(sums, "ns_correct", samples)}
+        lm, ns = mean_of(sums, "lm", masked), mean_of(sums, "ns", samples)
+        hits = {"acc": mean_of(sums, "correct", masked), "ns_acc": mean_of(sums, "ns_correct", samples)}
         return {"loss": lm + ns, "lm": lm, "ns": ns, **hits}
 
 
@@ -206,7 +206,7 @@ class NextWord:
         self.ignore = ignore
         self.names = ("samples", "words", "loss", "ppl", "correct")
         self.uneven = False
-        self.wording = OF_TEXT
+        self.wording = LANGUAGE_MODEL_FORMAT
 
     def count(self, targets: Tensors) -> Tensors:
         """(words, at least 1,)"""
@@ -232,10 +232,14 @@ class NextWord:
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
         words = sums.get("words", 0.0)
-        return {"loss": per(sums, "loss", words), "ppl": per(sums, "ppl", words), "acc": per(sums, "correct", words)}
+        return {
+            "loss": mean_of(sums, "loss", words),
+            "ppl": mean_of(sums, "ppl", words),
+            "acc": mean_of(sums, "correct", words),
+        }
 
 
-def per(sums: Mapping[str, float], name: str, count: float) -> float:
+def mean_of(sums: Mapping[str, float], name: str, count: float) -> float:
     """A sum over a count; of nothing it is not a number."""
     return sums[name] / count if count else math.nan
 

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.hetero.emulator.spec import Emulation
-from pipeline.models.criterion import LogFormat, TensorSums, per
+from pipeline.models.criterion import LogFormat, TensorSums, mean_of
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.transport.buffer_pool import BufferPool
 
@@ -86,7 +86,7 @@ class SumOfShares:
         return total / counts[0], {"loss": total.detach(), "samples": samples}
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
-        return {"loss": per(sums, "loss", sums.get("samples", 0.0))}
+        return {"loss": mean_of(sums, "loss", sums.get("samples", 0.0))}
 
 
 def emulated_model(stages: int, emulation: Emulation) -> LayeredModel:
