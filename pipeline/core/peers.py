@@ -24,7 +24,7 @@ def server(number: int) -> Peer:
     return SERVERS + number
 
 
-def returning(number: int) -> Peer:
+def returning_server(number: int) -> Peer:
     """That server, after it was lost."""
     return RETURNING + number
 
@@ -33,7 +33,7 @@ def is_server(peer: Peer) -> bool:
     return peer >= SERVERS
 
 
-def named(peer: Peer) -> str:
+def peer_name(peer: Peer) -> str:
     """
     >>> named(3), named(server(0)), named(returning(0))
     ('pipeline 3', 'server 0', 'server 0, which was lost')

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from pipeline.coordination.rpc.client_api import ClientApi
-from pipeline.core.peers import Peer, returning, server
+from pipeline.core.peers import Peer, returning_server, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.report.event_log import Diary
@@ -32,7 +32,7 @@ class ElasticGroup:
         servers: the addresses of those that keep weights. shares: the part of this stage that each of them keeps.
         copies: of everything that they keep.
         sought: where lost ones may be again, by number.
-        restore_servers: gives those that are there, at a stop, these slices as others keep them (`servers.returning`).
+        restore_servers: gives those that are there, at a stop, these slices as others keep them (`servers.returning_server`).
     """
 
     client: ClientApi
@@ -88,7 +88,7 @@ class ElasticGroup:
         with self._telling:
             if address is None:
                 self.sought.pop(number, None)
-                self.p2p.lost(returning(number))
+                self.p2p.lost(returning_server(number))
             elif self.sought.get(number) != address:
                 self.sought[number] = address
                 self.update_peers()
@@ -104,7 +104,9 @@ class ElasticGroup:
         with self._telling:
             client, servers = self.client, self.keepers
             sought = {
-                returning(number): there for number, there in self.sought.items() if number in client.lost_servers
+                returning_server(number): there
+                for number, there in self.sought.items()
+                if number in client.lost_servers
             }
             peers = {**client.peers, **servers, **sought} if servers else client.peers
             self.p2p.set_peers(peers, client.generations, client.generation)

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from pipeline.coordination.rpc.retry import Backoff
-from pipeline.core.peers import Group, Peer, is_server, named
+from pipeline.core.peers import Group, Peer, is_server, peer_name
 from pipeline.core.server_ring import ServerRing
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.carrier import Carrier
@@ -233,7 +233,7 @@ class CommContext:
             except GroupBroken as broken:
                 if not is_server(broken.pipeline):
                     raise
-                refusal = f"{named(broken.pipeline)} does not answer"
+                refusal = f"{peer_name(broken.pipeline)} does not answer"
             self.communicator.pause(patience.pause_s(refusal, self.communicator.now()))
         given = [answer for answer in answers if answer is not None]
         if len(given) < len(answers):

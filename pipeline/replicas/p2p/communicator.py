@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from pipeline.core.peers import Peer, named
+from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.allreduce import Round
@@ -316,4 +316,4 @@ class Communicator(ABC):
 
 def _raise_if_refused(peer: Peer, why: bytes) -> None:
     if why:
-        raise PeerLost(f"{named(peer)} refused: {why.decode(errors='replace')}")
+        raise PeerLost(f"{peer_name(peer)} refused: {why.decode(errors='replace')}")

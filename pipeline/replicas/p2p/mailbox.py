@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from pipeline.core.peers import is_server, named
+from pipeline.core.peers import is_server, peer_name
 from pipeline.errors import GroupBroken, PeerOverdue
 
 PROBE_S = 0.05  # interval at which a wait checks the connections to the missing senders
@@ -270,7 +270,7 @@ class Mailbox:
                 raise GroupBroken(sender)
 
     def _timeout_message(self, missing: Iterable[PartKey], waited_s: float) -> str:
-        names = ", ".join(named(sender) for sender in sorted({key.sender for key in missing}))
+        names = ", ".join(peer_name(sender) for sender in sorted({key.sender for key in missing}))
         return (
             f"pipeline {self.pipeline} waited {round(waited_s, 1):g} s for the weights of {names} "
             f"in round {min(key.round for key in missing)}"

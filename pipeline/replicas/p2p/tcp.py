@@ -16,7 +16,7 @@ from functools import partial
 
 from pipeline.cluster.channel import join_address
 from pipeline.cluster.pending_connections import PendingConnections
-from pipeline.core.peers import Peer, named
+from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Communicator, RpcConnection
@@ -151,7 +151,7 @@ class TcpCommunicator(Communicator):
         try:
             yield
         except TimeoutError as error:
-            raise PeerLost(f"{named(self.pipeline)} waited {link.timeout_s:g} s for {named(peer)}") from error
+            raise PeerLost(f"{peer_name(self.pipeline)} waited {link.timeout_s:g} s for {peer_name(peer)}") from error
         except (OSError, EOFError) as error:
             self._mailbox.cut(peer, link.generation, own)
             raise GroupBroken(peer) from error

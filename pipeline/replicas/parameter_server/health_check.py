@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from pipeline.core.peers import returning, server
+from pipeline.core.peers import returning_server, server
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p.communicator import Communicator
 
@@ -52,7 +52,7 @@ def watch(
         within_s, began = min(limit_s / 2, limit_s - silent_s), p2p.now()
         try:
             if is_live or listener.should_probe(number):
-                p2p.ask([((server if is_live else returning)(number), ())], PING, within_s=within_s)
+                p2p.ask([((server if is_live else returning_server)(number), ())], PING, within_s=within_s)
                 silent_s = 0.0
                 listener.on_reply(number)
         except (GroupBroken, PeerLost) as error:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from pipeline.core.peers import returning, server
+from pipeline.core.peers import returning_server, server
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.elastic_group import ElasticGroup
 from pipeline.replicas.sync_driver import CommContext
@@ -83,6 +83,6 @@ def _copy_slice(slice: Slice, number: int, comm_context: CommContext) -> bool:
     (snapshot,) = comm_context.communicator.ask([(server(source), (heading,))], "copy")
     if snapshot is None:
         return False
-    return comm_context.communicator.ask([(returning(number), (heading, generation_table, *snapshot))], "fill") != [
-        None
-    ]
+    return comm_context.communicator.ask(
+        [(returning_server(number), (heading, generation_table, *snapshot))], "fill"
+    ) != [None]

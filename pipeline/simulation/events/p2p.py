@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.core.peers import Peer, named
+from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Communicator, Pieces, RpcConnection
@@ -158,7 +158,7 @@ class VirtualCommunicator(Communicator):
 
     def _expire(self, future: Future[Frame], peer: Peer) -> None:
         if self._asked.pop(future, None) is not None:
-            future.set_exception(PeerLost(f"{named(peer)} did not answer in time"))
+            future.set_exception(PeerLost(f"{peer_name(peer)} did not answer in time"))
 
     def answered(self, future: Future[Frame], frame: Frame) -> None:
         """An answer has come, unless nobody waits for it any more."""
