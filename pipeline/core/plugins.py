@@ -31,7 +31,7 @@ def is_plugin(given: str) -> bool:
     return re.fullmatch(r".+\.py:\w+", given) is not None
 
 
-def take(given: str, *, option: str) -> Any:
+def load_object(given: str, *, option: str) -> Any:
     """What a file of the user's own has under a name.
 
     Args:
@@ -41,7 +41,7 @@ def take(given: str, *, option: str) -> Any:
         UserError: no such file, no such name in it, or an error in its Python.
     """
     file, _, name = given.rpartition(":")
-    path = find(file, places(), given=f"{option} {given}", option=option)
+    path = find(file, search_directories(), given=f"{option} {given}", option=option)
     defined = run(path)
     if name not in defined:
         own = [key for key, value in defined.items() if getattr(value, "__module__", None) == defined["__name__"]]
@@ -49,7 +49,7 @@ def take(given: str, *, option: str) -> Any:
     return defined[name]
 
 
-def places(script: Path | None = None) -> tuple[Path, ...]:
+def search_directories(script: Path | None = None) -> tuple[Path, ...]:
     """Where a file is looked for: in the working directory, then beside the script (None: the one that runs)."""
     return Path(), (Path(sys.argv[0]) if script is None else script).parent
 
@@ -110,9 +110,9 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
         given: FILE.py:NAME. option: where it was given, as "--model". offered: the values, by name.
 
     Raises:
-        UserError: as `take`; or it is no function, or asks for what is not offered.
+        UserError: as `load_object`; or it is no function, or asks for what is not offered.
     """
-    function = take(given, option=option)
+    function = load_object(given, option=option)
     if not callable(function):
         raise UserError(f"{option} {given} is {function!r:.60}; write a function")
     parameters = inspect.signature(function).parameters.values()
@@ -125,7 +125,7 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
     return partial(function, **{each.name: offered[each.name] for each in asked if each.name in offered})
 
 
-def constant(given: str, attribute: str, otherwise: T, *, folders: Sequence[Path]) -> T:
+def read_constant(given: str, attribute: str, otherwise: T, *, folders: Sequence[Path]) -> T:
     """What the file of FILE.py:NAME says of an attribute of NAME; the file is read, and not run.
 
     class Ring:                     def ring(settings): ...

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from itertools import accumulate, islice, pairwise, tee
 
 from pipeline.core.actions import Action, Op
-from pipeline.core.plugins import is_plugin, take
+from pipeline.core.plugins import is_plugin, load_object
 from pipeline.errors import UserError
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
@@ -154,7 +154,7 @@ def schedule_of(given: str) -> Schedule:
     """
     if not is_plugin(given):
         return find_schedule(given)
-    found = take(given, option="--pipeline")
+    found = load_object(given, option="--pipeline")
     if not isinstance(found, Schedule):
         raise UserError(f"--pipeline {given} is {found!r:.60}; write a Schedule, as pipeline/schedules/orders.py does")
     return found

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
-from pipeline.core.plugins import constant, is_plugin, places
+from pipeline.core.plugins import is_plugin, read_constant, search_directories
 from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 ALLREDUCE = "allreduce"
@@ -389,7 +389,7 @@ def is_elastic(name: str, *, script: Path | None = None) -> bool:
     later.
     """
     if is_plugin(name):
-        return constant(name, "elastic", otherwise=True, folders=places(script))
+        return read_constant(name, "elastic", otherwise=True, folders=search_directories(script))
     return name in ELASTIC
 
 
