@@ -21,7 +21,7 @@ from heturun.compare.results import RESULTS_FORMAT, Comparison, Result, Trial
 from heturun.compare.table import aggregate_results, markdown
 from heturun.compare.variants import Variant
 from pipeline.core.io.atomic_write import atomic_replace
-from pipeline.core.io.encoding import fault, to_json
+from pipeline.core.io.encoding import describe_parse_error, to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, FormatError, check_format
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.io.safe_parse import parse_json
@@ -70,7 +70,7 @@ def read_run(place: Path, *, warmup: int, threads: bool = False) -> RunMetrics:
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:
-        raise UserError(f"{place}: its files are not those of a training run ({fault(error)})") from None
+        raise UserError(f"{place}: its files are not those of a training run ({describe_parse_error(error)})") from None
 
 
 def _events(text: str) -> Iterator[Mapping[str, Any]]:
@@ -108,7 +108,7 @@ def read_comparison(folder: Path) -> Comparison | None:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(
-            f"{file}: no results of heturun compare ({fault(error)}); remove it, or name another folder"
+            f"{file}: no results of heturun compare ({describe_parse_error(error)}); remove it, or name another folder"
         ) from None
 
 

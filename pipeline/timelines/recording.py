@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error
-from pipeline.core.io.encoding import fault, to_json
+from pipeline.core.io.encoding import describe_parse_error, to_json
 from pipeline.core.io.file_format import FormatError, check_format
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.trace import Span, shift
@@ -84,7 +84,7 @@ def _read(path: Path) -> Recording:
     except FormatError:
         raise
     except (OSError, ValueError, TypeError, KeyError) as error:
-        raise UserError(f"{path}: is not what --trace writes ({fault(error)})") from None
+        raise UserError(f"{path}: is not what --trace writes ({describe_parse_error(error)})") from None
 
 
 def on_one_clock(recordings: Sequence[Recording]) -> list[Recording]:

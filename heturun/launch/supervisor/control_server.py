@@ -35,7 +35,7 @@ from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections, raise_file_limit
 from pipeline.cluster.version_check import VersionChecker, version_info
-from pipeline.core.io.encoding import fault
+from pipeline.core.io.encoding import describe_parse_error
 
 SILENT_S = 5.0  # an agent's host that has not answered for so long is said to be silent
 LOOK_EVERY_S = 0.5
@@ -204,7 +204,7 @@ class ControlServer:
         try:
             self._serve(channel, hello)
         except (KeyError, TypeError, ValueError) as error:  # the right key, but not our language
-            why = f"whose messages make no sense: {fault(error)}"
+            why = f"whose messages make no sense: {describe_parse_error(error)}"
             print(f"heturun: hung up on {channel.peer_address}, {why}", file=sys.stderr)
         channel.close()
 

@@ -38,7 +38,7 @@ def write_line(line: str, stream: TextIO) -> None:
     stream.flush()
 
 
-def fault(error: Exception) -> str:
+def describe_parse_error(error: Exception) -> str:
     """What is wrong with a file or a message, as the error says that reading it raised.
 
     >>> fault(KeyError("costs")), fault(ValueError("not JSON")), fault(TypeError("'int' object is not iterable"))
