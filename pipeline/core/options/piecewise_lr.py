@@ -68,7 +68,7 @@ def _is_rate(piece: Piece) -> bool:
     return piece.shape in SHAPES and (least > 0 if piece.shape in POSITIVE_SHAPES else least >= 0)
 
 
-def rate_at(pieces: Sequence[Piece], epoch: float) -> float:
+def lr_at(pieces: Sequence[Piece], epoch: float) -> float:
     """The rate at that epoch, which need not be whole; behind the last piece its last one."""
     begin = 0.0
     for end, first, last, shape in pieces:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
-from pipeline.core.options.piecewise_lr import Piece, parse_lr_pieces, rate_at
+from pipeline.core.options.piecewise_lr import Piece, lr_at, parse_lr_pieces
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
@@ -135,7 +135,7 @@ def cosine(lr: float, *, start: int, end: int) -> LearningRate:
 
 def piecewise(pieces: Sequence[Piece], *, updates_per_epoch: int) -> LearningRate:
     """That of each piece, whatever --learning-rate says."""
-    return lambda update: rate_at(pieces, update / updates_per_epoch)
+    return lambda update: lr_at(pieces, update / updates_per_epoch)
 
 
 def decay_by_epoch(lr: float, *, factor: float, every: int, updates_per_epoch: int) -> LearningRate:
