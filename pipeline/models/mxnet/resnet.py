@@ -85,7 +85,7 @@ def resnet(
     layout = layout_of(depth, side)
     blocks = [
         Block("stem", "", partial(_stem, channels, layout.widths[0], shrinks=side > SMALL_STEM)),
-        *in_stages(layout, partial(ResidualUnit, bottleneck=layout.bottleneck)),
+        *residual_stages(layout, partial(ResidualUnit, bottleneck=layout.bottleneck)),
         Block("head", "", partial(_head, layout.widths[-1], num_classes)),
     ]
     return network(name, blocks, sample=partial(random_images, channels, side))
@@ -100,7 +100,7 @@ def batch_norm(channels: int) -> nn.BatchNorm2d:
     return nn.BatchNorm2d(channels, eps=EPS)  # torch's momentum of 0.1 is MXNet's of 0.9
 
 
-def in_stages(layout: UnitLayout, build: Callable[..., nn.Module]) -> Iterator[Block]:
+def residual_stages(layout: UnitLayout, build: Callable[..., nn.Module]) -> Iterator[Block]:
     """All units; `build(channels in, channels out, stride, projects=whether it is a stage's first)` makes one."""
     inputs = layout.widths[0]
     for stage, (count, outputs) in enumerate(zip(layout.units, layout.widths[1:], strict=True), start=1):

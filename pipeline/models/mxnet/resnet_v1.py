@@ -25,10 +25,10 @@ from pipeline.models.mxnet.resnet import (
     SMALL_STEM,
     batch_norm,
     head_layers,
-    in_stages,
     input_batch_norm,
     layout_of,
     random_images,
+    residual_stages,
     stem_layers,
 )
 from pipeline.models.registry import numbers_of
@@ -48,7 +48,7 @@ def resnet_v1(
     unit = partial(PostActivationUnit, narrows=4 if layout.bottleneck else 1, shortcut=("conv1sc", "sc"))
     blocks = [
         Block("stem", "", partial(_plain_stem, channels, widths[0], shrinks=side > SMALL_STEM)),
-        *in_stages(layout, unit),
+        *residual_stages(layout, unit),
         Block("head", "", partial(_head, widths[-1], num_classes)),
     ]
     return network(name, blocks, sample=partial(random_images, channels, side))
@@ -67,7 +67,7 @@ def resnext(
     )
     blocks = [
         Block("stem", "", partial(_normalising_stem, channels, widths[0], shrinks=side > SMALL_STEM)),
-        *in_stages(layout, unit),
+        *residual_stages(layout, unit),
         Block("head", "", partial(_head, widths[-1], num_classes)),
     ]
     return network(name, blocks, sample=partial(random_images, channels, side))
