@@ -17,7 +17,7 @@ from pipeline.analysis.simulate import build_job, link_speed, may_use_nccl, sett
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
 from pipeline.errors import UserError
 from pipeline.models.partition import stage_ranges
-from pipeline.models.profile_file import Profile, read_costs
+from pipeline.models.profile_file import Profile, read_profile_file
 from pipeline.models.profiler import tied_size
 from pipeline.placement import AvailableDevice, Placement
 from pipeline.planning.device_types import kinds_of
@@ -55,7 +55,7 @@ def propose(
     paths = list(profiles) or ([Path(settings.profile)] if settings.profile else [])
     if not paths:
         raise UserError("how fast are these devices? give --profile FILE, which heturun profile measures")
-    measured = [read_costs(path) for path in paths]
+    measured = [read_profile_file(path) for path in paths]
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
     pace = partial(link_speed, settings, links)
     question = build_problem(settings, words, offers, measured, pace=pace)

@@ -24,7 +24,7 @@ from pipeline.core.training_script import script_task
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
-from pipeline.models.profile_file import Profile, read_costs
+from pipeline.models.profile_file import Profile, read_profile_file
 from pipeline.placement import Place, Placement
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_growth
@@ -142,7 +142,7 @@ def _profile_of(settings: Settings, given: Path | None) -> Profile | None:
             "how long does a micro-batch take? give --profile FILE, which heturun profile or a run with --profile FILE "
             "--partition balanced measures, or --emulate FORWARD_MS,BACKWARD_MS"
         )
-    return read_costs(path)
+    return read_profile_file(path)
 
 
 def link_speed(settings: Settings, profile: Profile | None, source: str, to: str) -> LinkSpeed:

@@ -236,7 +236,7 @@ def save_profile(path: Path, profile: Profile) -> None:
         ) from error
 
 
-def read_costs(path: Path) -> Profile:
+def read_profile_file(path: Path) -> Profile:
     """The profile in a file, whatever it was measured on.
 
     Raises:

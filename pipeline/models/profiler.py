@@ -28,7 +28,7 @@ from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
 from pipeline.models.layered import LayeredModel, Tensors, scratch_blocks
 from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
-from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_costs
+from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_profile_file
 from pipeline.models.shared import shared_parameters
 
 # bytes that a block keeps for each of its units and each number of the model's inputs, and what was seen of that
@@ -326,7 +326,7 @@ def load_profile(
     Raises:
         UserError: none of its devices was measured with this model, micro-batch, device and precision.
     """
-    profile = read_costs(path)
+    profile = read_profile_file(path)
     expected = conditions_of(model, batch=batch, device=device, autocast=autocast)
     found = sorted(profile.everywhere, key=lambda each: each.conditions != expected)  # the first that fits, if any
     for field in fields(Conditions):

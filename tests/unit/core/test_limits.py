@@ -14,7 +14,7 @@ from pipeline.core import limits
 from pipeline.core.topologies.topology import read_edges
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
-from pipeline.models.profile_file import read_costs
+from pipeline.models.profile_file import read_profile_file
 
 HUGE = "9" * 5000
 LISTS = "- &a0 [x]\n" + "".join(f"- &a{n + 1} [{', '.join([f'*a{n}'] * 9)}]\n" for n in range(12))
@@ -27,7 +27,7 @@ READERS = {
     "edges": lambda path: read_edges(str(path)),
     "mpi": lambda path: read_hostfile(path.read_text()),
     "pbs": lambda path: read_hosts(path.read_text()),
-    "profile.json": read_costs,
+    "profile.json": read_profile_file,
 }
 FILES = {
     "aliases": ("cluster.yml", LISTS, "limit of 100,000 values"),

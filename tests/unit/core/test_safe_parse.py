@@ -20,7 +20,7 @@ from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.errors import CoordinatorLost, UserError
 from pipeline.hetero.parse import parse_profile
 from pipeline.models.bert_config import read_shape
-from pipeline.models.profile_file import read_costs
+from pipeline.models.profile_file import read_profile_file
 
 DEEP = "[" * 100_000
 
@@ -34,7 +34,7 @@ def hetero(path: Path) -> None:
     [
         ("cluster.yml", load_cluster),
         ("slow.yml", hetero),
-        ("profile.json", read_costs),
+        ("profile.json", read_profile_file),
         ("bert.json", lambda path: read_shape(str(path))),
     ],
 )

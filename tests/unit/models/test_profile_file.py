@@ -14,7 +14,7 @@ from pipeline.datasets.base import Split
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.criterion import Classification, NextWord
-from pipeline.models.profile_file import BlockCost, Conditions, Profile, profile_of, read_costs, save_profile
+from pipeline.models.profile_file import BlockCost, Conditions, Profile, profile_of, read_profile_file, save_profile
 from pipeline.placement import grid
 from pipeline.train.plan import Task
 from pipeline.train.profiling.measure import device_costs
@@ -34,7 +34,7 @@ HAND_WRITTEN = Profile(
 
 def read(tmp_path, values, encoding="utf-8"):
     (tmp_path / "p.json").write_text(values if isinstance(values, str) else json.dumps(values), encoding=encoding)
-    return read_costs(tmp_path / "p.json")
+    return read_profile_file(tmp_path / "p.json")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
@@ -110,7 +110,7 @@ def without_parameters():
 
 def measured(tmp_path, settings, task):
     save_profile(tmp_path / "p.json", profile_of([device_costs(settings, task, torch.device("cpu"), "")]))
-    return read_costs(tmp_path / "p.json")
+    return read_profile_file(tmp_path / "p.json")
 
 
 @pytest.mark.parametrize(

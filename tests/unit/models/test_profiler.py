@@ -34,7 +34,7 @@ from pipeline.models.profile_file import (
     SharedCores,
     profile_of,
     profile_values,
-    read_costs,
+    read_profile_file,
     save_profile,
 )
 from pipeline.models.profiler import block_sizes, guessed_sizes, profile_blocks, tied_size
@@ -65,7 +65,7 @@ def test_a_profile_of_several_devices_and_links_comes_back_equal(tmp_path: Path)
     ]
     profile = profile_of(devices, [LinkCost("w0", "w1", (1, 1000), (0.001, 0.002))])
     save_profile(tmp_path / "p.json", profile)
-    assert read_costs(tmp_path / "p.json") == profile
+    assert read_profile_file(tmp_path / "p.json") == profile
 
 
 def test_a_file_of_before_says_nothing_of_activations(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_a_file_of_before_says_nothing_of_activations(tmp_path: Path) -> None:
     conditions = {"model": "m", "batch": 1, "inputs": "4", "device": "cpu", "precision": "float32"}
     (tmp_path / "p.json").write_text(json.dumps({"conditions": conditions, "costs": [block]}))
     expected = Profile(Conditions("m", 1, "4", "cpu", "float32"), (BlockCost("b", 1.0, 2.0, 4, 8, None),))
-    assert read_costs(tmp_path / "p.json") == expected
+    assert read_profile_file(tmp_path / "p.json") == expected
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_links_that_make_no_sense_are_refused(tmp_path: Path, links: object) -> 
     raw = json.loads((tmp_path / "p.json").read_text())
     (tmp_path / "p.json").write_text(json.dumps(raw | {"links": links}))
     with pytest.raises(UserError, match="is not a profile"):
-        read_costs(tmp_path / "p.json")
+        read_profile_file(tmp_path / "p.json")
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_links_that_make_no_sense_are_refused(tmp_path: Path, links: object) -> 
 def test_cores_that_make_no_sense_are_refused(tmp_path: Path, cores: object) -> None:
     (tmp_path / "p.json").write_text(json.dumps(profile_values(Profile(CPU, COSTS)) | {"cores": cores}))
     with pytest.raises(UserError, match="is not a profile"):
-        read_costs(tmp_path / "p.json")
+        read_profile_file(tmp_path / "p.json")
 
 
 @given(
@@ -170,7 +170,7 @@ def test_the_loss_is_part_of_what_the_last_block_costs(tmp_path: Path) -> None:
     settings = tiny_settings(tmp_path, measure=str(tmp_path / "p.json"))
     alone = StaticCollectives(join_world(None, timeout_s=60, directory=ROOT))
     measure(settings, replace(tiny_task(), criterion=Late()), alone, say=lambda line: None)
-    assert read_costs(tmp_path / "p.json").costs[-1].forward_s > 0.02
+    assert read_profile_file(tmp_path / "p.json").costs[-1].forward_s > 0.02
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lars", "lamb", "lbsgd", "adagrad", "signum"])
@@ -204,7 +204,7 @@ def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> 
     train = [sys.executable, str(ROOT / "train_resnet.py"), *job]
     done = heturun("profile", "--out", "p.json", "--", *train, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
-    profile = read_costs(tmp_path / "p.json")
+    profile = read_profile_file(tmp_path / "p.json")
     assert profile.conditions.batch == 2 and len(profile.everywhere) == 1 and profile.links == ()
     assert all(cost.forward_s > 0 and cost.activation_bytes for cost in profile.costs)
     assert (profile.cores is not None) == ("side by side" in done.stdout) == (threads_per_worker(1) > 1)
@@ -231,7 +231,7 @@ def test_a_run_that_is_known_not_to_fit_here_is_refused_and_of_another_host_noth
     """Its weights would fit, but a profile knows of activations."""
     file = tmp_path / "p.json"
     run_here(tmp_path, measure=str(file))
-    measured = read_costs(file)
+    measured = read_profile_file(file)
     assert measured.memory_bytes == host_memory()
     save_profile(file, replace(measured, costs=tuple(replace(c, activation_bytes=1 << 50) for c in measured.costs)))
     for dry_run in (True, False):
