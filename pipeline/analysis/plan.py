@@ -93,7 +93,7 @@ def build_problem(
     pace: LinkModel,
 ) -> Question:
     """What the search is asked."""
-    first, measured = profiles[0], [each for profile in profiles for each in profile.everywhere]
+    first, measured = profiles[0], [each for profile in profiles for each in profile.all_devices]
     if any([cost.name for cost in each.costs] != [cost.name for cost in first.costs] for each in measured):
         raise UserError("the profiles are of different models; measure one model with several --batch-size")
     model = check_model(settings, first)

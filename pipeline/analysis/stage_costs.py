@@ -97,9 +97,9 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     counts = choose_partition(
         model, settings.partition, rows, profile.costs, bandwidth_bytes_per_s=bandwidth, stages_per_worker=several
     )
-    measured = {device.host: device for device in reversed(profile.everywhere)}
-    of_host = {host: measured.get(kind_of(host), profile.everywhere[0]) for host in placement.hosts}
-    for device in (profile.everywhere[0], *of_host.values()):
+    measured = {device.host: device for device in reversed(profile.all_devices)}
+    of_host = {host: measured.get(kind_of(host), profile.all_devices[0]) for host in placement.hosts}
+    for device in (profile.all_devices[0], *of_host.values()):
         _check_batch(settings, device.conditions.batch)
     ranges = stage_ranges(counts)
     return StageCosts(
@@ -185,7 +185,7 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
     if measured != model.name:
         raise UserError(f"the profile is of {shorten(measured)}, and --model is {settings.model}: measure that")
     names = [block.name for block in model.blocks]
-    for device in profile.everywhere:
+    for device in profile.all_devices:
         for index, (theirs, ours) in enumerate(zip_longest((cost.name for cost in device.costs), names)):
             if theirs != ours:
                 found, expected = ("missing" if name is None else quoted(name) for name in (theirs, ours))

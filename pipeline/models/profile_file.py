@@ -194,7 +194,7 @@ class Profile:
     data: ProfiledData | None = None
 
     @property
-    def everywhere(self) -> tuple[DeviceCosts, ...]:
+    def all_devices(self) -> tuple[DeviceCosts, ...]:
         """All devices, the first one first."""
         first = DeviceCosts(self.conditions, self.costs, self.host, self.memory_bytes, self.cores, self.data)
         return (first, *self.devices)
@@ -257,7 +257,7 @@ def read_profile_file(path: Path) -> Profile:
 
 def profile_values(profile: Profile) -> dict[str, Any]:
     """What stands in the file; what nobody measured is left out."""
-    first, *others = (device_values(device) for device in profile.everywhere)
+    first, *others = (device_values(device) for device in profile.all_devices)
     links = list(map(link_values, profile.links))
     return {"format": FORMAT} | first | ({"devices": others} if others else {}) | ({"links": links} if links else {})
 

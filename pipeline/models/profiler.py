@@ -328,7 +328,7 @@ def load_profile(
     """
     profile = read_profile_file(path)
     expected = conditions_of(model, batch=batch, device=device, autocast=autocast)
-    found = sorted(profile.everywhere, key=lambda each: each.conditions != expected)  # the first that fits, if any
+    found = sorted(profile.all_devices, key=lambda each: each.conditions != expected)  # the first that fits, if any
     for field in fields(Conditions):
         measured, wanted = getattr(found[0].conditions, field.name), getattr(expected, field.name)
         if measured != wanted:

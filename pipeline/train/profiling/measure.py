@@ -201,7 +201,7 @@ def link_cost(source: str, target: str, round_trip: RoundTrip, *, sizes: Sequenc
 def described(profile: Profile) -> str:
     """The blocks on every device, and the latency and the bandwidth of every link."""
     parts = []
-    for device in profile.everywhere:
+    for device in profile.all_devices:
         parts.append(f"{device.conditions.device} on {device.host or 'this host'}:")
         parts.append(block_table(device.costs))
         if device.cores is not None:
