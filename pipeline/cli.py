@@ -120,7 +120,7 @@ class OneLineParser(Parser):
     """A training script's: where heturun has started it, that says once what all ranks find."""
 
     def error(self, message: str) -> NoReturn:
-        line = self.complaint(message)
+        line = self.format_error(message)
         self.exit(USER_STATUS, "" if report_user_error(line) else f"{line}\n")
 
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:

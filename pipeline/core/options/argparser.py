@@ -14,9 +14,9 @@ class Parser(argparse.ArgumentParser):
     """An ArgumentParser whose every complaint is one line, with the nearest option, and exit status 2."""
 
     def error(self, message: str) -> NoReturn:
-        self.exit(2, f"{self.complaint(message)}\n")
+        self.exit(2, f"{self.format_error(message)}\n")
 
-    def complaint(self, message: str) -> str:
+    def format_error(self, message: str) -> str:
         """The line that says so."""
         return f"{self.prog}: error: {shorten_message(' '.join(message.split()))}"
 
