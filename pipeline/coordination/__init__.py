@@ -1,1 +1,1 @@
-"""The coordinator of elastic jobs and its clients."""
+"""The coordinator of elastic jobs (membership, groups, batch assignment) and its client."""

@@ -1,14 +1,14 @@
-"""The coordinator process: a socket and a timer around the `CoordinatorStateMachine`.
+"""The coordinator process: a socket and a timer around `CoordinatorStateMachine`.
 
-    worker ──DEALER, CURVE──► ROUTER ──► Director.handle ──► answers and pushes ──► ROUTER ──► workers
-                                         Director.tick when `next_wake` has come
-    launcher ──control channel──► Director.lost
+    worker ──DEALER, CURVE──► ROUTER ──► handle() ──► replies and notifications ──► ROUTER ──► workers
+                                         tick() at `next_wake`
+    launcher ──control channel─────────► lost()
 
     python -m pipeline.coordination.server --address 10.0.0.1     binds a port there, prints "coordinator 10.0.0.1:4711"
 
-The job's key is in HETURUN_KEY (hexadecimal). Under heturun the port is published as "coordinator". A message is one
-frame of compact JSON; what is too long, malformed or of an unknown kind is dropped, and said once on stderr. A worker
-that does not read its messages loses them and holds nobody up. Imports no torch.
+The job key is in HETURUN_KEY (hexadecimal). Under heturun the address is published as "coordinator". A message is one
+frame of compact JSON; an oversized, malformed or unknown one is dropped, with one warning on stderr. A worker that does
+not read its messages loses them and blocks nobody. Imports no torch.
 """
 
 from __future__ import annotations
@@ -42,22 +42,22 @@ from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.errors import CoordinatorLost, PeerLost, UserError
 
-BATCH = 256  # messages between two looks at the clock
-QUEUED = 1000  # messages to one worker that wait for it to read; more are dropped
-SLEEP_S = 1.0  # at most, without looking around
-PAUSE_S = 0.5  # oversleeping by more than that means that this process was frozen, not its workers
-LINGER_MS = 500  # for the last answers to leave
-_KINDS = 64  # different complaints that are printed
+BATCH = 256  # messages handled between two timer checks
+QUEUED = 1000  # unread messages per worker; more are dropped
+SLEEP_S = 1.0  # the longest wait of the event loop
+PAUSE_S = 0.5  # a longer oversleep means that this process was frozen, not its workers
+LINGER_MS = 500  # time for the last replies to leave
+_MAX_WARNINGS = 64  # distinct warnings that are printed
 
-_TURNED_AWAY = zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
+_REJECTED = zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
 
 
 class Coordinator:
-    """Binds at once; `run` serves until the job is over.
+    """The coordinator's server. The constructor binds the socket; `run` serves until the job is over.
 
     Args:
-        key: the job's.
-        address: of this host, where to listen; nowhere else.
+        key: the job key.
+        address: the only address of this host to listen on.
 
     Raises:
         UserError: this host does not have the address.
@@ -73,13 +73,13 @@ class Coordinator:
         self._zap = self._context.socket(zmq.REP)
         self._zap.bind("inproc://zeromq.zap.01")
         self._router = self._context.socket(zmq.ROUTER)
-        self._monitor = self._router.get_monitor_socket(_TURNED_AWAY)
+        self._monitor = self._router.get_monitor_socket(_REJECTED)
         self.address = self._bind(key, address)
         self._notices: deque[tuple[int, str, int | None]] = deque()
         self._warnings: set[str] = set()
         self._wake_end, self._wake = os.pipe()
         self._stdin: int | None = None
-        self._parentless = False  # whoever started this is gone
+        self._parentless = False  # the parent process has exited
         self._ended = False
         self._fds = [int(sock.get(zmq.FD)) for sock in (self._router, self._zap, self._monitor)]
 
@@ -88,8 +88,8 @@ class Coordinator:
         router.curve_server = True
         router.curve_publickey, router.curve_secretkey = curve_keys(key, "server")
         router.zap_domain = b"coordinator"
-        router.router_handover = True  # a worker that connects again keeps its name
-        router.maxmsgsize = 2 * FRAME_BYTES  # beyond that its connection is cut; below, it is named
+        router.router_handover = True  # a worker that reconnects keeps its identity
+        router.maxmsgsize = 2 * FRAME_BYTES  # longer messages close the connection; shorter ones get a warning
         router.sndhwm = QUEUED
         router.backlog = 1024
         place = _resolve(address)
@@ -105,28 +105,28 @@ class Coordinator:
         return join_address(place, port)
 
     def lost(self, pipeline: int, reason: str, incarnation: int | None = None) -> None:
-        """The launcher's notice; may be called by any thread."""
+        """Queue the launcher's notice that a pipeline's process has exited. Thread-safe."""
         self._notices.append((pipeline, reason, incarnation))
         os.write(self._wake, b"!")
 
     @property
     def needed(self) -> bool:
-        """Whether workers have come and some of them still count on it."""
+        """Whether any worker still depends on the coordinator."""
         return self._state_machine.met and not self._state_machine.over
 
     def end(self) -> None:
-        """Makes `run` return; may be called by any thread."""
+        """Make `run` return. Thread-safe."""
         self._ended = True
         os.write(self._wake, b"!")
 
     def end_with_stdin(self) -> None:
-        """Ends when whoever started this closes its stdin and no worker ever came."""
+        """End when stdin closes before any worker has arrived."""
         self._stdin = sys.stdin.fileno()
 
     def run(self, *, for_ever: bool = False) -> None:
-        """Serves until all workers have said bye, or are lost and silent; `for_ever`: until this process is ended."""
+        """Serve until every worker has left or is lost and silent; with `for_ever`, until `end` or a signal."""
         state_machine, expected = self._state_machine, time.monotonic()
-        self._admit()  # a socket signals at its descriptor only after having been found empty
+        self._admit()  # a ZeroMQ descriptor is edge-triggered, so drain the sockets first
         self._report_rejected_clients()
         while not (self._ended or (state_machine.over and not for_ever)):
             now = time.monotonic()
@@ -144,7 +144,7 @@ class Coordinator:
             self._ended = self._ended or (self._parentless and not state_machine.met)
 
     def close(self) -> None:
-        """Lets the last answers leave."""
+        """Send the last replies and close the sockets."""
         self._router.disable_monitor()
         for sock in (self._monitor, self._zap):
             sock.close(linger=0)
@@ -154,7 +154,7 @@ class Coordinator:
         os.close(self._wake_end)
 
     def _receive(self) -> bool:
-        """Takes a bounded number of messages in; whether these were all."""
+        """Handle up to `BATCH` messages; return whether the socket is drained."""
         receive, handle, clock = self._router.recv_multipart, self._state_machine.handle, time.monotonic
         for _ in range(BATCH):
             try:
@@ -172,13 +172,13 @@ class Coordinator:
         for frames in outgoing:
             try:  # noqa: SIM105  # contextlib.suppress takes as long as writing the message
                 send(frames, zmq.NOBLOCK)
-            except zmq.ZMQError:  # EHOSTUNREACH: it went away, and heartbeats will tell
+            except zmq.ZMQError:  # EHOSTUNREACH: the worker is gone, which the heartbeats will detect
                 pass
 
     def _sleep(self) -> float:
-        """Waits for anything to happen; returns for how long at most.
+        """Wait for an event, and return the timeout of the wait.
 
-        The sockets' descriptors tell of changes only, so what is there already must be asked for first.
+        The sockets' descriptors are edge-triggered, so pending messages are checked first.
         """
         wake = self._state_machine.next_wake
         planned = SLEEP_S if wake is None else min(max(wake - time.monotonic(), 0.0), SLEEP_S)
@@ -198,7 +198,7 @@ class Coordinator:
         return planned
 
     def _admit(self) -> None:
-        """Answers ZAP requests (RFC 27): our client key, and no other."""
+        """Answer ZAP authentication requests (RFC 27), admitting only this job's client key."""
         while True:
             try:
                 version, request, _, _, _, mechanism, *credentials = self._zap.recv_multipart(zmq.NOBLOCK)
@@ -214,12 +214,12 @@ class Coordinator:
                 event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
             except zmq.Again:
                 return
-            if event["event"] & _TURNED_AWAY:
-                self._warn_once("turned somebody away who does not hold this job's key")
+            if event["event"] & _REJECTED:
+                self._warn_once("rejected a client without this job's key")
 
     def _warn_once(self, text: str) -> None:
-        """Prints each kind of complaint once."""
-        if text not in self._warnings and len(self._warnings) < _KINDS:
+        """Print each distinct warning once."""
+        if text not in self._warnings and len(self._warnings) < _MAX_WARNINGS:
             self._warnings.add(text)
             print(f"coordinator: {text}", file=sys.stderr, flush=True)
 
@@ -235,7 +235,7 @@ class Coordinator:
 
 
 def _text_of(frames: list[bytes]) -> bytes:
-    """The text of a message of two frames, its sender's name and that."""
+    """Return the payload of a two-frame message (identity, payload)."""
     if len(frames) != 2:
         raise Malformed("more than one frame")
     if len(frames[1]) > FRAME_BYTES:
@@ -244,7 +244,7 @@ def _text_of(frames: list[bytes]) -> bytes:
 
 
 def _resolve(address: str) -> str:
-    """The number of an address given as a name; never the loopback's if it has another."""
+    """Resolve a host name to an IP address, preferring one that is not the loopback."""
     try:
         found = [str(entry[4][0]) for entry in socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)]
     except OSError as error:
@@ -253,12 +253,12 @@ def _resolve(address: str) -> str:
 
 
 def spawn_coordinator(key: bytes, address: str) -> tuple[subprocess.Popen[bytes], str]:
-    """Starts a coordinator on this host, for jobs that heturun did not start; returns its process and "host:port".
+    """Start a coordinator on this host, for a job without heturun; return its process and "host:port".
 
-    It ends when all workers have said bye or are silent.
+    It exits when all workers have left or are silent.
 
     Raises:
-        CoordinatorLost: it did not start, or did not say in time where it listens.
+        CoordinatorLost: it did not start, or did not report its address in time.
     """
     try:
         return spawn("pipeline.coordination.server", "the coordinator", key, address)
@@ -267,7 +267,7 @@ def spawn_coordinator(key: bytes, address: str) -> tuple[subprocess.Popen[bytes]
 
 
 def _end_on_signals(coordinator: Coordinator) -> None:
-    """Ended from outside while workers still need it, it has failed them."""
+    """Exit on SIGTERM and SIGINT, with a failure status if workers still need the coordinator."""
 
     def end(number: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + number if coordinator.needed else 0)
@@ -277,7 +277,7 @@ def _end_on_signals(coordinator: Coordinator) -> None:
 
 
 def _watch(coordinator: Coordinator, message: dict[str, Any]) -> None:
-    """A push of the launcher's; of what another version of it says, nothing is understood here."""
+    """Handle a message from the launcher, ignoring unknown ones."""
     pipeline, incarnation = message.get("pipeline"), message.get("incarnation")
     if message.get("type") == "lost" and isinstance(pipeline, int) and isinstance(incarnation, int | None):
         coordinator.lost(pipeline, str(message.get("message")), incarnation)
@@ -300,7 +300,8 @@ def main() -> None:
         coordinator.on_server = lambda what, number: control.publish(what, f"server{number}")
     else:
         print(f"coordinator {coordinator.address}", flush=True)
-    coordinator.run(for_ever=control is not None)  # the launcher ends it: who comes back late hears that all is over
+    # The launcher ends it, so that a worker that returns late still learns that the job is over.
+    coordinator.run(for_ever=control is not None)
     coordinator.close()
     if control is not None:
         control.close()

@@ -1,0 +1,1 @@
+"""Group formation: which replicas of a stage average together in each round."""

@@ -1,7 +1,7 @@
-"""All replicas of a stage, or all of a host, average together: a round waits for everybody of its scope.
+"""The policy "all": a round waits for every replica of its scope, the whole stage or one host.
 
-A round of scope `COUNTS` has all replicas that ask for one. It closes when every replica waits for some round, so one
-that has just joined, and counts its labels while the others already wait with their gradients, holds up nobody.
+A round of scope `COUNTS` has the replicas that request one. It closes when every replica waits for some round, so a
+replica that has just joined, and counts its labels while the others already wait with their gradients, blocks nobody.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pipeline.core.peers import COUNTS
 
 
 class AllReplicasPolicy:
-    """One stage where a round has everybody of its scope."""
+    """Group formation at one stage, where a round has every replica of its scope."""
 
     deadline: float | None = None
 
@@ -37,16 +37,16 @@ class AllReplicasPolicy:
         return []
 
     def present(self, pipeline: int) -> None:
-        """Counts from now on."""
+        """Do nothing: the stage's members already include the pipeline."""
 
     def restarted(self) -> None:
-        """Nothing to forget."""
+        """Do nothing: this policy keeps no history."""
 
     def tick(self, now: float) -> list[Form]:
         return []
 
     def _settle(self, hosts: Iterable[str]) -> list[Form]:
-        """Closes the round of all, or those of these hosts."""
+        """Close the round of all replicas, and the rounds of these hosts, where they are complete."""
         stage, waiting = self._stage, self.waiting
         forms = []
         if len(waiting) >= len(stage.working) - len(stage.late):
@@ -63,7 +63,7 @@ class AllReplicasPolicy:
                 pipeline
                 for pipeline in stage.working
                 if stage.hosts[pipeline] == host and pipeline not in stage.late and waiting.get(pipeline) != ""
-            ]  # who waits for all others cannot come before this round is over
+            ]  # a replica that waits for the global round cannot come
             if expected and all(pipeline in waiting for pipeline in expected):
                 forms.append(self._form(expected, f"everybody of {host} is here"))
         return forms

@@ -1,4 +1,4 @@
-"""What the group scheduler is told, and what it answers.
+"""The group scheduler's input events and output commands.
 
 Ready, Final, Left, Entered, Tick ──► GroupScheduler ──► Form, WakeAt
 """
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Ready(NamedTuple):
-    """A replica has made `step` updates and wants a group; `scope` "host" asks for replicas of its own host only."""
+    """A replica requests a group after `step` updates; `scope` "host" limits it to the replicas of its host."""
 
     stage: int
     pipeline: int
@@ -18,30 +18,30 @@ class Ready(NamedTuple):
 
 
 class Final(NamedTuple):
-    """A replica has drained and wants the average over all live replicas of its stage."""
+    """A replica has drained and requests the average of all live replicas of its stage."""
 
     stage: int
     pipeline: int
 
 
 class Left(NamedTuple):
-    """Pipelines were lost, or went, at the same time; what they asked for is not answered any more."""
+    """Pipelines were lost or have finished, at the same time. Their requests are dropped."""
 
     pipelines: tuple[int, ...]
 
 
 class Entered(NamedTuple):
-    """A pipeline takes part from now on."""
+    """A pipeline has joined."""
 
     pipeline: int
 
 
 class Tick(NamedTuple):
-    """Time has passed."""
+    """A timer event."""
 
 
 class Form(NamedTuple):
-    """The answer to every member (pipelines, sorted) of a group; `round` is unique over all stages and increases."""
+    """Form a group of these pipelines (sorted). `round` increases and is unique over all stages."""
 
     stage: int
     round: int
@@ -51,7 +51,7 @@ class Form(NamedTuple):
 
 
 class WakeAt(NamedTuple):
-    """A `Tick` is wanted at this time, whatever comes before; later ones are asked for then."""
+    """Send a `Tick` at this time, whatever happens before. Later timers are requested then."""
 
     time: float
 

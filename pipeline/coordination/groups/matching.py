@@ -1,4 +1,4 @@
-"""Pairs of a stage's replicas, drawn anew for every step: a pair waits for nobody else."""
+"""The policy "matching": random pairs of replicas, drawn for each step. A pair waits for nobody else."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pipeline.core.topologies.matchings import matching
 
 
 class MatchingPolicy:
-    """One stage where every step has its pairs."""
+    """Group formation at one stage by a random matching per step."""
 
     deadline: float | None = None
     HISTORY_SIZE = 64  # matchings
@@ -18,37 +18,38 @@ class MatchingPolicy:
     def __init__(self, stage: StageMembers, job: SharedState) -> None:
         self.waiting: dict[int, int] = {}  # pipeline -> step
         self._stage, self._job = stage, job
-        self._steps = dict.fromkeys(stage.working, -1)  # the last step of everybody who may be matched
+        self._steps = dict.fromkeys(stage.working, -1)  # the last step of each replica that can be matched
         self._matchings: dict[int, dict[int, int | None]] = {}
-        self._awaited: dict[int, set[int]] = {}  # pipeline -> those who wait for it
+        self._awaited: dict[int, set[int]] = {}  # pipeline -> the replicas that wait for it
 
     def ready(self, event: Ready, now: float) -> list[Form]:
         pipeline = event.pipeline
         known = pipeline in self._steps
         self._steps[pipeline] = self.waiting[pipeline] = event.step
-        if not known:  # it joined: from its first step on it is matched with others
+        if not known:  # it has just joined, and is matched from this step on
             return self._rematch()
         return self._settle([pipeline, *self._awaited.get(pipeline, ())])
 
     def absent(self, pipeline: int, now: float) -> list[Form]:
         self.waiting.pop(pipeline, None)
-        return self._settle(list(self._awaited.get(pipeline, ())))  # a drained one comes back, and keeps its place
+        # a drained replica keeps its place for the next segment
+        return self._settle(list(self._awaited.get(pipeline, ())))
 
     def left(self, pipeline: int, now: float) -> list[Form]:
         self._steps.pop(pipeline, None)
         return self._rematch()
 
     def present(self, pipeline: int) -> None:
-        """Matched from its first step on."""
+        """Do nothing: a new replica is matched from its first request on."""
 
     def restarted(self) -> None:
-        """Steps go on."""
+        """Do nothing: steps continue across segments."""
 
     def tick(self, now: float) -> list[Form]:
         return []
 
     def _rematch(self) -> list[Form]:
-        """The replicas have changed: the steps that are still to come get other pairs."""
+        """Draw new pairs for the coming steps, after the set of replicas has changed."""
         self._matchings.clear()
         self._awaited.clear()
         return self._settle(list(self.waiting))

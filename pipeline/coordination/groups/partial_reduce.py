@@ -1,16 +1,18 @@
-"""Partial reduce at one stage: groups of whoever is ready, that still connect all replicas.
+"""The policy "partial": groups of whichever replicas are ready, constrained to connect all replicas over time.
 
                       0.0 ms          0.4 ms            0.7 ms
     pipeline 0   ───────R───────────────┆─────────────────M
     pipeline 1   ───────┆───────────────R─────────────────M        R: Ready, M: its group {0, 1} is formed
     pipeline 2   ───────────────────────────────────────────────   expected in 9 ms: not worth waiting for
 
-Partial reduce (Miao et al., SDPipe, PVLDB 16(9), 2023): a round of a stage closes when all who work there wait, or at a
-deadline. So that the models still agree, the groups of a stage must connect all its replicas, directly or through
-others, within `connect_within` rounds. A stage that is about to miss this *holds*: it forms only groups that connect
-replicas that were not connected, and keeps the others waiting. One stage holds at a time: if two did, each could
-wait for a pipeline that the other keeps waiting. A pipeline is never kept from arriving at the stage that holds:
-no other stage keeps it longer than its deadline, and whoever asks has computed its part, so that no average waits.
+Partial reduce (Miao et al., SDPipe, PVLDB 16(9), 2023): a round closes when all working replicas of the stage wait, or
+at a deadline. For the models to reach consensus, the groups must connect all replicas of the stage, directly or
+indirectly, within `connect_within` rounds. A stage that is about to miss this bound *holds*: it forms only groups that
+join separate components, and keeps other replicas waiting.
+
+Only one stage holds at a time, since two could each wait for a pipeline that the other holds back. Every pipeline can
+reach the holding stage: other stages keep it only until their deadline, and a replica requests a group only after it
+has computed its part.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from pipeline.core.topologies.matchings import Components
 
 
 class PartialReducePolicy:
-    """One stage under partial reduce."""
+    """Group formation at one stage under partial reduce."""
 
     def __init__(self, stage: StageMembers, job: SharedState) -> None:
         rules, pipelines = job.rules, job.pipelines
@@ -33,13 +35,13 @@ class PartialReducePolicy:
         self._stage, self._job, self._max_group = stage, job, rules.max_group
         self._wait = WAITS[rules.wait](pipelines)
         self._limit = ROUNDS_PER_REPLICA * pipelines if rules.connect_within is None else rules.connect_within
-        # While another stage holds, this one cannot: it asks early enough to have its turn.
+        # Start holding early enough to allow for waiting while other stages hold.
         self._spare = min(self._limit // 2, pipelines * (job.stages - 1))
-        self._rounds = 0  # since all were connected last
+        self._rounds = 0  # since all replicas were last connected
         self._components = Components(stage.working)
         self._held = False
         self._splits = pipelines > rules.max_group
-        # [pipeline][pipeline]: the round in which they met last; own entry: last round in company
+        # [a][b]: the last round that a and b shared; [a][a]: a's last round in a group of several
         self._met = [array("q", [0]) * pipelines for _ in range(pipelines)] if self._splits else []
 
     def ready(self, event: Ready, now: float) -> list[Form]:
@@ -62,7 +64,7 @@ class PartialReducePolicy:
         self._rounds = 0
 
     def restarted(self) -> None:
-        """Everybody has averaged with everybody."""
+        """Reset the components after a final average, which connects all replicas."""
         self._wait.restarted(self._stage.working)
         self._components = Components(self._stage.working)
         self._rounds = 0
@@ -71,7 +73,7 @@ class PartialReducePolicy:
         return self._settle(now) if self.deadline is not None and now >= self.deadline else []
 
     def _settle(self, now: float) -> list[Form]:
-        """Forms every group that need not wait."""
+        """Form every group that need not wait."""
         forms: list[Form] = []
         self.deadline, closing = None, ""
         while self.waiting:
@@ -86,12 +88,12 @@ class PartialReducePolicy:
                     return forms
                 members, reason = self._pick(list(self.waiting)), closing
             forms.append(self._form(members, reason, now))
-        self._must_connect()  # hands the right to hold on
+        self._must_connect()  # releases the right to hold
         self._held = False
         return forms
 
     def _closing(self, now: float) -> str:
-        """Why the round closes now; "" if it does not, and then `deadline` says when it will."""
+        """Return why the round closes now, or "" after setting `deadline` to when it will."""
         missing = len(self._stage.working) - len(self.waiting)
         if self._held:
             return "released: all are connected again"
@@ -104,7 +106,7 @@ class PartialReducePolicy:
         return ""
 
     def _must_connect(self) -> bool:
-        """Whether only connecting groups may be formed; takes and hands back the right to hold."""
+        """Return whether only connecting groups may be formed, acquiring or releasing the right to hold."""
         job, number = self._job, self._stage.number
         apart = self._components.count - 1
         due = apart > 0 and bool(self.waiting) and self._rounds + apart + self._spare >= self._limit
@@ -115,13 +117,13 @@ class PartialReducePolicy:
         return due and job.holder == number
 
     def _needed(self) -> int:
-        """How many components a group has to connect so that the rounds that are left suffice."""
+        """Return how many components a group must join for the remaining rounds to suffice."""
         apart, left = self._components.count - 1, max(1, self._limit - self._rounds)
         return min(1 + -(-apart // left), self._max_group)
 
     def _connecting(self) -> list[int]:
-        """A group that connects, preferring replicas of different components; [] if those who wait cannot."""
-        ones: dict[int, int] = {}  # component -> who came first of it
+        """Return a group that joins enough components, or [] if the waiting replicas cannot form one."""
+        ones: dict[int, int] = {}  # component -> its first waiting replica
         for pipeline in self.waiting:
             ones.setdefault(self._components.find(pipeline), pipeline)
         if len(ones) < self._needed():
@@ -135,18 +137,18 @@ class PartialReducePolicy:
         return self._pick([*firsts, *others], size=size, start=len(firsts))
 
     def _even_size(self) -> int:
-        """Those who wait, shared out evenly among as few groups as possible: nobody is alone if a pair is possible."""
+        """Return the size that splits the waiting replicas evenly into as few groups as possible."""
         count = len(self.waiting)
         return -(-count // -(-count // self._max_group))
 
     def _pick(self, candidates: list[int], *, size: int = 0, start: int = 0) -> list[int]:
-        """A group of those who have not met for longest; the first `start` candidates are in it."""
+        """Return a group of the replicas that have been apart the longest, including the first `start` candidates."""
         if len(candidates) <= self._max_group:
             return candidates
         size = size or self._even_size()
         pool = candidates[: max(16, 2 * self._max_group)]
         never, group = self._job.rounds + 1, pool[:start]
-        if not group:  # whoever has been without company for longest
+        if not group:  # start with the replica that has been alone the longest
             group = [min(pool, key=lambda pipeline: self._met[pipeline][pipeline])]
         rows = [self._met[member] for member in group]
         last_met = [max(row[other] for row in rows) for other in pool] if start else [rows[0][other] for other in pool]

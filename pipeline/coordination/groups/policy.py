@@ -1,4 +1,4 @@
-"""How groups are to be formed, and what is kept of a job: who is expected, and which rounds there were."""
+"""The rules of group formation, and the state that all policies share."""
 
 from __future__ import annotations
 
@@ -12,20 +12,19 @@ from pipeline.coordination.groups.wait_policies import WAITS
 from pipeline.core.peers import COUNTS
 from pipeline.errors import UserError
 
-ROUNDS_PER_REPLICA = 10  # as the reference
+ROUNDS_PER_REPLICA = 10  # as in SDPipe
 SCOPES = ("", "host", COUNTS)
 Policy = Literal["partial", "all", "matching"]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Rules:
-    """How groups are formed.
+    """The configuration of group formation. `policy` is one of:
 
-    partial: whoever is ready, in groups of at most `max_group`; within `connect_within` rounds of a stage (None: ten
-        per replica) its groups have connected all replicas; `wait` is one of `waits.WAITS`: "hidden" where
-        nobody stands still for the answer.
-    all: a round has all live replicas of its scope, however long that takes.
-    matching: pairs, drawn from (seed, step), of replicas that have made the same number of steps.
+    - "partial": the ready replicas, in groups of at most `max_group`. The groups of a stage connect all its replicas
+      within `connect_within` rounds (None: ten per replica). `wait` names a rule of `wait_policies.WAITS`.
+    - "all": every live replica of the round's scope, however long that takes.
+    - "matching": pairs, drawn from (seed, step), of replicas that have made the same number of steps.
     """
 
     policy: Policy = "partial"
@@ -46,12 +45,12 @@ class Rules:
 
 @dataclass
 class SharedState:
-    """What the stages share."""
+    """The scheduler's state across stages."""
 
     rules: Rules
     pipelines: int
     stages: int
-    holder: int | None = None  # the one stage that keeps workers waiting for a connection
+    holder: int | None = None  # the only stage that may hold replicas back to connect them
     rounds: int = 0
     sizes: Counter[int] = field(default_factory=Counter)
 
@@ -64,7 +63,7 @@ class SharedState:
 
 
 class MeetingNumber(NamedTuple):
-    """The number of a meeting: how many final averages there were, and how many other meetings since the last of them.
+    """Numbers a meeting (see `StageMembers`): the count of final averages, and of other meetings since the last one.
 
     The second count restarts because it may differ between stages at a final average: a pipeline that is lost just
     then may have had more meetings at one stage than at another.
@@ -76,12 +75,12 @@ class MeetingNumber(NamedTuple):
 
 @dataclass
 class StageMembers:
-    """Who is expected at one stage.
+    """The replicas that one stage expects.
 
-    A meeting is a round that nobody may miss: a final one, or any of policy "all". All stages of a pipeline must take
-    part in the same meetings, or two pipelines would wait for each other at two stages. So a pipeline that joins is
-    `late` for the meetings that another stage has already had. They are numbered, `meetings` is the last of those who
-    are live; what somebody who was lost since has had alone, at some of its stages, does not count.
+    A meeting is a round that no replica may miss: a final average, or any round of the policy "all". All stages of a
+    pipeline must take part in the same meetings, or two pipelines would wait for each other at different stages. So a
+    pipeline that joins is `late` for the meetings that another stage has already held. `meetings` is the last meeting
+    of a live pipeline; meetings that only lost pipelines attended do not count.
     """
 
     number: int
@@ -99,7 +98,7 @@ class StageMembers:
         self._admit_late()
 
     def _admit_late(self) -> None:
-        """Whoever has missed no meeting that is still to come here is no longer late."""
+        """Admit the late pipelines for which this stage has now held all the meetings that they missed."""
         self.last |= {pipeline: missed for pipeline, missed in self.late.items() if missed <= self.meetings}
         self.late = {pipeline: missed for pipeline, missed in self.late.items() if missed > self.meetings}
 
@@ -111,32 +110,32 @@ class StageMembers:
         self.meetings = max(self.last.values(), default=self.meetings)
 
     def is_behind(self, other: StageMembers) -> bool:
-        """Whether somebody has yet to be at a meeting here that it was at there."""
+        """Return whether a pipeline has yet to attend a meeting here that it has attended at the `other` stage."""
         met = {pipeline: last for pipeline, last in other.last.items() if pipeline not in self.late}
         return any(last > self.last.get(pipeline, MeetingNumber()) for pipeline, last in met.items())
 
     def excuse(self) -> None:
-        """Skips the meetings that the first of the late has missed: nobody is left to have them.
+        """Skip the meetings that the earliest late pipeline has missed, since nobody is left to hold them.
 
-        Those who joined after it stay late, since it may have had meetings without them at another stage.
+        Pipelines that joined after it stay late, since it may have had meetings without them at another stage.
         """
         self.meetings = max(self.meetings, min(self.late.values()))
         self._admit_late()
 
     def excuse_if_drained(self) -> None:
-        """Excuses the late when all others have drained, so that they do not miss the final average instead."""
+        """Admit late pipelines once all others have drained, so that they do not miss the final average."""
         while self.late and self.working <= self.late.keys() and min(self.late.values()).finals == self.meetings.finals:
             self.excuse()
 
     def join(self, pipeline: int, missed: MeetingNumber) -> None:
-        """Takes part from now on; the meetings up to that number it has missed at another stage."""
+        """Add a pipeline that has missed the meetings up to `missed` at some stage."""
         if missed > self.meetings:
             self.late[pipeline] = missed
         self.last[pipeline] = self.meetings
         self.working.add(pipeline)
 
     def all_drained(self) -> list[int]:
-        """Who can have the final average: everybody but the late, once they have all drained."""
+        """Return the members of the final average (all but the late), or [] while one of them still works."""
         if self.late:
             waiting = [pipeline for pipeline in self.drained if pipeline not in self.late]
             return waiting if self.working <= self.late.keys() else []

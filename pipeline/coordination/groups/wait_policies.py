@@ -1,16 +1,15 @@
-"""How long those who wait for a group should wait for the others: rules that learn from who came when.
+"""Rules for how long a partial-reduce round waits for further replicas.
 
                  answered            expected      late
-    worker 0  ──────┤·········own time·····├────────┤          waiting for the next to come costs every waiting worker
-    worker 1  ──────┤·································R        a part of a batch; its company is worth GAIN of one
-    worker 2  ──────┤·······························R          now + worth: the deadline, if worker 0 is expected before
+    worker 0  ──────┤·······compute time···├────────┤          waiting costs each waiting worker part of a batch;
+    worker 1  ──────┤·································R        one more member is worth GAIN batches. The round waits
+    worker 2  ──────┤·······························R          only if worker 0 is expected while that still pays.
 
-A worker's own time runs from an answer to its next request, so that it does not depend on how long it waited. It is
-judged by the median of the last few: a rare long pause neither moves it nor makes the others wait for it.
+A worker's compute time runs from a reply to its next request, so it excludes waiting. The estimate is the median of the
+last few, so a rare long pause neither moves it nor makes the others wait.
 
-Waiting may be hidden behind work (requests that leave before they need the answer). Then the next request comes as
-early after a long wait as after a short one. How much of a wait delays the next request is learnt, too; only that part
-counts.
+Waiting can be hidden behind computation, when a request is sent before its reply is needed. The rule learns which
+fraction of a wait delays the next request, and counts only that fraction as a cost.
 """
 
 from __future__ import annotations
@@ -22,41 +21,41 @@ from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple, Protocol
 
-HISTORY_SIZE = 8  # own times per worker
-GAIN = 0.3  # batches: what the company of one more is worth to a group
-BUDGET = 0.1  # of its own time, on average, a worker waits at most
-OUTLIER = 1.5  # times the typical time: a pause, not work
-BURST = 0.6  # of its own time it waits at once at most, out of what it saved
+HISTORY_SIZE = 8  # compute times kept per worker
+GAIN = 0.3  # the value of one more member, in batches
+BUDGET = 0.1  # the fraction of its compute time that a worker waits on average, at most
+OUTLIER = 1.5  # a compute time above this multiple of the typical one is a pause
+BURST = 0.6  # the longest single wait, as a fraction of the compute time
 FIRST_WAIT_S = 0.002  # while nothing is known yet
 
 
 class Deadline(NamedTuple):
-    """When to close a round if nobody comes before, in seconds of the caller's clock; if it is now, why not later."""
+    """When to close a round if no replica arrives first, on the caller's clock; with a reason if it is now."""
 
     time: float
     reason: str
 
 
 class Wait(Protocol):
-    """A rule for one stage; every event that concerns it is told by the group scheduler."""
+    """The waiting rule of one stage. The group scheduler reports every event to it."""
 
     def arrived(self, pipeline: int, now: float) -> None: ...
 
     def answered(self, pipeline: int, now: float, *, size: int, held: bool) -> None:
-        """It got a group of `size`; `held`: it was kept waiting for another reason than this rule's."""
+        """Record that a pipeline got a group of `size`; `held` means that something other than this rule delayed it."""
 
     def absent(self, pipeline: int) -> None:
-        """It is not expected any more: lost, or drained."""
+        """Stop expecting a pipeline that is lost or has drained."""
 
     def restarted(self, pipelines: Iterable[int]) -> None:
-        """These were answered at once, and did other things than batches since (a validation)."""
+        """Record that these pipelines left a sync point together, so that their next interval is no compute time."""
 
     def deadline(self, now: float, *, missing: int, full: bool) -> Deadline:
-        """For those who wait now. `missing`: how many may still come; `full`: the group cannot become larger."""
+        """Return the current round's deadline. `missing` replicas may still come; a `full` group cannot grow."""
 
 
 class _Delay:
-    """The part of a wait that delays the next request: the slope of periods over the waits before them, from 1 on."""
+    """Estimates the fraction of a wait that delays the next request, by regressing periods on waits; it starts at 1."""
 
     PRIOR, FADING, SLOWNESS, LEAST = 0.01, 0.99, 0.1, 0.02
 
@@ -65,7 +64,7 @@ class _Delay:
         self.part = 1.0
 
     def learn(self, wait: float, period: float, worker: _History) -> None:
-        """A worker's wait and the time from that request to its next, both in units of its own time."""
+        """Add a sample: a wait and the time to the next request, both in units of the worker's compute time."""
         if wait > 1 or period > 2.5:
             return
         wait_off, period_off = wait - worker.usual_wait, period - worker.usual_period
@@ -78,7 +77,7 @@ class _Delay:
 
 
 class _NoDelay(_Delay):
-    """Nobody stands still, which is known and need not be learnt."""
+    """The estimate for waits that are known to be hidden."""
 
     def __init__(self) -> None:
         self.part = self.LEAST
@@ -88,7 +87,7 @@ class _NoDelay(_Delay):
 
 
 class _History:
-    """One worker's past. `typical_s` is 0 while unknown."""
+    """One worker's timing history. `typical_s` is 0 while unknown."""
 
     __slots__ = (
         "asked_at",
@@ -108,32 +107,32 @@ class _History:
     def __init__(self) -> None:
         self.recent: deque[float] = deque(maxlen=HISTORY_SIZE)
         self.typical_s = 0.0
-        self.late_s = 0.0  # own time after which it is not expected any more
+        self.late_s = 0.0  # compute time after which it is no longer expected
         self.credit_s = 0.0  # how long it may wait
         self.asked_at = self.wait_s = 0.0  # its last request, and how long that waited
-        self.usual_wait, self.usual_period = 0.0, 1.0  # in units of its own time
-        self.began: float | None = None  # when its own time began: at the answer, or earlier as far as waits are hidden
+        self.usual_wait, self.usual_period = 0.0, 1.0  # in units of its compute time
+        self.began: float | None = None  # when its compute time began: at the reply, or earlier if waits are hidden
         self.since: float | None = None  # waiting since
         self.there = True
-        self.turn = 0  # tells its current prediction from older ones
+        self.turn = 0  # invalidates its older entries in the heap
 
-    def learn(self, own_s: float) -> None:
+    def learn(self, compute_s: float) -> None:
         first = not self.recent
-        self.recent.append(max(own_s, 1e-9))
+        self.recent.append(max(compute_s, 1e-9))
         ordered = sorted(self.recent)
         self.typical_s = ordered[(len(ordered) - 1) // 2]
         slowest_s = ordered[bisect_right(ordered, OUTLIER * self.typical_s) - 1]
         self.late_s = 1.1 * slowest_s if len(ordered) > HISTORY_SIZE // 2 else OUTLIER * self.typical_s
         cap = BURST * self.typical_s
-        self.credit_s = cap if first else min(cap, self.credit_s + BUDGET * own_s)
+        self.credit_s = cap if first else min(cap, self.credit_s + BUDGET * compute_s)
 
 
 class AdaptiveWait:
-    """Waits for the next one while its company is worth more than the time of those who wait.
+    """Waits for the next replica as long as one more member is worth more than the time of those waiting.
 
-    Waiting for `d` seconds costs the sum of `d / own time` over those who wait, in batches; the next one is worth GAIN
-    batches to them, twice as much if somebody would else be alone, a quarter if the group is full. On average nobody
-    waits longer than BUDGET of its own time. Hidden waiting is free, up to BURST.
+    Waiting for `d` seconds costs the sum of `d / compute time` over the waiting replicas, in batches. One more member
+    is worth GAIN batches: twice that if a replica would otherwise be alone, a quarter if the group is full. On average
+    no replica waits longer than BUDGET of its compute time. Hidden waiting is free, up to BURST.
     """
 
     def __init__(self, pipelines: int) -> None:
@@ -141,12 +140,12 @@ class AdaptiveWait:
         self._expected: list[tuple[float, float, int, int]] = []  # heap of (expected, late, pipeline, turn)
         self._delay = _Delay()
         self._waiting = 0
-        self._rate = 0.0  # batches per second that those who wait would do
+        self._rate = 0.0  # batches per second that the waiting replicas would train
         self._opened = 0.0
         self._budget_end = inf
-        self._worth_end: float | None = None  # up to when waiting pays; judged anew when somebody comes or goes
+        self._worth_end: float | None = None  # until when waiting pays; recomputed when a replica comes or goes
         self._must_guess = True
-        self._latest: _History | None = None  # one whose own time is known
+        self._latest: _History | None = None  # the last worker with a known compute time
 
     def arrived(self, pipeline: int, now: float) -> None:
         worker = self._workers[pipeline]
@@ -165,15 +164,15 @@ class AdaptiveWait:
         if worker.typical_s:
             self._latest = worker
             self._rate += 1 / worker.typical_s
-            max_silence_s = min(worker.credit_s / self._delay.part, BURST * worker.typical_s)
-            self._budget_end = min(self._budget_end, now + max_silence_s)
+            budget_s = min(worker.credit_s / self._delay.part, BURST * worker.typical_s)
+            self._budget_end = min(self._budget_end, now + budget_s)
             if self._must_guess:
                 self._guess(now, worker)
         else:
             self._budget_end = min(self._budget_end, now + FIRST_WAIT_S)
 
     def _guess(self, now: float, known: _History) -> None:
-        """After a (re)start: the others began when this one began, and are as fast as it if nothing else is known."""
+        """After a start or restart, assume that the others began with this worker, and by default at its speed."""
         self._must_guess = False
         for pipeline, worker in enumerate(self._workers):
             if worker.there and worker.since is None and (worker.typical_s or worker.began is not None):
@@ -226,8 +225,8 @@ class AdaptiveWait:
         if not expected:
             return Deadline(now, "nobody else is expected soon")
         if self._worth_end is None:
-            participants = 2.0 if self._waiting == 1 or missing == 1 else 0.25 if full else 1.0
-            self._worth_end = now + GAIN * participants / (self._rate * self._delay.part)
+            gain_factor = 2.0 if self._waiting == 1 or missing == 1 else 0.25 if full else 1.0
+            self._worth_end = now + GAIN * gain_factor / (self._rate * self._delay.part)
         end = min(self._worth_end, self._budget_end)
         comes, late, pipeline, _ = expected[0]
         if comes > end:
@@ -237,9 +236,9 @@ class AdaptiveWait:
 
 
 class HiddenWait(AdaptiveWait):
-    """For requests that nobody stands still for (--overlap-sync): waits, up to BURST, for all who come by then.
+    """The rule for --overlap-sync, where waiting blocks nobody: waits up to BURST for every expected replica.
 
-    One who would be alone waits for ALONE of its own times: company a step later is worth more than none now.
+    A replica that would be alone waits for ALONE compute times, since averaging a step later beats not averaging.
     """
 
     ALONE = 3.0
@@ -258,9 +257,9 @@ class HiddenWait(AdaptiveWait):
 
 
 class SdPipeWait:
-    """The reference's fixed rule: 1 ms; twice that after a group of one, up to 10 ms; else 0.9 times, down to 0.01 ms.
+    """SDPipe's rule: wait 1 ms; double it after a group of one (to 10 ms), else multiply it by 0.9 (to 0.01 ms).
 
-    Every worker has its own; that of the first to come counts.
+    Each worker has its own wait; that of the first to arrive sets the round's deadline.
     """
 
     FIRST_S, LONGEST_S, SHORTEST_S = 1e-3, 10e-3, 1e-5
@@ -284,7 +283,7 @@ class SdPipeWait:
         self._waiting.discard(pipeline)
 
     def restarted(self, pipelines: Iterable[int]) -> None:
-        """The waits stay as they are."""
+        """Keep the waits."""
 
     def deadline(self, now: float, *, missing: int, full: bool) -> Deadline:
         return Deadline(self._deadline, "the wait of the first one is over")

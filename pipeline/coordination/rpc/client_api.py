@@ -1,7 +1,6 @@
-"""What a worker can ask the coordinator, as methods: each gives a future, however the question gets there.
+"""The coordinator's requests as methods that return futures.
 
-Client            over a socket, from any thread
-VirtualClient     on a virtual clock (`pipeline.simulation`)
+`Client` implements the transport over a socket, the simulator's `VirtualClient` on a virtual clock.
 """
 
 from __future__ import annotations
@@ -34,128 +33,127 @@ from pipeline.core.peers import Group
 
 
 class ClientApi(ABC):
-    """Questions of one worker, and what it knows of the others."""
+    """One worker's requests, and its view of the job's membership."""
 
     _session: Session
 
     @property
     def generation(self) -> int:
-        """How often this pipeline has been lost, as far as is known here."""
+        """How often this pipeline has been declared lost, as far as this worker knows."""
         return self._session.generation
 
     @property
     def fenced(self) -> bool:
-        """Whether this pipeline has been declared lost and is not live again."""
+        """Whether this pipeline has been declared lost and has not rejoined."""
         return self._session.fenced
 
     @property
     def live(self) -> tuple[int, ...]:
-        """The pipelines that take part."""
+        """The live pipelines."""
         return self._session.live
 
     @property
     def peers(self) -> Mapping[int, str]:
-        """The mesh addresses of the live replicas of this stage, by pipeline."""
+        """The peer-to-peer addresses of this stage's live replicas, by pipeline."""
         return self._session.peers
 
     @property
     def generations(self) -> Mapping[int, int]:
-        """How often each pipeline has been lost."""
+        """The generation of each pipeline."""
         return self._session.generations
 
     @property
     def lost_servers(self) -> frozenset[int]:
-        """The numbers of servers that were declared lost: nobody asks them any more."""
+        """The parameter servers that were declared lost."""
         return self._session.lost_servers
 
     @property
     def returned_servers(self) -> Mapping[int, str]:
-        """The mesh addresses of those that counted again after a loss, by number."""
+        """The addresses of the parameter servers that came back after a loss, by number."""
         return self._session.returned_servers
 
     @property
     def failure(self) -> Exception | None:
-        """What everything asked from now on fails with, if it does."""
+        """The error with which every further request fails, if any."""
         failure = self._session.failure
         return None if failure is None else failure()
 
     @abstractmethod
     def ask(self, request: Message) -> Future[Any]:
-        """What becomes of a question, any of `pipeline.coordination.rpc.messages.REQUESTS`.
+        """Send a request of `messages.REQUESTS`, and return the future of its reply.
 
         Raises:
-            ValueError: it is too long.
+            ValueError: the request is too long.
         """
 
     @abstractmethod
     def done(self, k: int) -> None:
-        """This pipeline's batches up to `k` are through; stage 0 says so. Leaves with its next question."""
+        """Report, with the next request, that this pipeline has finished its batches up to `k`. Stage 0 calls it."""
 
     @abstractmethod
     def told(self) -> list[Any]:
-        """What others have told this worker since the last call."""
+        """Return the values forwarded to this worker by `tell` since the last call."""
 
     def begin(self, segment: int, first: int, stop: int) -> None:
-        """The segment's tickets are [first, stop); every worker says so, the first one counts."""
+        """Start a segment with the global batches [first, stop). Every worker calls it; the first call counts."""
         self.ask(BeginSegment(segment, first, stop))
 
     def batch_index(self, segment: int, k: int) -> Future[int | None]:
-        """The ticket of this pipeline's k-th batch; None: its segment ends at k. Some come unasked, ahead of time."""
+        """Request the global index of this pipeline's k-th batch, or None if its share of the segment ends at k."""
         return self.ask(NextBatch(segment, k))
 
     def ready(self, step: int, scope: str = "") -> Future[Group]:
-        """Asks for a group to average with; a pipeline that is not whole stays alone."""
+        """Request a group to average with. A pipeline that is not live gets a group of one."""
         return self.ask(JoinGroup(step, scope))
 
     def final(self, segment: int, attempt: int = 0) -> Future[Group]:
-        """All live replicas of this stage, when all have drained; the next attempt after a member was lost."""
+        """Request the group of all live replicas, formed once all have drained. After a loss, raise `attempt`."""
         return self.ask(JoinFinal(segment, attempt))
 
     def pushed(self, wave: int) -> Future[int]:
-        """Servers have this wave of this worker's updates; the clock of waves as it is then."""
+        """Report that the servers hold this wave of the worker's updates; the future gives the wave clock."""
         return self.ask(WavePushed(wave))
 
     def clock(self, at_least: int = 0) -> Future[int]:
-        """The clock of waves, when it says at least so much."""
+        """Request the wave clock, as soon as it has reached `at_least`."""
         return self.ask(AwaitClock(at_least))
 
     def gather(self, key: str, value: Any, scope: str, fold: str) -> Future[Any]:
-        """What the values of all live members of the scope come to; the same for all of them.
+        """Reduce one value from each live worker of a scope to a result that all of them receive.
 
         Args:
-            fold: "nothing" (all have come), "all", "any", "alike" (whether all gave the same, and none None), "sum" (of
-                numbers by name), "given" (the only value that is not None). With "rows to first" or "rows to speaker"
-                one of them gets the values by worker rank, the others None: the first rank, or the last stage of the
-                first pipeline.
-            scope: "stage" (its replicas), "pipeline" (its stages), "all", or "last" (the last stage's replicas; others
-                may listen, their value does not count).
+            scope: "stage" (its replicas), "pipeline" (its stages), "all", or "last" (the last stage's replicas; other
+                stages receive the result, but their values are ignored).
+            fold: "nothing" (a barrier), "all", "any", "alike" (all values are equal and not None), "sum" (of dicts of
+                numbers), or "given" (the value that is not None). With "rows to first" and "rows to speaker", the first
+                rank or the logging rank receives all values by rank, and the others None.
         """
         return self.ask(GatherValue(key, value, scope, fold))  # type: ignore[arg-type]
 
     def first(self, key: str, value: Any, segment: int = -1) -> Future[Any]:
-        """The value of whoever was the first to give one; forgotten when the segment is over (-1, the start, never)."""
+        """Agree on the first value proposed under `key`. It is kept until its segment ends; -1 keeps it for ever."""
         return self.ask(ProposeFirst(key, value, segment))
 
     def tell(self, value: Any) -> None:
-        """Sends a JSON-able value to whoever speaks: the last stage of the first live pipeline. Nobody waits for it."""
+        """Forward a JSON value to the logging rank (the last stage of the first live pipeline), without waiting."""
         self.ask(SendToLogger(value))
 
     def state_source(self) -> Future[tuple[int, str]]:
-        """A live replica of this stage to copy from, and its mesh address; called again, another one if there is."""
+        """Request (pipeline, address) of a live replica to copy state from. A repeated call prefers another one."""
         return self.ask(FindStateSource(not_from=self._session.state_source))
 
     def refreshed(self) -> Future[Welcome]:
-        """This worker has copied; answered when its whole pipeline has and is live again."""
+        """Report that this worker has copied state. The reply comes when its whole pipeline is live again."""
         return self.ask(StateCopied())
 
     def suspect(self, pipeline: int) -> None:
-        """Its connection broke: it is to be declared lost."""
+        """Report a broken connection to `pipeline`, which the coordinator then declares lost."""
         self.ask(Suspect(pipeline))
 
     def suspect_server(self, number: int, why: str) -> None:
-        """It does not answer here: it is to be declared lost, if others have copies of all that it keeps."""
+        """Report an unresponsive server. It is declared lost if all its shards have other copies."""
         self.ask(SuspectServer(number, why))
 
     def server_filled(self, number: int, address: str) -> None:
-        """It was lost, is there again, and has been given what others keep of this stage."""
+        """Report that this stage's shards have been restored on a server that was lost."""
         self.ask(ServerFilled(number, address))

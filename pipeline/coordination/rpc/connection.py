@@ -1,6 +1,6 @@
-"""The line to the coordinator: a socket, its monitor, and how to make them anew.
+"""The client's ZeroMQ socket to the coordinator, with a monitor that detects reconnections and failures.
 
-connect ──► handshake ──► messages ──cut──► handshake: `reconnected`, what was asked is asked again
+connect ──► handshake ──► messages ──cut──► handshake: `reconnected`, pending requests are sent again
    │            └─ never: `key_rejected`, the other end has another key
    └─ nobody listens: `broke` and `refused`
 """
@@ -16,14 +16,14 @@ from zmq.utils.monitor import parse_monitor_message
 from pipeline.cluster.channel import split_address
 
 PROBE_S = 0.5
-MAX_FAILED_HANDSHAKES = 20  # connections that are cut before their handshake: about 2 s
+MAX_FAILED_HANDSHAKES = 20  # connections closed before their handshake; about 2 s
 
 _EVENTS = zmq.Event.DISCONNECTED | zmq.Event.CONNECT_RETRIED | zmq.Event.HANDSHAKE_SUCCEEDED
 _EVENTS |= zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
 
 
 class Connection:
-    """The socket, its monitor, and how to make them anew; used by one thread."""
+    """A DEALER socket with CURVE keys, and its monitor. Not thread-safe."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], address: str, identity: bytes, server_key: bytes, keys: Any
@@ -32,9 +32,9 @@ class Connection:
         self._server_key, self._keys = server_key, keys
         self.key_rejected = False  # the other end does not share our key
         self._events = 0
-        self._known = False  # there was a handshake once
-        self._cut = 0  # connections that were cut before that
-        self._again = False
+        self._ever_connected = False  # a handshake has succeeded before
+        self._failed_handshakes = 0  # connections closed before the first handshake
+        self._reconnected = False
         self._connect()
 
     def _connect(self) -> None:
@@ -48,11 +48,11 @@ class Connection:
         self._socket.ipv6 = self._address.startswith("[")
         self._monitor = self._socket.get_monitor_socket(_EVENTS)
         self._socket.connect(f"tcp://{self._address}")
-        self._greeted = False  # on this socket
+        self._handshake_done = False  # on this socket
         self._broke = False
 
     def renew(self) -> None:
-        """Drops the connection and makes another."""
+        """Drop the connection and open a new one."""
         self.close()
         self._connect()
 
@@ -65,14 +65,14 @@ class Connection:
         self._socket.send(payload, zmq.NOBLOCK)
 
     def wait(self, fd: int, pause_s: float) -> list[bytes]:
-        """Until a message, an event or a ring at `fd`; all messages that have come."""
+        """Wait for a message, a socket event or data on `fd`; return all received messages."""
         if self._poller is None:
             self._poller = zmq.Poller()
             for one in (self._socket, self._monitor, fd):
                 self._poller.register(one, zmq.POLLIN)
         ready = dict(self._poller.poll(int(pause_s * 1000) + 1))
         if self._monitor in ready:
-            self._look()
+            self._read_monitor()
         return self._receive() if self._socket in ready else []
 
     def _receive(self) -> list[bytes]:
@@ -84,37 +84,39 @@ class Connection:
                 return payloads
 
     def reconnected(self) -> bool:
-        """Whether the connection was made again since the last call."""
-        again, self._again = self._again, False
+        """Return whether the socket has reconnected since the last call."""
+        again, self._reconnected = self._reconnected, False
         return again
 
     def broke(self) -> bool:
-        """Whether the connection broke, or could not be made, since the last call."""
+        """Return whether the connection broke, or could not be made, since the last call."""
         broke, self._broke = self._broke, False
         return broke
 
     def refused(self) -> bool:
-        """Whether nobody listens there any more."""
+        """Return whether the coordinator's port refuses connections."""
         try:
             socket.create_connection(split_address(self._address), timeout=PROBE_S).close()
         except ConnectionRefusedError:
             return True
         except OSError:
-            return False  # a cut cable looks like this
+            return False  # a network outage looks like this
         return False
 
-    def _look(self) -> None:
+    def _read_monitor(self) -> None:
         while True:
             try:
                 event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
             except zmq.Again:
                 return
             if event == zmq.Event.HANDSHAKE_SUCCEEDED:
-                self._again = self._again or self._greeted
-                self._greeted = self._known = True
+                self._reconnected = self._reconnected or self._handshake_done
+                self._handshake_done = self._ever_connected = True
             elif event in (zmq.Event.DISCONNECTED, zmq.Event.CONNECT_RETRIED):
                 self._broke = True
-                self._cut += event == zmq.Event.DISCONNECTED
-                self.key_rejected = self.key_rejected or (not self._known and self._cut > MAX_FAILED_HANDSHAKES)
-            elif not self._known:
+                self._failed_handshakes += event == zmq.Event.DISCONNECTED
+                self.key_rejected = self.key_rejected or (
+                    not self._ever_connected and self._failed_handshakes > MAX_FAILED_HANDSHAKES
+                )
+            elif not self._ever_connected:
                 self.key_rejected = True

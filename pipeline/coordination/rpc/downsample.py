@@ -1,9 +1,8 @@
-"""Values that have to fit into a message: long lists in them are thinned, all to the same length, until they do.
+"""Fit JSON values into a size limit by downsampling their long lists, all to the same length.
 
-    {"curve": [100,000 points], "stretches": [700 pairs], "lost": [3]}   ──►   {"curve": [512 of them, the first and
-    the last too], "stretches": [512 of them], "lost": [3]}
+    {"curve": [100,000 points], "lost": [3]}   ──►   {"curve": [512 points, with the first and last], "lost": [3]}
 
-A law, not a list of names: whatever is put into a report later is thinned like the rest.
+The rule needs no key names, so it also covers fields that are added to a report later.
 """
 
 from __future__ import annotations
@@ -12,19 +11,19 @@ import json
 from collections.abc import Collection
 from typing import Any
 
-SHORT = 16  # entries that every list keeps: rows and pairs are lists as well
+SHORT = 16  # lists are never cut below this length, since rows and pairs are lists too
 
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
 def fit(values: Any, limit_bytes: int, *, newest: Collection[str] = ()) -> Any:
-    """JSON-able values whose text has at most `limit_bytes`; unchanged if they fit.
+    """Return `values`, downsampled as far as needed for their JSON text to have at most `limit_bytes`.
 
     Args:
-        newest: keys of lists that keep their end instead of entries from all over.
+        newest: keys of the lists that keep their last entries instead of evenly spaced ones.
 
     Raises:
-        ValueError: even with short lists they do not fit.
+        ValueError: they do not fit even with short lists.
     """
     length = min(_longest(values), limit_bytes)
     while (size := len(_encode(values))) > limit_bytes:
@@ -36,7 +35,7 @@ def fit(values: Any, limit_bytes: int, *, newest: Collection[str] = ()) -> Any:
 
 
 def thinned(values: Any, length: int, newest: Collection[str] = (), *, end: bool = False) -> Any:
-    """The same values with at most `length` entries in every list: evenly chosen, the first and the last among them.
+    """Cut every list in `values` to at most `length` evenly spaced entries, including the first and the last.
 
     >>> thinned({"curve": [0, 1, 2, 3, 4, 5, 6, 7, 8], "spans": [1, 2, 3, 4]}, 3, ["spans"])
     {'curve': [0, 4, 8], 'spans': [2, 3, 4]}
@@ -53,7 +52,7 @@ def thinned(values: Any, length: int, newest: Collection[str] = (), *, end: bool
 
 
 def _longest(values: Any) -> int:
-    """The length of the longest list in these values."""
+    """Return the length of the longest list in `values`."""
     if isinstance(values, dict):
         return max(map(_longest, values.values()), default=0)
     if isinstance(values, list | tuple):

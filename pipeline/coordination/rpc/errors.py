@@ -1,4 +1,4 @@
-"""What a question to the coordinator comes to for its asker: a value, or the error that it sees.
+"""The results and exceptions that the coordinator's replies become for the caller.
 
 Refusal("too few", "1 of 3 pipelines is left ...") ──► error_of ──► TooFewReplicas("1 of 3 pipelines is left ...")
 """
@@ -14,17 +14,19 @@ from pipeline.errors import Fenced, PeerTimeout, TooFewReplicas, UserError
 
 
 class JobOver(RuntimeError):
-    """The other pipelines finished the job while this one was away: it has nothing left to do."""
+    """The other pipelines finished the job while this one was away."""
 
 
 class Replaced(RuntimeError):
-    """A newer incarnation of this process has taken its place: it must end."""
+    """A newer incarnation has replaced this process, which must exit."""
 
 
 class Welcome(NamedTuple):
-    """Where to begin, or to go on: `late` says that the job already runs, so that weights must be copied first.
+    """Where a worker starts or resumes.
 
-    step: the last one after which all the others have met.
+    Attributes:
+        late: the job is already running, so the worker must copy state first.
+        step: the last step after which all live replicas synchronised.
     """
 
     generation: int
@@ -45,7 +47,7 @@ _ERRORS: Mapping[str, Callable[[str], Exception]] = {
 
 
 def error_of(request: Message, refusal: Refusal) -> Exception:
-    """What a refusal is for who asked: a worker that may not take part at all was started wrongly."""
+    """Return the exception for a refusal. A refused `Hello` is a usage error."""
     if refusal.error == "refused" and isinstance(request, Hello):
         return UserError(refusal.text)
     return _ERRORS[refusal.error](refusal.text)

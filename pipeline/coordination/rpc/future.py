@@ -1,7 +1,4 @@
-"""A future whose result is never waited for without end: what one asks another thread for, with a deadline of its own.
-
-The other thread is meant to answer, or to say why not, long before. This is for the day when it cannot.
-"""
+"""A future with a default deadline, as a safeguard against a thread that dies without resolving it."""
 
 from __future__ import annotations
 
@@ -11,35 +8,31 @@ from typing import TypeVar
 
 from pipeline.errors import PeerTimeout
 
-SLICE_S = 1.0  # of a wait; time that this whole process stood still counts as one slice at most
+SLICE_S = 1.0  # waits are counted in slices, so a freeze of this process costs at most one
 
 T = TypeVar("T")
 
 
 class DeadlineFuture(Future[T]):
-    """Waits for at most `longest_s`.
-
-    Args:
-        what: is waited for, in words.
-    """
+    """A future whose waits end after `longest_s`; `what` names the awaited result in the error."""
 
     def __init__(self, longest_s: float, what: str) -> None:
         super().__init__()
         self._longest_s, self._what = longest_s, what
 
     def result(self, timeout: float | None = None) -> T:
-        """The answer; raises what it failed with.
+        """Return the result, or raise the future's exception.
 
         Raises:
-            PeerTimeout: there was none in time.
-            TimeoutError: nor within `timeout`, if that is given.
+            PeerLate: the default deadline has passed.
+            TimeoutError: the given `timeout` has passed.
         """
         if timeout is None:
             self._await()
         return super().result(0 if timeout is None else timeout)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """What it failed with, or None; raises as `result` does when nothing came."""
+        """Return the future's exception or None; time out as `result` does."""
         if timeout is None:
             self._await()
         return super().exception(0 if timeout is None else timeout)

@@ -1,10 +1,10 @@
-"""What workers and the coordinator say to each other: a class for each question, each answer and each piece of news.
+"""The messages between workers and the coordinator: one class for each request, reply and notification.
 
-    worker ── NextBatch(segment=0, k=7) ──────────────────────► coordinator      QUESTIONS: what is asked, and how
-           ◄─ Granted(ticket=41, more=()), or Refusal("fenced") ─                 it is answered
-           ◄─ PipelineLost(pipeline=1, generation=2) ────────────                 NEWS: what comes unasked
+    worker ── NextBatch(segment=0, k=7) ──────────────────────────────► coordinator      REQUESTS
+           ◄─ BatchGranted(batch_index=41, more=()), or Refusal("fenced") ─
+           ◄─ PipelineLost(pipeline=1, generation=2) ────────────────────                NOTIFICATIONS
 
-A new question is a class here, its line in QUESTIONS, and a handler in `pipeline.coordination.state.handlers`.
+A new request needs a class here, a line in `REQUESTS`, and a handler in `pipeline.coordination.state.handlers`.
 """
 
 from __future__ import annotations
@@ -16,20 +16,18 @@ from typing import Any, Literal, NamedTuple
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.rpc.codec import Message
 
-MAX_WORKERS = 1 << 20  # of a job
-FRAME_BYTES = 1 << 20  # the coordinator takes no longer message
-MAX_IN_FLIGHT = (
-    128  # questions that a worker sends before it has their answers; fewer than that have to wait for others
-)
+MAX_WORKERS = 1 << 20  # per job
+FRAME_BYTES = 1 << 20  # the longest message that the coordinator accepts
+MAX_IN_FLIGHT = 128  # unanswered requests per worker; must exceed the number that wait for other workers
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobRules:
-    """What a job agreed on beforehand; the same from every worker.
+    """The job's configuration, which every worker sends and which must be equal for all.
 
-    `policy`, `max_group`, `connect_within`, `wait` and `seed` are `groups.policy.Rules`'; `even`, `fixed` and `team`
-    are `WorkQueue`'; `hosts` is hosts[stage][pipeline], for groups inside a host; `servers` keep weights, each part on
-    `server_replicas`.
+    `policy`, `max_group`, `connect_within`, `wait` and `seed` configure the group scheduler (`groups.policy.Rules`);
+    `even`, `fixed` and `team` configure the `WorkQueue`. `hosts[stage][pipeline]` serves groups inside a host.
+    `servers` is the number of parameter servers, and `server_replicas` the number of copies of each shard.
     """
 
     stages: int
@@ -55,16 +53,16 @@ class JobRules:
         if self.team < 1 or pipelines % self.team:
             raise ValueError(f"{pipelines} pipelines in teams of {self.team}")
         if not 0 < self.heartbeat_timeout_s < inf:
-            raise ValueError(f"heartbeat_timeout_s = {self.heartbeat_timeout_s}; expected some seconds")
+            raise ValueError(f"heartbeat_timeout_s = {self.heartbeat_timeout_s}; expected a positive number")
         if hosts is not None and (len(hosts) != stages or any(len(row) != pipelines for row in hosts)):
-            raise ValueError(f"hosts of another shape than {stages} stages of {pipelines} pipelines")
+            raise ValueError(f"hosts do not match {stages} stages of {pipelines} pipelines")
         if not 1 <= self.server_replicas <= max(1, self.servers) <= MAX_WORKERS:
             raise ValueError(f"server_replicas = {self.server_replicas} with {self.servers} servers")
-        self.groups  # noqa: B018  # which has rules of its own
+        self.groups  # noqa: B018  # validates the scheduler's rules
 
     @property
     def groups(self) -> Rules:
-        """The scheduler's part; a synchroniser that forms no groups ("none") still has final averages."""
+        """The group scheduler's rules. Policy "none" maps to "partial", since it still needs final averages."""
         return Rules(
             policy="partial" if self.policy == "none" else self.policy,  # type: ignore[arg-type]
             max_group=self.max_group,
@@ -74,33 +72,35 @@ class JobRules:
         )
 
 
-# --- questions, each with the answer that it gets
+# --- requests, each followed by its reply
 
 
 class Ack(NamedTuple):
-    """The answer to what only has to be known."""
+    """Reply to a request that has no result."""
 
 
 class Hello(NamedTuple):
-    """A worker takes part; answered when all have come, or at once if the job already runs."""
+    """Request to join the job. The reply comes when all workers have arrived, or at once if the job is running."""
 
     stage: int
     pipeline: int
-    incarnation: int  # how many times its process has been started again
-    mesh: str  # where the replicas of its stage reach it
-    timeout_s: float  # how long its questions may wait for others
+    incarnation: int  # how many times the process has been restarted
+    mesh: str  # its peer-to-peer address
+    timeout_s: float  # how long its requests may wait for other workers
     rules: JobRules
 
 
 class StateCopied(NamedTuple):
-    """A worker has copied a live replica; answered when its whole pipeline has, and takes part again."""
+    """A worker has copied a live replica's state. The reply comes when its whole pipeline is live again."""
 
 
 class WelcomeReply(NamedTuple):
-    """Where a worker begins, or goes on, and with whom; `late`: it must copy a live replica first.
+    """Where a worker starts or resumes, and the current membership.
 
-    returned_servers: (number, mesh address) of those that were lost once and counted again.
-    step: after which all replicas have met last in this segment, where they do that.
+    Attributes:
+        late: the worker must copy a live replica's state first.
+        returned_servers: (number, address) of the parameter servers that came back after a loss.
+        step: the last step of this segment after which all replicas synchronised, for algorithms that do.
     """
 
     generation: int
@@ -109,14 +109,14 @@ class WelcomeReply(NamedTuple):
     k: int
     live: tuple[int, ...]
     generations: tuple[int, ...]  # of all pipelines
-    peers: tuple[tuple[int, str], ...]  # (pipeline, mesh address) of the live replicas of its stage
+    peers: tuple[tuple[int, str], ...]  # (pipeline, address) of its stage's live replicas
     lost_servers: tuple[int, ...] = ()
     returned_servers: tuple[tuple[int, str], ...] = ()
     step: int = 0
 
 
 class BeginSegment(NamedTuple):
-    """The segment's tickets are [first, stop)."""
+    """Start a segment with the global batches [first, stop)."""
 
     segment: int
     first: int
@@ -124,38 +124,38 @@ class BeginSegment(NamedTuple):
 
 
 class NextBatch(NamedTuple):
-    """Which batch of the segment is this pipeline's k-th?"""
+    """Request the global index of this pipeline's k-th batch."""
 
     segment: int
     k: int
 
 
 class BatchGranted(NamedTuple):
-    """The ticket, or None at the end of the pipeline's share; `more`: those of k + 1, k + 2, ... ahead of time."""
+    """The batch index, or None at the end of the pipeline's share; `more` grants batches k + 1, ... in advance."""
 
     batch_index: int | None
     more: tuple[int, ...]
 
 
 class JoinGroup(NamedTuple):
-    """A replica has made `step` updates and wants to average; `scope` "host": with replicas of its own host."""
+    """Request a group after `step` updates; `scope` "host" limits it to the replicas of the same host."""
 
     step: int
     scope: str
 
 
 class JoinFinal(NamedTuple):
-    """A replica has drained and wants the average of all; `attempt` tells one from the next for whoever reads this."""
+    """Request the final average of a segment after draining; `attempt` only helps to read logs."""
 
     segment: int
     attempt: int
 
 
 class GroupFormed(NamedTuple):
-    """With whom to average: pipelines; `round` is -1 for a pipeline that is not whole and stays alone.
+    """The pipelines to average with. `round` is -1 for a pipeline that is not live and stays alone.
 
     `generations` has (pipeline, generation) for each member whose generation was not 0 when the group was formed. All
-    members must see the same values, however late this answer reaches them.
+    members must see the same values, however late this reply reaches them.
     """
 
     round: int
@@ -165,25 +165,25 @@ class GroupFormed(NamedTuple):
 
 
 class WavePushed(NamedTuple):
-    """Servers hold this wave of the worker's updates, and all before it, counted from 1 in every segment."""
+    """The servers hold the worker's updates up to this wave, counted from 1 in each segment."""
 
     wave: int
 
 
 class AwaitClock(NamedTuple):
-    """Asks for the clock of waves, as soon as it says so much."""
+    """Request the wave clock, as soon as it has reached `at_least`."""
 
     at_least: int
 
 
 class ClockTime(NamedTuple):
-    """Waves that every pipeline has pushed that still has work."""
+    """The wave clock: the waves pushed by every pipeline that still has work."""
 
     waves: int
 
 
 class GatherValue(NamedTuple):
-    """One value of many, which are folded to one answer (`pipeline.coordination.state.gather`)."""
+    """One worker's contribution to a gather (`pipeline.coordination.state.gather`)."""
 
     key: str
     value: Any
@@ -192,14 +192,14 @@ class GatherValue(NamedTuple):
 
 
 class Gathered(NamedTuple):
-    """What the values came to; for the one that receives them also all of them, as (worker rank, value)."""
+    """The result of a gather; its receiver, if it has one, also gets all (rank, value) pairs."""
 
     value: Any
     rows: tuple[tuple[int, Any], ...] | None = None
 
 
 class ProposeFirst(NamedTuple):
-    """A value for all, if it is the first under this key; kept as long as the segment (-1: always)."""
+    """Propose a value; the first one under `key` wins. It is kept until its segment ends (-1: for ever)."""
 
     key: str
     value: Any
@@ -207,56 +207,56 @@ class ProposeFirst(NamedTuple):
 
 
 class Agreed(NamedTuple):
-    """The value that came first."""
+    """The first value that was proposed."""
 
     value: Any
 
 
 class SendToLogger(NamedTuple):
-    """A value for the last stage of the first live pipeline."""
+    """Forward a value to the logging rank: the last stage of the first live pipeline."""
 
     value: Any
 
 
 class FindStateSource(NamedTuple):
-    """Which live replica of this stage can be copied? Not `not_from`, if there is another."""
+    """Request a live replica of this stage to copy state from, other than `not_from` if possible."""
 
     not_from: int
 
 
 class StateSource(NamedTuple):
-    """A live replica and its mesh address; the asker itself, if nobody is left who has newer weights."""
+    """The replica to copy from, and its address; the requester itself if no live replica has newer weights."""
 
     pipeline: int
     mesh: str
 
 
 class Suspect(NamedTuple):
-    """The connection to this pipeline broke."""
+    """Report a broken connection to a pipeline."""
 
     pipeline: int
 
 
 class SuspectServer(NamedTuple):
-    """A server does not answer this worker, and why it is thought to be lost."""
+    """Report an unresponsive parameter server, with the reason."""
 
     server: int
     why: str
 
 
 class ServerFilled(NamedTuple):
-    """A server that was lost is there again, at this mesh address, and has what others keep of the asker's stage."""
+    """Report that the requester's stage has restored its shards on a lost server, which listens at `address`."""
 
     server: int
     address: str
 
 
 class Bye(NamedTuple):
-    """A worker takes no part any more."""
+    """Leave the job."""
 
 
 class Refusal(NamedTuple):
-    """The answer to a question that gets no other; `generation`: of the worker's pipeline, as it should know it."""
+    """An error reply; `generation` is the current one of the requester's pipeline."""
 
     error: Literal["fenced", "too few", "timeout", "refused", "over", "replaced"]
     text: str
@@ -264,17 +264,17 @@ class Refusal(NamedTuple):
 
 
 class RequestKind(NamedTuple):
-    """What holds of all questions of one class.
+    """The properties of one type of request.
 
     Attributes:
-        asks, answer: the classes.
-        survives_fence: answered although its worker does not know yet that its pipeline was declared lost.
-        survives_stop: answered although too few pipelines are left for the job to go on.
-        waited_for: somebody waits for the answer; else a refusal is a mistake that ends the client.
-        stages: who may ask.
+        request, reply: the message classes.
+        survives_fence: it is served even if the worker does not know yet that its pipeline was declared lost.
+        survives_stop: it is served even if too few pipelines are left.
+        waited_for: the caller waits for the reply. Otherwise a refusal would go unnoticed, so it fails the client.
+        stages: which stages may send it.
     """
 
-    asks: type[Message]
+    request: type[Message]
     reply: type[Message]
     survives_fence: bool = False
     survives_stop: bool = False
@@ -285,17 +285,15 @@ class RequestKind(NamedTuple):
 REQUESTS: dict[str, RequestKind] = {
     "hello": RequestKind(Hello, WelcomeReply, survives_fence=True),
     "begin": RequestKind(BeginSegment, Ack, waited_for=False),
-    "ticket": RequestKind(
-        NextBatch, BatchGranted, survives_fence=True
-    ),  # all stages of a pipeline must be told the same
+    "batch": RequestKind(NextBatch, BatchGranted, survives_fence=True),  # all stages need the same reply
     "ready": RequestKind(JoinGroup, GroupFormed),
     "final": RequestKind(JoinFinal, GroupFormed),
     "wave": RequestKind(WavePushed, ClockTime),
     "clock": RequestKind(AwaitClock, ClockTime),
     "gather": RequestKind(GatherValue, Gathered),
-    "first": RequestKind(ProposeFirst, Agreed, survives_fence=True),  # and agree
+    "first": RequestKind(ProposeFirst, Agreed, survives_fence=True),  # likewise
     "tell": RequestKind(SendToLogger, Ack, waited_for=False),
-    "giver": RequestKind(FindStateSource, StateSource),
+    "state source": RequestKind(FindStateSource, StateSource),
     "refreshed": RequestKind(StateCopied, WelcomeReply),
     "suspect": RequestKind(Suspect, Ack, waited_for=False),
     "suspect server": RequestKind(SuspectServer, Ack, waited_for=False),
@@ -308,22 +306,22 @@ _NAMES: dict[type[Message], str] = {}
 
 
 def name_of(request: type[Message]) -> str:
-    """The name of these questions on the wire."""
+    """Return the wire name of a request class."""
     if request not in _NAMES:
-        _NAMES.update({kind.asks: name for name, kind in REQUESTS.items()})
+        _NAMES.update({kind.request: name for name, kind in REQUESTS.items()})
     return _NAMES[request]
 
 
 class RequestHeader(NamedTuple):
-    """What a worker says with every question.
+    """The fields that accompany every request.
 
     Attributes:
-        name: of the kind of question.
-        number: of the question, unique for its worker; its answer has the same.
-        generation: that the worker believes its pipeline to have: a lost one's word does not count.
-        acked: it has the answers to all questions with smaller numbers.
-        waits: where `acked` lags far behind: those between it and `number` that have no answer; it has the others.
-        done: its pipeline's batches up to this one are through.
+        name: the type of the request.
+        number: unique per worker; the reply repeats it.
+        generation: the pipeline's generation as the worker knows it. Requests of older generations are fenced.
+        acked: the worker has the replies to all requests with smaller numbers.
+        waits: sent when `acked` lags far behind: the only requests before `number` that are still unanswered.
+        done: the pipeline has finished its batches up to this one.
     """
 
     name: str
@@ -335,22 +333,22 @@ class RequestHeader(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """A worker is there; answered with a `Pong`, and if its connection was made `anew` with what it may have missed."""
+    """A heartbeat. After a reconnection (`anew`), the `Pong` is followed by a `MembershipSnapshot`."""
 
     generation: int
     acked: int = 0
     anew: bool = False
 
 
-# --- news
+# --- notifications
 
 
 class Pong(NamedTuple):
-    """The coordinator is there."""
+    """Reply to a heartbeat."""
 
 
 class PipelineLost(NamedTuple):
-    """A pipeline was declared lost; its generation from now on."""
+    """A pipeline was declared lost, and has this new generation."""
 
     pipeline: int
     generation: int
@@ -358,7 +356,7 @@ class PipelineLost(NamedTuple):
 
 
 class PipelineJoined(NamedTuple):
-    """A pipeline takes part again; `mesh` is the address of its replica of the hearer's stage."""
+    """A pipeline has rejoined; `mesh` is the address of its replica of the receiver's stage."""
 
     pipeline: int
     generation: int
@@ -366,27 +364,27 @@ class PipelineJoined(NamedTuple):
 
 
 class ServerLost(NamedTuple):
-    """A server was declared lost: from now on nobody asks it, and its copies count alone."""
+    """A parameter server was declared lost; its shards are served by their other copies."""
 
     server: int
 
 
 class ServerReturned(NamedTuple):
-    """A server that was lost counts again; `address` is that of its mesh."""
+    """A lost parameter server is back in service at `address`."""
 
     server: int
     address: str
 
 
 class DeclaredLost(NamedTuple):
-    """The hearer's own pipeline was."""
+    """The receiver's own pipeline was declared lost."""
 
     generation: int
     text: str
 
 
 class MembershipSnapshot(NamedTuple):
-    """Who takes part now, for somebody who may have missed who was lost and who joined; fields as in `WelcomeReply`."""
+    """The current membership, for a worker that may have missed notifications; fields as in `WelcomeReply`."""
 
     live: tuple[int, ...]
     generations: tuple[int, ...]
@@ -396,19 +394,19 @@ class MembershipSnapshot(NamedTuple):
 
 
 class ForwardedValue(NamedTuple):
-    """What somebody told the one that speaks."""
+    """A value that another worker sent to the logging rank."""
 
     value: Any
 
 
 class JobStopped(NamedTuple):
-    """Too few pipelines are left."""
+    """The job stops, because too few pipelines are left."""
 
     text: str
 
 
 class Superseded(NamedTuple):
-    """Another incarnation of the hearer's process has taken its place."""
+    """A newer incarnation has replaced the receiver's process."""
 
     text: str
 

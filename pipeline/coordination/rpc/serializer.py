@@ -1,8 +1,4 @@
-"""How messages travel between workers and the coordinator: as text between processes, as they are within one.
-
-Session ── JoinGroup(5, "") ──► worded, numbered ──► read ──► Director       JSON_SERIALIZER: b'{"type":"ready","n":7,...}'
-        ◄─ GroupFormed(41, ...) ◄─ read ◄─ worded, numbered ◄─               a simulation: the values themselves
-"""
+"""Serialisation of the coordinator's messages: JSON between processes; simulations may pass the objects through."""
 
 from __future__ import annotations
 
@@ -22,64 +18,64 @@ from pipeline.coordination.rpc.messages import (
     name_of,
 )
 
-HEADER_BYTES = 4096  # of a question, at most
+HEADER_BYTES = 4096  # reserved for a request's header
 
-Payload: TypeAlias = Any  # what travels: bytes, but within one process
+Payload: TypeAlias = Any  # bytes, or the message itself in a simulation
 
 
 class Reply(NamedTuple):
-    """The answer to the question of this number."""
+    """The reply to the request with this number."""
 
     number: int
     reply: Message
 
 
 class MalformedReply(NamedTuple):
-    """An answer that cannot be one, in words."""
+    """Stands for a reply that could not be decoded."""
 
     text: str
 
 
 class Serializer(Protocol):
-    """Both ends of the way."""
+    """Encoding and decoding for both ends of the connection."""
 
-    def request(self, request: Message) -> Payload:
-        """A question without its heading, worded once however often it is asked; raises `ValueError`: too long."""
+    def encode_request(self, request: Message) -> Payload:
+        """Encode a request without its header, once for all retransmissions. Raises `ValueError` if it is too long."""
 
-    def asked(self, header: RequestHeader, request: Payload) -> Payload:
-        """The whole of it."""
+    def add_header(self, header: RequestHeader, request: Payload) -> Payload:
+        """Combine a header with an encoded request."""
 
-    def ping(self, ping: Ping) -> Payload: ...
+    def encode_ping(self, ping: Ping) -> Payload: ...
 
     def decode_from_coordinator(
         self, payload: Payload, pending_kind: Callable[[int], RequestKind | None]
     ) -> Message | None:
-        """An `Reply`, or a piece of news; None for an answer that nobody waits for; raises `Malformed`."""
+        """Decode a `Reply` or a notification; None for a reply that nobody waits for. Raises `Malformed`."""
 
     def decode_from_worker(self, payload: Payload) -> Ping | tuple[RequestHeader, Message]:
-        """What a worker sent: a question, or that it is there; raises `Malformed`."""
+        """Decode a heartbeat or a request. Raises `Malformed`."""
 
-    def answers(self, reply: Message, *numbers: int) -> list[Payload]:
-        """The same answer to the questions of these numbers."""
+    def encode_replies(self, reply: Message, *numbers: int) -> list[Payload]:
+        """Encode the same reply for each of these request numbers."""
 
-    def notification(self, notification: Message) -> Payload: ...
+    def encode_notification(self, notification: Message) -> Payload: ...
 
 
 class JsonSerializer:
-    """Compact JSON, whose every field is looked at by whoever reads it."""
+    """Compact JSON; the receiver validates every field."""
 
-    def request(self, request: Message) -> bytes:
+    def encode_request(self, request: Message) -> bytes:
         text = write(request)
         if len(text) > FRAME_BYTES - HEADER_BYTES:
             name, most = name_of(type(request)), FRAME_BYTES - HEADER_BYTES
             raise ValueError(f"{name} of {len(text)} bytes; the coordinator takes {most}")
         return text
 
-    def asked(self, header: RequestHeader, request: bytes) -> bytes:
-        said = {name: value for name, value in fields_of(header).items() if value is not None}
-        return joined(encode(said), request)
+    def add_header(self, header: RequestHeader, request: bytes) -> bytes:
+        fields = {name: value for name, value in fields_of(header).items() if value is not None}
+        return joined(encode(fields), request)
 
-    def ping(self, ping: Ping) -> bytes:
+    def encode_ping(self, ping: Ping) -> bytes:
         return write(ping, type="ping")
 
     def decode_from_coordinator(
@@ -95,7 +91,7 @@ class JsonSerializer:
         kind = pending_kind(number) if isinstance(number, int) else None
         if kind is None:
             return None
-        name = name_of(kind.asks)
+        name = name_of(kind.request)
         try:
             return Reply(number, read(Refusal if "error" in raw else kind.reply, raw, name))
         except Malformed:
@@ -108,13 +104,13 @@ class JsonSerializer:
             return read(Ping, raw, "ping")
         if not isinstance(name, str) or name not in REQUESTS:
             raise Malformed(f"unknown type {shortened(name)}")
-        return read(RequestHeader, raw, name), read(REQUESTS[name].asks, raw, name)
+        return read(RequestHeader, raw, name), read(REQUESTS[name].request, raw, name)
 
-    def answers(self, reply: Message, *numbers: int) -> list[bytes]:
+    def encode_replies(self, reply: Message, *numbers: int) -> list[bytes]:
         text = write(reply)
         return [joined(b'{"n":%d}' % number, text) for number in numbers]
 
-    def notification(self, notification: Message) -> bytes:
+    def encode_notification(self, notification: Message) -> bytes:
         return write(notification, type=next(name for name, cls in NOTIFICATIONS.items() if cls is type(notification)))
 
 

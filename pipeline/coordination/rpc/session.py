@@ -1,14 +1,13 @@
-"""What a worker's client decides, without thread, socket or clock: which questions wait, who is live, what is due.
+"""The client's protocol logic without I/O: pending requests, heartbeats, and the view of the membership.
 
     ask(JoinGroup(5, "")) ──► 7 ─┐             ┌─► payloads()   {"type": "ready", "n": 7, ...}       to the coordinator
     take(payload) ───────────────┼── Session ──┤
-    connected(now), tick(now) ───┘             └─► events()     Settled(7, Group(41, (0, 2)))        to the asker
-                                                                PipelineLost(1, generation=2, ...)   to the mesh
+    connected(now), tick(now) ───┘             └─► events()     Resolved(7, Group(41, (0, 2)))       to the caller
+                                                                PipelineLost(1, generation=2, ...)   to the callbacks
 
-`pipeline.coordination.rpc.client` is the thread and the connection around it; a virtual network does as well
-(`pipeline.simulation.events.coordinator`). Questions are numbered, and asked again after every new connection until
-they are
-answered; the coordinator answers each once (`pipeline.coordination.state.reply_cache`).
+`client.py` drives it with a thread and a socket, the simulator with a virtual network. Requests are numbered, and
+resent after every reconnection until they have a reply; the coordinator executes each only once
+(`pipeline.coordination.state.reply_cache`).
 """
 
 from __future__ import annotations
@@ -52,13 +51,13 @@ from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, MalformedReply
 from pipeline.core.peers import Group
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 
-MIN_SILENCE_S = 10.0  # the least silence of the coordinator that is taken for its end
+MIN_SILENCE_S = 10.0  # the coordinator may always be silent for this long
 
-Failure = Callable[[], Exception]  # makes a new one for everybody whom it concerns
+Failure = Callable[[], Exception]  # makes a fresh exception for each caller
 
 
 class Resolved(NamedTuple):
-    """What the question of this number has come to: a value, or an error."""
+    """The outcome of the request with this number: a value or an error."""
 
     number: int
     value: Any = None
@@ -66,7 +65,7 @@ class Resolved(NamedTuple):
 
 
 class MalformedMessage(NamedTuple):
-    """Something came that is not understood here; said once."""
+    """A message could not be decoded. Reported once per session."""
 
     text: str
 
@@ -75,18 +74,18 @@ SessionEvent = Resolved | PipelineLost | PipelineJoined | ServerLost | ServerRet
 
 
 class PendingRequest(NamedTuple):
-    """A question that has no answer yet."""
+    """A request without a reply yet."""
 
     request: Message
     kind: RequestKind
-    generation: int  # with which it was asked
-    done: int | None  # what is said with it
+    generation: int  # when it was made
+    done: int | None  # `RequestHeader.done`
     encoded: Payload
 
 
 @lru_cache(maxsize=16)
 def _by_pipeline(peers: tuple[tuple[int, str], ...]) -> Mapping[int, str]:
-    """Workers of one process that are told the same share what they know: nobody changes it, only replaces it."""
+    """Return a dict shared by all sessions of a process with the same peers. It is replaced, never changed."""
     return dict(peers)
 
 
@@ -97,24 +96,25 @@ def _numbered(generations: tuple[int, ...]) -> Mapping[int, int]:
 
 @lru_cache(maxsize=16)
 def _all_zero(pipelines: int) -> Mapping[int, int]:
-    """Generations of a job that has lost nobody; shared, since a simulation has thousands of sessions."""
+    """Return the generations of a job without losses; shared, since a simulation has thousands of sessions."""
     return dict.fromkeys(range(pipelines), 0)
 
 
 class Session:
-    """One worker's side of the conversation. Times are seconds on any clock that does not go back.
+    """One worker's side of the protocol. Times are seconds on any monotonic clock.
 
     Args:
-        hello: what this worker is; ask it first.
-        coordinator: its name, in words.
-        max_silence_s: its silence after which it is lost; default 5 heartbeat timeouts, at least 10 s.
-        serializer: how messages travel.
+        hello: describes this worker; it must be the first request.
+        coordinator: names the coordinator in errors.
+        max_silence_s: silence after which the coordinator is lost; by default 5 heartbeat timeouts, at least 10 s.
 
     Attributes:
-        generation: of this pipeline. fenced: from its declaration as lost until it is live again.
-        live, peers, generations: who takes part, as far as is known here, with their addresses for this stage.
-        lost_servers: those that do not count. returned_servers: where those are that were lost before.
-        failure: what everything that is asked from now on fails with, if it does. ended: nothing more will come.
+        generation: of this pipeline.
+        fenced: whether this pipeline was declared lost and has not rejoined.
+        live, peers, generations: the membership as last heard, with the addresses of this stage's replicas.
+        lost_servers, returned_servers: the lost parameter servers, and the addresses of those that came back.
+        failure: makes the error with which all further requests fail, if any.
+        ended: whether the session is closed.
     """
 
     def __init__(
@@ -134,36 +134,36 @@ class Session:
         self.returned_servers: Mapping[int, str] = {}
         self.failure: Failure | None = None
         self.ended = False
-        self.state_source = -1  # the last that was named to copy from
+        self.state_source = -1  # the pipeline last named as the source of state
         self.max_silence_s = max_silence_s or max(MIN_SILENCE_S, 5 * hello.rules.heartbeat_timeout_s)
         self._coordinator = coordinator
         self._ping_s = hello.rules.heartbeat_timeout_s / 4
-        self._asked = self._sent = 0  # numbers of the last question, and of the last that went over this connection
+        self._asked = self._sent = 0  # the last request made, and the last sent on this connection
         self._waiting: dict[int, PendingRequest] = {}
-        self._granted: dict[NextBatch, int] = {}  # answers that came before they were asked for
-        self._done: int | None = None  # the last batch that is through, if the coordinator is not told yet
-        self._told: list[Any] = []
+        self._granted: dict[NextBatch, int] = {}  # batches granted in advance
+        self._done: int | None = None  # the last finished batch, until it has been reported
+        self._forwarded: list[Any] = []
         self._pings: list[Payload] = []
         self._events: list[SessionEvent] = []
         self._warned = False
         self._stale = False  # membership changes may have been lost with a connection
-        self._heard: float | None = None  # since the first connection
+        self._last_seen: float | None = None  # None before the first connection
         self._renewed, self.next_wake = 0.0, inf
 
     @property
     def identity(self) -> bytes:
-        """The name of its connections."""
+        """The ZeroMQ identity of this worker's connections."""
         return b"p%d.s%d.i%d" % (self.hello.pipeline, self.hello.stage, self.hello.incarnation)
 
     # --- out
 
     @property
     def has_unsent_requests(self) -> bool:
-        """Whether there are some that have not gone over this connection: not one that was answered ahead of time."""
+        """Whether a pending request has yet to be sent on this connection."""
         return next(reversed(self._waiting), 0) > self._sent
 
     def payloads(self) -> list[Payload]:
-        """What is to be sent now, in this order; never more questions than the coordinator has to remember."""
+        """Return the messages to send now, in order, with at most `MAX_IN_FLIGHT` requests unanswered."""
         out, self._pings = self._pings, []
         if not self.has_unsent_requests:
             return out
@@ -178,30 +178,30 @@ class Session:
         return out
 
     def _payload(self, number: int, waiting: PendingRequest, sent: list[int]) -> Payload:
-        """A question, with news of which answers have come; `sent`: those before it that have none."""
+        """Add the header with acknowledgements to a request; `sent` lists the unanswered requests before it."""
         acked = sent[0] if sent else number
         waits = tuple(sent) if number - acked > MAX_IN_FLIGHT // 2 else None
         name = name_of(type(waiting.request))
         header = RequestHeader(name, number, waiting.generation, acked, waits, waiting.done)
-        return self._serializer.asked(header, waiting.encoded)
+        return self._serializer.add_header(header, waiting.encoded)
 
     def events(self) -> list[SessionEvent]:
-        """What has happened since the last call, in this order."""
+        """Return the events since the last call, in order."""
         events, self._events = self._events, []
         return events
 
     def told(self) -> list[Any]:
-        """What others have told this worker since the last call."""
-        told, self._told = self._told, []
+        """Return the values forwarded to this worker since the last call."""
+        told, self._forwarded = self._forwarded, []
         return told
 
-    # --- in: what this worker wants
+    # --- in: this worker's requests
 
     def ask(self, request: Message) -> int:
-        """The number under which the question will be settled: now, if the answer is known, or later.
+        """Queue a request and return its number. It is resolved at once if the result is already known.
 
         Raises:
-            ValueError: it is too long for the coordinator.
+            ValueError: the request is too long.
         """
         kind, number = REQUESTS[name_of(type(request))], self._asked + 1
         if self.failure is not None and (self.ended or not kind.survives_stop):
@@ -209,55 +209,55 @@ class Session:
         elif isinstance(request, NextBatch) and request in self._granted:
             self._events.append(Resolved(number, self._granted.pop(request)))
         else:
-            encoded = self._serializer.request(request)
+            encoded = self._serializer.encode_request(request)
             self._waiting[number] = PendingRequest(request, kind, self.generation, self._done, encoded)
             self._done = None
         self._asked = number
         return number
 
     def once(self, name: str) -> RequestHeader:
-        """The heading of a question that is not kept here: its line never breaks, its asker takes the answer."""
+        """Return the header of an untracked request, for a caller with a reliable connection that takes the reply."""
         number = self._asked = self._asked + 1
         done, self._done = self._done, None
         return RequestHeader(name, number, self.generation, next(iter(self._waiting), number), None, done)
 
     def done(self, k: int) -> None:
-        """This pipeline's batches up to `k` are through: said with the next question."""
+        """Report with the next request that this pipeline has finished its batches up to `k`."""
         self._done = k
 
     def fail(self, failure: Failure) -> None:
-        """Everything that waits fails, and everything that is asked from now on; only a farewell is still said."""
+        """Fail all pending and future requests, except `Bye`."""
         self.failure = self.failure or failure
         for number in [number for number, waiting in self._waiting.items() if not waiting.kind.survives_stop]:
-            self._settle(number, error=self.failure())
+            self._resolve(number, error=self.failure())
 
     def end(self, failure: Failure) -> None:
-        """Nothing more will come."""
+        """Close the session and fail all pending requests."""
         self.failure = self.failure or failure
         self.ended, self.next_wake = True, inf
         for number in list(self._waiting):
-            self._settle(number, error=self.failure())
+            self._resolve(number, error=self.failure())
 
-    # --- in: what becomes of the line
+    # --- in: the connection and the clock
 
     def connected(self, now: float) -> None:
-        """There is a new connection, and what was under way on the one before is lost."""
-        if self._heard is None:
-            self._heard = self._renewed = self.next_wake = now
+        """Handle a new connection: whatever was in flight on the previous one is resent."""
+        if self._last_seen is None:
+            self._last_seen = self._renewed = self.next_wake = now
             return
         self._sent, self._stale = 0, True
         self._pings = [self._ping(anew=True)]
 
     def paused(self, seconds: float, now: float) -> None:
-        """This process stood still for a while: nobody could be heard."""
-        if self._heard is not None:
-            self._heard, self.next_wake = self._heard + seconds, now
+        """Discount a period in which this process was frozen from the coordinator's silence."""
+        if self._last_seen is not None:
+            self._last_seen, self.next_wake = self._last_seen + seconds, now
 
     def tick(self, now: float) -> bool:
-        """Does what is due, at `next_wake` or before; whether to make a new connection, since this one is silent."""
-        if self._heard is None or self.ended:
+        """Run the timers, at `next_wake` or before; return whether to replace a silent connection."""
+        if self._last_seen is None or self.ended:
             return False
-        silence_s = now - self._heard
+        silence_s = now - self._last_seen
         if silence_s >= self.max_silence_s:
             text = f"{self._coordinator} has been silent for {silence_s:.3g} s"
             self.end(lambda: CoordinatorLost(text))
@@ -271,65 +271,66 @@ class Session:
         return True
 
     def _ping(self, *, anew: bool = False) -> Payload:
-        return self._serializer.ping(Ping(self.generation, next(iter(self._waiting), self._asked + 1), anew))
+        return self._serializer.encode_ping(Ping(self.generation, next(iter(self._waiting), self._asked + 1), anew))
 
-    # --- in: what came
+    # --- in: the coordinator's messages
 
     def take(self, payload: Payload, now: float) -> None:
-        """An answer, or news."""
-        self._heard = now
+        """Handle a received reply or notification."""
+        self._last_seen = now
         try:
-            told = self._serializer.decode_from_coordinator(payload, self._pending_kind)
+            message = self._serializer.decode_from_coordinator(payload, self._pending_kind)
         except Malformed as error:
             if not self._warned:
                 self._events.append(MalformedMessage(str(error)))
             self._warned = True
             return
-        if isinstance(told, Reply):
-            self._answered(*told)
-        elif told is not None:
-            self._hear(told)
+        if isinstance(message, Reply):
+            self._on_reply(*message)
+        elif message is not None:
+            self._on_notification(message)
 
     def _pending_kind(self, number: int) -> RequestKind | None:
         waiting = self._waiting.get(number)
         return None if waiting is None else waiting.kind
 
-    def _answered(self, number: int, reply: Message) -> None:
+    def _on_reply(self, number: int, reply: Message) -> None:
         waiting = self._waiting.get(number)
         if waiting is None:
-            return  # it came twice, or has failed already
+            return  # a duplicate, or the request has already failed
         if self._stale and isinstance(reply, GroupFormed | ClockTime | Gathered):
             # Acting on these needs the current membership. The coordinator sends that in reply to the first ping of a
             # connection, and then repeats this answer, because every open question is sent again after that ping.
             return
         if isinstance(reply, Refusal):
-            self._refused(number, waiting, reply)
+            self._on_refusal(number, waiting, reply)
         elif isinstance(reply, MalformedReply):
             text = f"{self._coordinator} answered {name_of(type(waiting.request))} with {reply.text}"
-            self._settle(number, error=CoordinatorLost(text))
+            self._resolve(number, error=CoordinatorLost(text))
         else:
-            self._settle(number, self._meaning(waiting, reply))
+            self._resolve(number, self._result_of(waiting, reply))
 
-    def _refused(self, number: int, waiting: PendingRequest, refusal: Refusal) -> None:
+    def _on_refusal(self, number: int, waiting: PendingRequest, refusal: Refusal) -> None:
         if refusal.error == "fenced":
             self._fence(refusal.generation, refusal.text)
-        self._settle(number, error=error_of(waiting.request, refusal))
-        if refusal.error == "refused" and not waiting.kind.waited_for:  # a mistake that nobody would notice
+        self._resolve(number, error=error_of(waiting.request, refusal))
+        # nobody waits for this reply, so fail the session
+        if refusal.error == "refused" and not waiting.kind.waited_for:
             self.fail(lambda: error_of(waiting.request, refusal))
 
-    def _settle(self, number: int, value: Any = None, error: Exception | None = None) -> None:
+    def _resolve(self, number: int, value: Any = None, error: Exception | None = None) -> None:
         if self._waiting.pop(number, None) is not None:
             self._events.append(Resolved(number, value, error))
 
-    def _meaning(self, waiting: PendingRequest, reply: Message) -> Any:
-        """What an answer is for who asked."""
+    def _result_of(self, waiting: PendingRequest, reply: Message) -> Any:
+        """Apply a reply to the session, and return the value for the caller."""
         match reply:
             case GroupFormed():
                 return self.group_of(reply)
             case WelcomeReply():
                 return self._welcomed(reply)
             case BatchGranted(batch_index, more):
-                self._keep(waiting, more)
+                self._store_granted(waiting, more)
                 return batch_index
             case Gathered(value, rows):
                 return value if rows is None else dict(rows)
@@ -355,21 +356,21 @@ class Session:
         self.live, self.peers = reply.live, _by_pipeline(reply.peers)
         self.generations = _numbered(reply.generations)
         self._catch_up_with_servers(reply)
-        self._forget()
+        self._forget_generation()
         return Welcome(reply.generation, reply.late, reply.segment, reply.k, reply.step)
 
-    def _keep(self, waiting: PendingRequest, more: tuple[int, ...]) -> None:
-        """Tickets ahead of time, unless they were for an earlier life."""
+    def _store_granted(self, waiting: PendingRequest, more: tuple[int, ...]) -> None:
+        """Store batches granted in advance, unless they belong to an earlier generation."""
         asked = waiting.request
         if isinstance(asked, NextBatch) and waiting.generation == self.generation:
             self._granted.update({NextBatch(asked.segment, asked.k + 1 + i): one for i, one in enumerate(more)})
 
-    def _forget(self) -> None:
-        """What was for an earlier life."""
+    def _forget_generation(self) -> None:
+        """Drop the state that belongs to an earlier generation."""
         self.state_source = -1
         self._granted.clear()
 
-    def _hear(self, notification: Message) -> None:
+    def _on_notification(self, notification: Message) -> None:
         match notification:
             case PipelineLost() | PipelineJoined():
                 self._change(notification)
@@ -380,13 +381,13 @@ class Session:
             case DeclaredLost(generation, text):
                 self._fence(generation, text)
             case ForwardedValue(value):
-                self._told.append(value)
+                self._forwarded.append(value)
             case JobStopped(text):
                 self.fail(lambda: TooFewReplicas(text))
             case Superseded(text) if not any(isinstance(one.request, Hello) for one in self._waiting.values()):
                 self.fail(lambda: Replaced(text))
 
-    # --- who takes part
+    # --- membership
 
     def _change(self, notification: PipelineLost | PipelineJoined) -> None:
         pipeline, live = notification.pipeline, {*self.live} - {notification.pipeline}
@@ -399,7 +400,7 @@ class Session:
         self._events.append(notification)
 
     def _catch_up(self, present: MembershipSnapshot) -> None:
-        """News that were lost with a connection; those of the own pipeline come with answers."""
+        """Replay the membership changes missed while disconnected. Changes of this pipeline come with replies."""
         peers, self._stale = dict(present.peers), False
         for pipeline, generation in enumerate(present.generations):
             if pipeline == self.hello.pipeline:
@@ -411,12 +412,12 @@ class Session:
                 self._change(PipelineJoined(pipeline, generation, peers[pipeline]))
         self._catch_up_with_servers(present)
 
-    def _catch_up_with_servers(self, told: MembershipSnapshot | WelcomeReply) -> None:
-        for number, address in told.returned_servers:
+    def _catch_up_with_servers(self, snapshot: MembershipSnapshot | WelcomeReply) -> None:
+        for number, address in snapshot.returned_servers:
             known = number not in self.lost_servers and self.returned_servers.get(number) == address
-            if number not in told.lost_servers and not known:
+            if number not in snapshot.lost_servers and not known:
                 self._change_servers(ServerReturned(number, address))
-        for number in {*told.lost_servers} - self.lost_servers:
+        for number in {*snapshot.lost_servers} - self.lost_servers:
             self._change_servers(ServerLost(number))
 
     def _change_servers(self, notification: ServerLost | ServerReturned) -> None:
@@ -428,9 +429,9 @@ class Session:
         self._events.append(notification)
 
     def _fence(self, generation: int, text: str) -> None:
-        """This pipeline was declared lost. Each open question is answered by the coordinator: for all stages alike."""
+        """Record that this pipeline was declared lost. The coordinator still answers its pending requests."""
         if generation <= self.generation:
-            return  # known
+            return  # already known
         self.generation, self.fenced = generation, True
-        self._forget()
+        self._forget_generation()
         self._change(PipelineLost(self.hello.pipeline, generation, text))

@@ -1,0 +1,1 @@
+"""The coordinator's state machine: no socket, thread or clock."""

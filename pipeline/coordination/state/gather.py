@@ -1,13 +1,13 @@
-"""Gathers: every member of a scope gives a value under a key; the members get one small answer, or one gets the values.
+"""Gathers: every worker of a scope contributes a value, and all receive one reduced result.
 
-    fold "all"             2: True   3: False   5: True    ──► everybody: False
-    fold "rows to first"   2: 0.9    3: 0.8     (5 is lost) ──► 2: {2: 0.9, 3: 0.8}    the others: nothing
+    fold "all"             2: True   3: False   5: True    ──► all: False
+    fold "rows to first"   2: 0.9    3: 0.8     (5 is lost) ──► 2: {2: 0.9, 3: 0.8}    the others: None
 
-The members are those who were live when the first one asked; who is lost later is struck out, and who joins later is
-not waited for. The answer is decided once: whoever asks for it soon afterwards is told the same.
+The members are the workers that are live at the first contribution. One that is lost later is removed, and one that
+joins later is not waited for. The result is computed once and cached for late requests.
 
-All values of N workers in N answers would be N^2 of them through one process, so there is no such fold. And all books
-are bounded: a gather is forgotten when nobody waits for it any more, a first value when its segment is over.
+There is no all-gather, which would pass N^2 values through one process. Memory is bounded: a gather is dropped when
+nobody waits for it, and a first value when its segment ends.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from typing import Any, NamedTuple
 from pipeline.coordination.state.membership import Requester
 
 HISTORY_SIZE = 256  # finished gathers; the oldest are forgotten
-WAITING = 64  # gathers that one worker may wait for at a time
-MOST = 1 << 1000  # a whole number far beyond that is no float
+MAX_WAITING = 64  # gathers that one worker may wait for at a time
+MAX_INT = 1 << 1000  # larger integers overflow a float
 
-Values = Mapping[int, Any]  # worker rank -> what it gave
+Values = Mapping[int, Any]  # worker rank -> its contribution
 
 
 class GatherKey(NamedTuple):
-    """What tells gathers apart: `place` is the stage or the pipeline (and its generation) that the scope speaks of."""
+    """Identifies a gather; `place` is the scope's stage, or its pipeline and generation."""
 
     scope: str
     place: tuple[int, ...]
@@ -35,7 +35,7 @@ class GatherKey(NamedTuple):
 
 
 class GatherResult(NamedTuple):
-    """The answer to all who asked, and the values for the one who receives them: None where the fold has none."""
+    """A finished gather: the value for all requesters, and the rows for its `receiver`, if the fold has one."""
 
     name: GatherKey
     value: Any
@@ -45,7 +45,7 @@ class GatherResult(NamedTuple):
 
 
 def add_up(values: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """The sum under each name, in the order of the values; a missing one counts as 0."""
+    """Sum dicts of numbers key by key, in order; a missing key counts as 0."""
     sums: dict[str, float] = {}
     for row in values:
         for name, value in row.items():
@@ -54,20 +54,20 @@ def add_up(values: Iterable[Mapping[str, float]]) -> dict[str, float]:
 
 
 def logging_rank(ranks: Iterable[int], stages: int) -> int:
-    """The last stage of the first pipeline that is there; without any last stage the first rank."""
+    """Return the last stage of the first pipeline among `ranks`, or the lowest rank if there is no last stage."""
     ranks = sorted(ranks)
     return next((rank for rank in ranks if rank % stages == stages - 1), ranks[0])
 
 
 class Fold(NamedTuple):
-    """What the values (by rank) come to for everybody; and who, of the ranks and stages, receives them all, if any."""
+    """A reduction: `value` computes the common result; `receiver(ranks, stages)` picks a rank to get all values."""
 
     value: Callable[[list[Any]], Any] = lambda values: None
     receiver: Callable[[Iterable[int], int], int] | None = None
 
 
 FOLDS: Mapping[str, Fold] = {
-    "nothing": Fold(),  # all have come
+    "nothing": Fold(),  # a barrier
     "all": Fold(all),
     "any": Fold(any),
     "alike": Fold(lambda values: all(value is not None and value == values[0] for value in values)),
@@ -79,20 +79,20 @@ FOLDS: Mapping[str, Fold] = {
 
 
 def rejection(fold: str, value: Any) -> str | None:
-    """Why a value cannot be folded so, if it cannot."""
+    """Return why `value` is invalid for this fold, or None."""
     if fold not in FOLDS:
         return f"a gather needs a fold of {', '.join(FOLDS)}"
-    if fold == "sum" and not (isinstance(value, dict) and all(map(_adds_up, value.values()))):
+    if fold == "sum" and not (isinstance(value, dict) and all(map(_is_summable, value.values()))):
         return "a sum needs numbers by their names"
     return None
 
 
-def _adds_up(value: Any) -> bool:
-    return type(value) is float or (type(value) is int and abs(value) < MOST)
+def _is_summable(value: Any) -> bool:
+    return type(value) is float or (type(value) is int and abs(value) < MAX_INT)
 
 
 @dataclass
-class _Open:
+class _OpenGather:
     members: set[int]
     missing: set[int]
     values: dict[int, Any] = field(default_factory=dict)
@@ -100,31 +100,31 @@ class _Open:
 
 
 class Gathers:
-    """All gathers of a job of so many stages."""
+    """The open and recently finished gathers of a job."""
 
     def __init__(self, stages: int) -> None:
         self._stages = stages
-        self._open: dict[GatherKey, _Open] = {}
-        self._names: dict[Requester, GatherKey] = {}  # of those who wait
+        self._open: dict[GatherKey, _OpenGather] = {}
+        self._names: dict[Requester, GatherKey] = {}  # of the waiting requests
         self._finished: dict[GatherKey, Any] = {}
 
     def __len__(self) -> int:
-        """How many are remembered, in any way."""
+        """Return the number of stored entries."""
         return len(self._open) + len(self._finished) + len(self._names)
 
     def ask(
         self, name: GatherKey, requester: Requester, rank: int, value: Any, members: Iterable[int]
     ) -> GatherResult | None:
-        """Notes what `rank` gives (who need not be a member: then it only listens); the answers, if there are any.
+        """Add the contribution of `rank`, and return the result if the gather is complete. Non-members only listen.
 
         Args:
-            members: the live ranks of the scope; read when this gather is new.
+            members: the live ranks of the scope; read only when the gather is new.
         """
         if name in self._finished:
             return GatherResult(name, self._finished[name], None, {}, ((requester, rank),))
         if name not in self._open:
             everybody = set(members)
-            self._open[name] = _Open(everybody, set(everybody))
+            self._open[name] = _OpenGather(everybody, set(everybody))
         gather = self._open[name]
         gather.values[rank] = None if name.fold == "nothing" else value
         gather.requesters[requester] = rank
@@ -133,7 +133,7 @@ class Gathers:
         return None if gather.missing else self._finish(name)
 
     def withdraw(self, requester: Requester) -> None:
-        """A question has been answered otherwise: what nobody waits for any more is forgotten."""
+        """Remove a request that got an error reply, and its gather if nobody else waits for it."""
         name = self._names.pop(requester, None)
         if name is not None:
             requesters = self._open[name].requesters
@@ -142,7 +142,7 @@ class Gathers:
                 del self._open[name]
 
     def left(self, ranks: Iterable[int]) -> list[GatherResult]:
-        """Strikes out members who are gone; the gathers that are complete without them."""
+        """Remove departed ranks; return the gathers that are complete without them."""
         gone = set(ranks)
         for gather in self._open.values():
             gather.members -= gone
@@ -150,7 +150,7 @@ class Gathers:
         return [self._finish(name) for name in [name for name, gather in self._open.items() if not gather.missing]]
 
     def missing(self, name: GatherKey) -> list[int]:
-        """Who has not given a value to an open gather."""
+        """Return the ranks that have not contributed to an open gather."""
         return sorted(self._open[name].missing) if name in self._open else []
 
     def _finish(self, name: GatherKey) -> GatherResult:
@@ -169,7 +169,7 @@ class Gathers:
 
 
 class FirstValues:
-    """Whose value came first under a key is everybody's: agreements, each of a segment (-1: of the start)."""
+    """Agreements on the first value proposed under a key, by segment (-1: the start of the job)."""
 
     def __init__(self) -> None:
         self._values: dict[int, dict[str, Any]] = {}
@@ -178,10 +178,10 @@ class FirstValues:
         return sum(map(len, self._values.values()))
 
     def give(self, segment: int, key: str, value: Any) -> Any:
-        """The value of whoever was first."""
+        """Propose a value, and return the first one proposed."""
         return self._values.setdefault(segment, {}).setdefault(key, value)
 
     def keep(self, segments: Iterable[int]) -> None:
-        """Forgets all segments but these, and the start, which who comes late asks for."""
+        """Drop all segments but these and -1, which late joiners need."""
         kept = {-1, *segments}
         self._values = {segment: values for segment, values in self._values.items() if segment in kept}

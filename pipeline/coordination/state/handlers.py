@@ -1,9 +1,4 @@
-"""What a job answers to each question: one function each, and the table that names them.
-
-(job, who asks, the question, now) ──► the answer
-                                   ──► Refusal("refused", "why")
-                                   ──► None: it waits, and is answered when others have come
-"""
+"""One handler per request type: (job, requester, request, now) -> a reply, a `Refusal`, or None if it must wait."""
 
 from __future__ import annotations
 
@@ -37,16 +32,16 @@ from pipeline.coordination.rpc.messages import (
     SuspectServer,
     WavePushed,
 )
-from pipeline.coordination.state.gather import WAITING, GatherKey, rejection
+from pipeline.coordination.state.gather import MAX_WAITING, GatherKey, rejection
 from pipeline.coordination.state.job import OVER, JobState
 from pipeline.coordination.state.membership import Requester
 
-ALONE = -1  # the round of a group that nobody formed
+ALONE = -1  # the round number of the group of a pipeline that is not live
 
 Handler = Callable[[JobState, Requester, Any, float], Message | None]
 
 
-# --- who is alive
+# --- membership
 
 
 def suspect(job: JobState, requester: Requester, request: Suspect, now: float) -> Message:
@@ -81,9 +76,9 @@ def bye(job: JobState, requester: Requester, request: Bye, now: float) -> Messag
 
 
 def state_source(job: JobState, requester: Requester, request: FindStateSource, now: float) -> Message:
-    """The same for all stages of a pipeline, but not `not_from` if there is another.
+    """Choose the replica to copy state from: the same for all stages of a pipeline, avoiding `not_from`.
 
-    One that has come back with its team copies the first of that, which makes no update without it.
+    A pipeline that rejoined with its team copies the team's first pipeline, which makes no update without it.
     """
     member = requester.member
     if job.over:
@@ -110,14 +105,14 @@ def refreshed(job: JobState, requester: Requester, request: StateCopied, now: fl
     return None
 
 
-# --- who does which batch
+# --- batch assignment
 
 
 def begin(job: JobState, requester: Requester, request: BeginSegment, now: float) -> Message:
-    """Every worker says so; the first one counts."""
+    """Start a segment at the first request for it, and check that the others agree."""
     known = job.segment
     if not job.is_live(requester.member):
-        return Ack()  # it will be told where to go on
+        return Ack()  # its welcome will say where to resume
     if request.segment == known.segment and request != known:
         its, ours = (f"[{one.first}, {one.stop})" for one in (request, known))
         return Refusal("refused", f"segment {known.segment} is {ours}, not {its}")
@@ -129,21 +124,21 @@ def begin(job: JobState, requester: Requester, request: BeginSegment, now: float
 
 
 def batch_index(job: JobState, requester: Requester, request: NextBatch, now: float) -> Message:
-    """Stages agree even when their pipeline was lost meanwhile: what one was told, all are told."""
+    """Assign a batch. All stages get the same reply, even if their pipeline is lost in between."""
     (segment, k), pipeline = request, job.membership.pipeline_of(requester.member)
     if pipeline.phase != "live" or segment < job.segment.segment:
         return BatchGranted(pipeline.batch_indices.get(k) if segment == pipeline.segment else None, more=())
     if segment > job.segment.segment:
         return Refusal("refused", f"nobody has begun segment {segment}")
     try:
-        granted = job.shares.ask(pipeline.index, k, now)
+        granted = job.work_queue.ask(pipeline.index, k, now)
     except ValueError as error:
         return Refusal("refused", str(error))
     pipeline.keep(segment, k, granted)
-    return BatchGranted(granted, more=tuple(job.shares.ahead(pipeline.index, k)))
+    return BatchGranted(granted, more=tuple(job.work_queue.ahead(pipeline.index, k)))
 
 
-# --- who averages with whom
+# --- groups
 
 
 def ready(job: JobState, requester: Requester, request: JoinGroup, now: float) -> Message | None:
@@ -164,7 +159,7 @@ def final(job: JobState, requester: Requester, request: JoinFinal, now: float) -
     return job.join_round(requester, Final(member.stage, member.pipeline), now)
 
 
-# --- who may be how far ahead
+# --- bounded staleness
 
 
 def wave(job: JobState, requester: Requester, request: WavePushed, now: float) -> Message:
@@ -184,7 +179,7 @@ def clock(job: JobState, requester: Requester, request: AwaitClock, now: float) 
     return None
 
 
-# --- one answer for all
+# --- gathers and agreements
 
 
 def gather(job: JobState, requester: Requester, request: GatherValue, now: float) -> Message | None:
@@ -192,7 +187,7 @@ def gather(job: JobState, requester: Requester, request: GatherValue, now: float
     member, pipeline = requester.member, job.membership.pipeline_of(requester.member)
     if (wrong := rejection(fold, value)) is not None:
         return Refusal("refused", wrong)
-    if pipeline.phase != "live":  # its other stages may have been told so before, and never ask this
+    if pipeline.phase != "live":  # its other stages may be fenced already, and would never contribute
         return Refusal("fenced", pipeline.why)
     place = {"stage": (member.stage,), "pipeline": (pipeline.index, pipeline.generation)}.get(scope, ())
     name = GatherKey(scope, place, key, fold)
@@ -205,8 +200,8 @@ def gather(job: JobState, requester: Requester, request: GatherValue, now: float
     job.replies.wait(requester, GatherValue, now, missing)
     if complete is not None:
         job.complete([complete])
-    elif len(waiting := [number for number, ask in member.asks.items() if ask.request is GatherValue]) > WAITING:
-        text = f"{WAITING} later questions wait as well for {member.asks[waiting[0]].missing()}"
+    elif len(waiting := [number for number, ask in member.waiting.items() if ask.request is GatherValue]) > MAX_WAITING:
+        text = f"{MAX_WAITING} later requests wait as well for {member.waiting[waiting[0]].missing()}"
         job.reply(Requester(member, waiting[0]), Refusal("timeout", text))
     return None
 

@@ -1,8 +1,8 @@
-"""A job whose rules are known: who takes part in what, and what follows for all others when that changes.
+"""The state of a job at the coordinator, and the consequences of each membership change.
 
-question ──► `hear`: is it to be answered? ──► its handler ──► answer, or `wait`
-silence, a suspicion, a notice, a new incarnation ──► `lose` ──┐
-copied, begun, bye ──► `admit` ────────────────────────────────┴──► Replies: answers and news for everybody
+request ──► `accept`: fenced, or a duplicate? ──► its handler ──► reply now, or later
+silence, a suspicion, the launcher's notice, a new incarnation ──► `lose` ──┐
+state copied, segment begun, bye ──► `admit` ───────────────────────────────┴──► replies and notifications
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from pipeline.coordination.state.work_queue import WorkQueue
 OVER = "the job is over: the other pipelines finished it while this one was away"
 REPLACED = "another incarnation of this process has taken its place, or it never said hello"
 LEFT_OUT = "; its share of the data is left out until it returns"
-LAST_REPLICA_TIMEOUTS = 10  # heartbeat timeouts that the last pipelines may be silent
+LAST_REPLICA_TIMEOUTS = 10  # heartbeat timeouts for which an indispensable pipeline may be silent
 
 
 class JobState:
-    """What the Director knows of a job, and how one change leads to another."""
+    """The membership, work queue, wave clock, gathers and group scheduler of one job."""
 
     def __init__(
         self,
@@ -63,26 +63,26 @@ class JobState:
         self.rules, self._make_scheduler, self._serializer = rules, make_scheduler, serializer
         self.membership = Membership(rules)
         self.replies = ReplyCache(serializer)
-        self.shares = WorkQueue(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
+        self.work_queue = WorkQueue(rules.pipelines, even=rules.even, fixed=rules.fixed, team=rules.team)
         self.clock = WaveClock(rules.stages)
-        self._timers: dict[Requester, int] = {}  # who waits for the clock, and what it is to say
+        self._timers: dict[Requester, int] = {}  # requests that wait for the wave clock -> the value they need
         self.gathers = Gathers(rules.stages)
         self.first_values = FirstValues()
         self.notes: list[str] = []
-        self.stopped: str | None = None  # too few are left
-        self.segment = BeginSegment(segment=-1, first=0, stop=0)  # the newest that anybody has begun
+        self.stopped: str | None = None  # why the job stopped, if too few pipelines are left
+        self.segment = BeginSegment(segment=-1, first=0, stop=0)  # the newest segment that any worker has begun
         self._closing = -1  # the segment whose final averages have begun
-        self._scheduler: GroupScheduler | None = None  # since the start
-        self._rounds: dict[tuple[int, int], Requester] = {}  # (stage, pipeline) -> who waits for a group
-        self._steps: dict[tuple[int, int], int] = {}  # after which each of them wants to meet all others
-        self._met = 0  # the last such step of this segment at which a group was formed, at any stage
-        self._wake_at = NEVER  # the scheduler has nothing to do before that
-        self._check_heartbeats_at = NEVER  # nobody is silent for too long before that
+        self._scheduler: GroupScheduler | None = None  # None until the job starts
+        self._rounds: dict[tuple[int, int], Requester] = {}  # (stage, pipeline) -> its request for a group
+        self._steps: dict[tuple[int, int], int] = {}  # the step of that request, if its scope is all replicas
+        self._synced_step = 0  # the last such step of this segment at which a group was formed, at any stage
+        self._wake_at = NEVER  # the scheduler's next deadline
+        self._check_heartbeats_at = NEVER  # no heartbeat can expire before this time
 
     # --- in
 
-    def hear(self, member_id: bytes, header: RequestHeader, now: float) -> Requester | None:
-        """Takes in what comes with a question; who asks, if it is to be answered now."""
+    def accept(self, member_id: bytes, header: RequestHeader, now: float) -> Requester | None:
+        """Process a request's header; return the requester if the request should go to its handler."""
         member = self._seen(member_id, now)
         if member is None:
             self.replies.send(member_id, reject_unknown_worker(header, self._serializer))
@@ -98,18 +98,18 @@ class JobState:
             self.reply(requester, refusal)
             return None
         if header.done is not None and pipeline.phase == "live":
-            self.shares.done(pipeline.index, header.done, now)
+            self.work_queue.done(pipeline.index, header.done, now)
         return requester
 
     def _repeated(self, requester: Requester, kind: RequestKind) -> bool:
-        """Whether this question has come before; an answer that says who is live is followed by who is now."""
+        """Return whether the request is a duplicate. A repeated welcome is followed by the current membership."""
         repeated = self.replies.repeated(requester)
         if repeated and kind.reply is WelcomeReply and self._scheduler is not None:
             self.replies.push(self.membership.present(requester.member.stage), [requester.member])
         return repeated
 
     def _rejection(self, requester: Requester, header: RequestHeader, pipeline: FailureDomain) -> Refusal | None:
-        """Why this member may not ask this now."""
+        """Return the refusal if this worker may not make this request now."""
         kind, stage = REQUESTS[header.name], requester.member.stage
         if header.generation < pipeline.generation and not kind.survives_fence:
             return Refusal("fenced", pipeline.why)
@@ -120,7 +120,7 @@ class JobState:
         return None
 
     def ping(self, member_id: bytes, ping: Ping, now: float) -> None:
-        """Somebody is there."""
+        """Handle a heartbeat."""
         member = self._seen(member_id, now)
         if member is None:
             self.replies.send(member_id, reject_unknown_worker(ping, self._serializer))
@@ -136,7 +136,7 @@ class JobState:
     def _seen(self, member_id: bytes, now: float) -> Member | None:
         member = self.membership.members.get(member_id)
         if member is not None:
-            member.heard = now
+            member.last_seen = now
             if member.silent:
                 self._on_heard_again(member, now)
         return member
@@ -146,14 +146,14 @@ class JobState:
             self._wake_at = NEVER
             self.schedule(Tick(), now)
         if now >= self._check_heartbeats_at:
-            self._look(now)
+            self._check_heartbeats(now)
         if now >= self.replies.expire_at:
             for requester, ask in self.replies.expired(self.membership.asking(), now):
                 text = f"waited {requester.member.timeout_s:g} s ({name_of(ask.request)}) for {ask.missing()}"
                 self.reply(requester, Refusal("timeout", text))
 
     def lost(self, index: int, reason: str, now: float, incarnation: int | None) -> None:
-        """The launcher's notice."""
+        """Handle the launcher's notice that a pipeline's process has exited."""
         if 0 <= index < self.rules.pipelines:
             pipeline = self.membership.pipelines[index]
             if incarnation is None or incarnation >= pipeline.incarnation:
@@ -174,12 +174,12 @@ class JobState:
         self.replies.reply([requester], reply)
 
     def complete(self, gathers: Iterable[GatherResult]) -> None:
-        """Answers all who wait for these gathers."""
+        """Reply to all requests that wait for these finished gathers."""
         for _, value, receiver, rows, requesters in gathers:
             waiting = [
                 (requester, rank == receiver)
                 for requester, rank in requesters
-                if requester.number in requester.member.asks
+                if requester.number in requester.member.waiting
             ]
             self.replies.reply([requester for requester, receives in waiting if not receives], Gathered(value))
             self.replies.reply(
@@ -189,8 +189,8 @@ class JobState:
     # --- the start
 
     def hello(self, member_id: bytes, number: int, hello: Hello, now: float) -> None:
-        """Somebody takes part, or wants to; raises `Malformed`."""
-        if hello.timeout_s <= 0:
+        """Handle a request to join the job. Raises `Malformed`."""
+        if not 0 < hello.timeout_s < NEVER:
             raise Malformed(f"hello with timeout_s = {hello.timeout_s}")
         known = self.membership.members.get(member_id)
         if known is not None and self._repeated(Requester(known, number), REQUESTS["hello"]):
@@ -214,31 +214,33 @@ class JobState:
             self._start()
 
     def _renew(self, pipeline: FailureDomain, incarnation: int, now: float) -> None:
-        """A pipeline's processes were started again."""
+        """Replace a pipeline's workers by those of a newer incarnation."""
         if pipeline.phase == "live":
             self.lose(pipeline, f"its processes were started again (incarnation {incarnation})", now)
         else:
             pipeline.generation += 1
         for member in pipeline.members.values():
-            for asked in list(member.asks):
+            for asked in list(member.waiting):
                 self.reply(Requester(member, asked), Refusal("replaced", REPLACED))
         self.membership.renew(pipeline, incarnation)
-        mates = [each for each in self.membership.team_of(pipeline) if each is not pipeline and each.phase == "away"]
-        for mate in mates:  # they copy when it does, and not what was there long before
-            self._fence(mate, f"pipeline {pipeline.index} of its team was started again")
-        early = self._scheduler is None and all(map(self.membership.there, mates))
-        for each in (pipeline, *mates):
+        teammates = [
+            each for each in self.membership.team_of(pipeline) if each is not pipeline and each.phase == "away"
+        ]
+        for teammate in teammates:  # teammates must copy state again, together with it
+            self._fence(teammate, f"pipeline {pipeline.index} of its team was started again")
+        early = self._scheduler is None and all(map(self.membership.there, teammates))
+        for each in (pipeline, *teammates):
             each.take("enrol" if early else "restart")
 
     def _start(self) -> None:
-        """Begins the job when everybody is there who still can come."""
+        """Start the job once every pipeline that can still arrive is complete."""
         coming = self.membership.of("coming")
         if not all(map(self.membership.complete, coming)) or not self._enough():
             return
         for pipeline in coming:
             pipeline.take("start")
         for pipeline in self.membership.of("away"):
-            self.shares.left(pipeline.index)
+            self.work_queue.left(pipeline.index)
         rules = self.rules
         self._scheduler = self._make_scheduler(
             rules.stages, rules.pipelines, rules.groups, hosts=rules.hosts, live=self.membership.live
@@ -249,25 +251,27 @@ class JobState:
 
     def welcome(self, member: Member, present: MembershipSnapshot | None = None) -> WelcomeReply:
         present = present or self.membership.present(member.stage)
-        next_k = self.shares.next_k(member.pipeline)
-        return self.membership.welcome(member, present, segment=self.segment.segment, next_k=next_k, step=self._met)
+        next_k = self.work_queue.next_k(member.pipeline)
+        return self.membership.welcome(
+            member, present, segment=self.segment.segment, next_k=next_k, step=self._synced_step
+        )
 
     def is_live(self, member: Member) -> bool:
         return self.membership.pipelines[member.pipeline].phase == "live"
 
-    # --- who is alive
+    # --- failure detection
 
-    def _look(self, now: float) -> None:
-        """Finds the silent ones; with more patience if too few would be left, or nobody who has the newest weights."""
+    def _check_heartbeats(self, now: float) -> None:
+        """Declare silent pipelines lost. An indispensable one gets `LAST_REPLICA_TIMEOUTS` timeouts."""
         timeout_s, spared = self.rules.heartbeat_timeout_s, False
         for member in self.membership.silent_at(now):
             pipeline = self.membership.pipelines[member.pipeline]
             if pipeline.phase not in ("live", "coming"):
                 continue
-            if self.membership.indispensable(pipeline) and now < member.heard + LAST_REPLICA_TIMEOUTS * timeout_s:
+            if self.membership.indispensable(pipeline) and now < member.last_seen + LAST_REPLICA_TIMEOUTS * timeout_s:
                 member.silent, spared = False, True
             else:
-                self.lose(pipeline, f"stage {member.stage} was silent for {now - member.heard:.3g} s", now)
+                self.lose(pipeline, f"stage {member.stage} was silent for {now - member.last_seen:.3g} s", now)
         next_heartbeat_check = self.membership.next_heartbeat_check
         self._check_heartbeats_at = max(next_heartbeat_check, now + timeout_s / 4) if spared else next_heartbeat_check
 
@@ -277,14 +281,14 @@ class JobState:
         self.admit(now)
 
     def lose(self, pipeline: FailureDomain, why: str, now: float) -> None:
-        """Declares a pipeline lost, and its mates with it: the others go on, and what they said no longer counts."""
+        """Declare a pipeline and its team lost: fence them, and let the others continue."""
         before = pipeline.phase
         if before == "finished":
             return
         lost = [each for each in self.membership.team_of(pipeline) if each.phase != "finished"]
         for each in lost:
             self._fence(each, why if each is pipeline else f"pipeline {pipeline.index} of its team was")
-        if before == "away":  # on their way back: they begin again
+        if before == "away":  # they were rejoining, and start that again
             return
         self.notes += [each.why + (LEFT_OUT if self.rules.fixed else "") for each in lost]
         if not self._enough():
@@ -301,48 +305,50 @@ class JobState:
         self._abandon(pipeline)
 
     def lose_server(self, number: int, why: str) -> None:
-        """Declares a server lost; but one with the last copy of anything is waited for."""
-        if self.membership.keepers.lose(number):
+        """Declare a parameter server lost, unless it holds the last copy of a shard."""
+        if self.membership.servers.lose(number):
             self.notes.append(f"server {number} was declared lost: {why}")
             self.replies.push(ServerLost(number), self.membership.members.values())
 
     def fill_server(self, number: int, address: str, stage: int) -> None:
-        """A lost server has the weights of this stage as they are; with those of all it counts again."""
-        if self.membership.keepers.filled(number, address, stage):
+        """Record that a stage has restored its shards on a lost server, which is back once all stages have."""
+        if self.membership.servers.filled(number, address, stage):
             self.notes.append(f"server {number} has copies of everything that it keeps, and counts again")
             self.replies.push(ServerReturned(number, address), self.membership.members.values())
 
     def _abandon(self, pipeline: FailureDomain) -> None:
-        """What a lost pipeline waits for fails, but for its welcome."""
+        """Fail the waiting requests of a lost pipeline, except those that survive a fence."""
         for member in pipeline.members.values():
             member.refreshed = member.behind = False
             self._rounds.pop((member.stage, member.pipeline), None)
-            for number, ask in list(member.asks.items()):
+            for number, ask in list(member.waiting.items()):
                 if not REQUESTS[name_of(ask.request)].survives_fence:
                     self.reply(Requester(member, number), Refusal("fenced", pipeline.why))
 
     def _remove_lost(self, lost: Sequence[FailureDomain], now: float) -> None:
-        """Tells the others, and lets them go on."""
+        """Notify the other pipelines of a loss, and release those that wait for the lost ones."""
         for pipeline in lost:
             notification = PipelineLost(pipeline.index, pipeline.generation, pipeline.why)
             self.replies.push(notification, self.membership.others(pipeline))
-        self._without(lost, now)
+        self._deregister(lost, now)
         self.complete(self.gathers.left(member.rank for each in lost for member in each.members.values()))
 
-    def _without(self, pipelines: Sequence[FailureDomain], now: float) -> None:
-        """They have no batches any more, and nobody waits for them."""
+    def _deregister(self, pipelines: Sequence[FailureDomain], now: float) -> None:
+        """Take pipelines out of the work queue, the wave clock and the group scheduler."""
         gone = tuple(pipeline.index for pipeline in pipelines)
         for index in gone:
-            self.shares.left(index)
+            self.work_queue.left(index)
             self.clock.left(index)
         self.notify_clock_waiters()
         self.schedule(Left(gone), now)
-        heir = self.membership.appoint()
-        if heir is not None:
-            self.notes.append(f"pipeline {heir.index} goes on with an older copy: nobody is left who has a newer one")
+        survivor = self.membership.appoint()
+        if survivor is not None:
+            self.notes.append(
+                f"pipeline {survivor.index} goes on with an older copy: nobody is left who has a newer one"
+            )
 
     def _enough(self) -> bool:
-        """Whether enough pipelines are left; otherwise the job stops."""
+        """Return whether enough pipelines are left, and stop the job if not."""
         too_few = self.membership.too_few()
         if self.stopped is None and too_few is not None:
             self.stopped = too_few
@@ -353,32 +359,33 @@ class JobState:
         return self.stopped is None
 
     def begin(self, segment: BeginSegment) -> None:
-        """From now on this segment's tickets are handed out."""
+        """Start handing out the batches of a new segment."""
         begun = (member.segment for member in self.membership.members.values())
         self.first_values.keep({segment.segment, self.segment.segment, *begun})
         self.segment = segment
-        self.shares.begin(*segment)
+        self.work_queue.begin(*segment)
         self.clock.begin(self.membership.live)
-        self.membership.keepers.begin()
-        self._met = 0
+        self.membership.servers.begin()
+        self._synced_step = 0
 
     def leave(self, member: Member, now: float) -> None:
-        """Somebody takes no part any more; with the last of its members a pipeline has finished."""
+        """Handle a worker's `Bye`. A pipeline has finished when all its workers have left."""
         member.gone = True
         self.complete(self.gathers.left([member.rank]))
         pipeline = self.membership.pipelines[member.pipeline]
         if pipeline.phase == "live" and all(other.gone for other in pipeline.members.values()):
             pipeline.take("finish")
-            self._without([pipeline], now)
+            self._deregister([pipeline], now)
         self.admit(now)
 
-    # --- the way back
+    # --- rejoining
 
     def admit(self, now: float) -> None:
-        """Takes whole pipelines in again, but never between two segments.
+        """Readmit the pipelines whose stages have all copied state, but never between two segments.
 
-        All who are live must have begun the newest segment, and none of its final averages: whoever joins then takes
-        part in all that is still to come of it, and in nothing that others have had without it.
+        All live workers must have begun the newest segment, and none of its final averages may have been formed. A
+        pipeline that joins then takes part in every collective that is still to come, and in none that others have
+        already run.
         """
         if self.over:
             for requester, _ in self.membership.asking(StateCopied, Hello):
@@ -389,17 +396,17 @@ class JobState:
             return
         returning = [pipeline for pipeline in self.membership.of("away") if self.membership.whole(pipeline)]
         if returning and all(member.segment == segment for member in self.membership.live_members()):
-            self._take_in(returning, now)
+            self._readmit(returning, now)
 
-    def _take_in(self, returning: Sequence[FailureDomain], now: float) -> None:
-        """All at once: mates need each other from the first update on."""
+    def _readmit(self, returning: Sequence[FailureDomain], now: float) -> None:
+        """Readmit pipelines together, since teammates need each other from the first update on."""
         for pipeline in returning:
             pipeline.come_back()
             self.notes.append(f"pipeline {pipeline.index} is live again (generation {pipeline.generation})")
             for other in self.membership.others(pipeline):
                 mesh = pipeline.members[other.stage].mesh
                 self.replies.push(PipelineJoined(pipeline.index, pipeline.generation, mesh), [other])
-            self.shares.joined(pipeline.index, self.shares.next_k(pipeline.index))
+            self.work_queue.joined(pipeline.index, self.work_queue.next_k(pipeline.index))
             self.clock.joined(pipeline.index)
             for member in pipeline.members.values():
                 member.segment, member.refreshed, member.behind = self.segment.segment, False, True
@@ -412,39 +419,39 @@ class JobState:
 
     @property
     def over(self) -> bool:
-        """Whether all who were live have finished."""
+        """Whether all live pipelines have finished."""
         if self._scheduler is None or any(pipeline.phase == "live" for pipeline in self.membership.pipelines):
             return False
         return bool(self.membership.of("finished"))
 
-    # --- who may be how far ahead
+    # --- bounded staleness
 
     def await_clock(self, requester: Requester, at_least: int, now: float) -> None:
-        """Lets a question wait until the clock of waves says so much."""
+        """Defer a request until the wave clock reaches `at_least`."""
         self._timers[requester] = at_least
         self.replies.wait(
             requester, AwaitClock, now, lambda: f"{listed(self.clock.behind(at_least))} to push wave {at_least}"
         )
 
     def drained(self, member: Member) -> None:
-        """It has no more work in the segment."""
+        """Record that a worker has no more work in this segment."""
         self.clock.drained(member.pipeline, member.stage)
         self.notify_clock_waiters()
 
     def notify_clock_waiters(self) -> None:
-        """Answers those for whom the clock says enough."""
+        """Reply to the requests whose wave the clock has reached."""
         time = self.clock.time
         due = [requester for requester, at_least in self._timers.items() if at_least <= time]
         for requester in due:
             del self._timers[requester]
         self.replies.reply(
-            [requester for requester in due if requester.number in requester.member.asks], ClockTime(time)
+            [requester for requester in due if requester.number in requester.member.waiting], ClockTime(time)
         )
 
-    # --- who averages with whom
+    # --- groups
 
     def join_round(self, requester: Requester, event: Ready | Final, now: float) -> Refusal | None:
-        """Lets a live pipeline's question for a group wait; why not, if that makes no sense."""
+        """Pass a live pipeline's request for a group to the scheduler; return a refusal if it is invalid."""
         place = (event.stage, event.pipeline)
         if place in self._rounds:
             return Refusal("refused", f"{listed([place])} already waits for a group")
@@ -463,7 +470,7 @@ class JobState:
         return listed((stage, index) for index in self.membership.live if (stage, index) not in self._rounds)
 
     def schedule(self, event: Event, now: float) -> None:
-        """Lets the scheduler decide and carries its decisions out."""
+        """Pass an event to the group scheduler and execute its commands."""
         assert self._scheduler is not None, "nobody is live before the start"
         for command in self._scheduler.handle(event, now):
             if isinstance(command, Form):
@@ -477,18 +484,18 @@ class JobState:
         waiting = []
         for pipeline in form.members:
             place = form.stage, pipeline
-            if self._steps[place] > self._met:
-                self._met = self._steps[place]
+            if self._steps[place] > self._synced_step:
+                self._synced_step = self._steps[place]
             requester = self._rounds.pop(place)
-            if requester.number in requester.member.asks:  # no time limit has passed
+            if requester.number in requester.member.waiting:  # it has not timed out
                 waiting.append(requester)
         generations = self.membership.generations_of(form.members)
         self.replies.reply(waiting, GroupFormed(form.round, form.members, form.reason, generations))
 
 
-def reject_unknown_worker(said: Ping | RequestHeader, serializer: Serializer) -> Payload:
-    """What a process of an older incarnation is told."""
-    if isinstance(said, Ping):
-        return serializer.notification(Superseded(REPLACED))
-    (payload,) = serializer.answers(Refusal("replaced", REPLACED), said.number)
+def reject_unknown_worker(message: Ping | RequestHeader, serializer: Serializer) -> Payload:
+    """Return the message for a process of an older incarnation."""
+    if isinstance(message, Ping):
+        return serializer.encode_notification(Superseded(REPLACED))
+    (payload,) = serializer.encode_replies(Refusal("replaced", REPLACED), message.number)
     return payload

@@ -1,17 +1,17 @@
-"""The Director decides everything that replicas must agree on: messages and times in, answers and news out.
+"""The coordinator's state machine: messages and times in, replies and notifications out.
 
-    worker                          Director                                    everybody
-      hello ──────────────────────► Membership: the start barrier ─► welcome
-      begin, ticket ──────────────► Shares: who does which batch
-      ready, final ───────────────► GroupScheduler: who averages with whom
-      gather, first ──────────────► Gathers: one answer for all
-      tell ───────────────────────► whoever speaks ────────────► told
-      ping, silence, suspect ─────► Membership: who is alive ──► lost, fenced, stop
-      giver, refreshed ───────────► Membership: who is whole ──► joined
+    request                         component                        notifications
+      hello ──────────────────────► Membership: start barrier
+      begin, batch ───────────────► WorkQueue: batch assignment
+      ready, final ───────────────► GroupScheduler: groups
+      gather, first ──────────────► Gathers, FirstValues
+      tell ───────────────────────► the logging rank ──────────────► told
+      ping, silence, suspect ─────► Membership: failure detection ─► lost, fenced, stop
+      state source, refreshed ────► Membership: rejoining ─────────► joined
 
-What they say is in `messages`, the answers are worked out in `handlers`, and `job` has what follows for others. Every
-question has a number, and gets exactly one answer with that number (`replies`). No socket, thread or clock:
-`pipeline.coordination.server` is the loop around it.
+`rpc/messages.py` defines the messages, `handlers.py` computes the replies, and `job.py` applies the consequences for
+other workers. Every numbered request gets exactly one reply (`reply_cache.py`). `pipeline.coordination.server` is the
+I/O loop.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from pipeline.coordination.state.reply_cache import NEVER, Outgoing
 
 
 class CoordinatorStateMachine:
-    """One job; create it before the first worker comes, who brings the rules.
+    """The coordinator of one job. The first worker's `Hello` supplies the rules.
 
-    A worker is known by the name (bytes) of its connection; messages are as they travel. Every method returns
-    what is to be sent, in this order. Times are seconds on any clock that does not go back.
+    Workers are identified by their connection's identity. Methods return the encoded messages to send, in order. Times
+    are seconds on any monotonic clock.
     """
 
     def __init__(
@@ -40,27 +40,27 @@ class CoordinatorStateMachine:
         serializer: Serializer = JSON_SERIALIZER,
     ) -> None:
         self._began, self._make_scheduler, self._serializer = now, make_scheduler, serializer
-        self._early: dict[int, str] = {}  # pipelines that the launcher lost before anybody came
+        self._early: dict[int, str] = {}  # pipelines reported lost before any worker arrived
         self._job: JobState | None = None
 
     def handle(self, worker_id: bytes, payload: Payload, now: float) -> Outgoing:
-        """Takes a worker's message in; the answers and news that follow from it.
+        """Process a worker's message, and return the resulting replies and notifications.
 
         Raises:
-            Malformed: the message cannot be understood; nothing has changed.
+            Malformed: the message is invalid; the state is unchanged.
         """
-        asked, job = self._serializer.decode_from_worker(payload), self._job
-        if isinstance(asked, Ping):
+        decoded, job = self._serializer.decode_from_worker(payload), self._job
+        if isinstance(decoded, Ping):
             if job is None:
-                return [(worker_id, reject_unknown_worker(asked, self._serializer))]
-            job.ping(worker_id, asked, now)
+                return [(worker_id, reject_unknown_worker(decoded, self._serializer))]
+            job.ping(worker_id, decoded, now)
             return job.replies.taken()
-        header, request = asked
+        header, request = decoded
         if isinstance(request, Hello):
             return self._hello(worker_id, header.number, request, now)
         if job is None:
             return [(worker_id, reject_unknown_worker(header, self._serializer))]
-        requester = job.hear(worker_id, header, now)
+        requester = job.accept(worker_id, header, now)
         if requester is not None:
             reply = HANDLERS[type(request)](job, requester, request, now)
             if reply is not None:
@@ -77,14 +77,14 @@ class CoordinatorStateMachine:
         return job.replies.taken()
 
     def tick(self, now: float) -> Outgoing:
-        """Does what is due at this time; call it at `next_wake`."""
+        """Run the due timers. Call it at `next_wake`."""
         if self._job is None:
             return []
         self._job.tick(now)
         return self._job.replies.taken()
 
     def lost(self, pipeline: int, reason: str, now: float, *, incarnation: int | None = None) -> Outgoing:
-        """The launcher's notice that a process of a pipeline has ended; of an older incarnation it is no news."""
+        """Handle the launcher's notice that a pipeline's process has exited; older incarnations are ignored."""
         if self._job is None:
             self._early[pipeline] = reason
             return []
@@ -92,12 +92,12 @@ class CoordinatorStateMachine:
         return self._job.replies.taken()
 
     def paused(self, seconds: float, now: float) -> None:
-        """The loop itself stood still for a while: nobody could be heard, and some may have to connect again."""
+        """Discount a period in which the coordinator was frozen from its workers' silence."""
         if self._job is not None:
             self._job.membership.paused(seconds, now)
 
     def take_notes(self) -> list[str]:
-        """What has happened, in words, since the last call."""
+        """Return the log lines since the last call."""
         if self._job is None or not self._job.notes:
             return []
         notes, self._job.notes = self._job.notes, []
@@ -105,31 +105,31 @@ class CoordinatorStateMachine:
 
     @property
     def next_wake(self) -> float | None:
-        """When `tick` has something to do; None: only a message can change anything."""
+        """The time of the next timer, or None."""
         wake = NEVER if self._job is None else self._job.next_wake
         return None if wake == NEVER else wake
 
     @property
     def met(self) -> bool:
-        """Whether any worker has ever come."""
+        """Whether any worker has arrived."""
         return self._job is not None
 
     @property
     def over(self) -> bool:
-        """Whether nobody is left to be served: all have said bye, or are lost and silent."""
+        """Whether every worker has left, or is lost and silent."""
         return self._job is not None and self._job.membership.deserted
 
     @property
     def stopped(self) -> str | None:
-        """Why the job has to end, if too few pipelines are left."""
+        """Why the job must end, if too few pipelines are left."""
         return None if self._job is None else self._job.stopped
 
     @property
     def lost_servers(self) -> frozenset[int]:
-        """Servers that keep weights and were declared lost, since others have copies, and do not count again."""
-        return frozenset() if self._job is None else self._job.membership.keepers.ring.lost
+        """The parameter servers that were declared lost and are not back."""
+        return frozenset() if self._job is None else self._job.membership.servers.ring.lost
 
     @property
     def live(self) -> tuple[int, ...]:
-        """The pipelines that take part."""
+        """The live pipelines."""
         return () if self._job is None else self._job.membership.live

@@ -1,7 +1,7 @@
-"""Questions and answers: each question gets exactly one answer, however often it arrives.
+"""Exactly-once replies: a request is executed once, however often it arrives.
 
-worker ──{"n": 7, ...}──► wait ────────► waits: who is missing, until when
-                           answer ─────► {"n": 7, ...} ──► remembered, in case 7 comes again
+worker ──{"n": 7, ...}──► wait ────────► deferred, with a deadline
+                           reply ──────► {"n": 7, ...} ──► cached, in case 7 is resent
                            expire ─────► {"n": 7, "error": "timeout", "text": "waited 300 s for ..."}
 """
 
@@ -14,22 +14,22 @@ from pipeline.coordination.rpc.messages import MAX_IN_FLIGHT, Pong, Refusal
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
 from pipeline.coordination.state.membership import Member, Requester, WaitingRequest
 
-Outgoing = list[tuple[bytes, Payload]]  # the name of a connection, and a message for it
+Outgoing = list[tuple[bytes, Payload]]  # (connection identity, message)
 
-HISTORY_SIZE = 2 * MAX_IN_FLIGHT  # answers per worker
+HISTORY_SIZE = 2 * MAX_IN_FLIGHT  # cached replies per worker
 NEVER = float("inf")
 
 
 class ReplyCache:
-    """What is to be sent, in order, and what has been."""
+    """The queue of outgoing messages, and the cache of replies that are not acknowledged yet."""
 
     def __init__(self, serializer: Serializer = JSON_SERIALIZER) -> None:
-        self.expire_at = NEVER  # no question is too old before that
+        self.expire_at = NEVER  # the earliest deadline of a waiting request
         self._serializer, self._out = serializer, Outgoing()
-        self._pong = serializer.notification(Pong())
+        self._pong = serializer.encode_notification(Pong())
 
     def taken(self) -> Outgoing:
-        """All that is to be sent since the last call."""
+        """Return the messages queued since the last call."""
         out, self._out = self._out, []
         return out
 
@@ -40,63 +40,65 @@ class ReplyCache:
         self._out.append((member_id, payload))
 
     def refuse(self, member_id: bytes, number: int, refusal: Refusal) -> None:
-        """An answer to somebody who is no member."""
-        self.send(member_id, *self._serializer.answers(refusal, number))
+        """Queue a refusal for a process that is not a member."""
+        self.send(member_id, *self._serializer.encode_replies(refusal, number))
 
     def push(self, notification: Message, members: Iterable[Member]) -> None:
-        """News, to all of these who are still there."""
+        """Queue a notification for those of `members` that have not left."""
         try:
-            payload = self._serializer.notification(notification)
-        except RecursionError:  # somebody's value could just be read
+            payload = self._serializer.encode_notification(notification)
+        except RecursionError:  # a forwarded value that is nested too deeply to encode
             return
         self._out.extend((member.id, payload) for member in members if not member.gone)
 
     def repeated(self, requester: Requester) -> bool:
-        """Whether this question has come before; if it has been answered, it is answered again."""
+        """Return whether the request is a duplicate, and resend its reply if it has one."""
         member, number = requester
         if number < member.acked:
             return True
-        if number in member.answers:
-            self._out.append((member.id, member.answers[number]))
+        if number in member.sent_replies:
+            self._out.append((member.id, member.sent_replies[number]))
             return True
-        return number in member.asks
+        return number in member.waiting
 
     def wait(self, requester: Requester, request: type[Message], now: float, missing: Callable[[], str]) -> None:
-        """A question has to wait, but no longer than its worker is willing to."""
+        """Defer a request, for at most its worker's timeout."""
         deadline = now + requester.member.timeout_s
-        requester.member.asks[requester.number] = WaitingRequest(request, deadline, missing)
+        requester.member.waiting[requester.number] = WaitingRequest(request, deadline, missing)
         if deadline < self.expire_at:
             self.expire_at = deadline
 
     def reply(self, requesters: Iterable[Requester], reply: Message) -> None:
-        """The same answer to all of them."""
+        """Queue and cache the same reply for all these requests."""
         requesters = list(requesters)
         numbers = [requester.number for requester in requesters]
         try:
-            payloads = self._serializer.answers(reply, *numbers)
+            payloads = self._serializer.encode_replies(reply, *numbers)
         except RecursionError:
-            payloads = self._serializer.answers(Refusal("refused", "nested too deeply to be passed on"), *numbers)
+            payloads = self._serializer.encode_replies(
+                Refusal("refused", "nested too deeply to be passed on"), *numbers
+            )
         for (member, number), payload in zip(requesters, payloads, strict=True):
-            member.asks.pop(number, None)
-            member.answers[number] = payload
-            if len(member.answers) > HISTORY_SIZE:  # nobody of ours has so many under way
-                del member.answers[next(iter(member.answers))]
+            member.waiting.pop(number, None)
+            member.sent_replies[number] = payload
+            if len(member.sent_replies) > HISTORY_SIZE:  # more than a valid client has in flight
+                del member.sent_replies[next(iter(member.sent_replies))]
             self._out.append((member.id, payload))
 
     def acknowledged(self, member: Member, before: int, *, waits: Container[int] = ()) -> None:
-        """The worker has the answers to all questions with smaller numbers but these: they need not be remembered."""
+        """Drop the cached replies to the requests numbered below `before`, except those in `waits`."""
         if before <= member.acked:
             return
-        for number in [*member.answers]:
+        for number in [*member.sent_replies]:
             if number < before and number not in waits:
-                del member.answers[number]
+                del member.sent_replies[number]
         if not waits:
             member.acked = before
 
     def expired(
         self, asking: Iterable[tuple[Requester, WaitingRequest]], now: float
     ) -> list[tuple[Requester, WaitingRequest]]:
-        """Those, of all questions that wait, that have waited for too long."""
+        """Return the waiting requests whose deadline has passed."""
         waiting = list(asking)
         self.expire_at = min((ask.deadline for _, ask in waiting if now < ask.deadline), default=NEVER)
         return [(requester, ask) for requester, ask in waiting if now >= ask.deadline]

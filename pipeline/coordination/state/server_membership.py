@@ -1,8 +1,8 @@
-"""Which of the servers that keep weights count: one that others have copies for may be lost, and may come back.
+"""Membership of the parameter servers: one whose shards have other copies may be lost, and may come back.
 
-    counts ── a replica finds it gone ──► lost ── at one stop, every stage has filled it ──► counts
+    live ── a replica reports it ──► lost ── every stage restores its shards at one sync point ──► live
 
-Weights change between two stops, so what was copied to it at one of them is worth nothing at the next.
+Weights change between sync points, so a partial restore is discarded when the next segment begins.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ from pipeline.core.server_ring import ServerRing
 
 
 class ServerMembership:
-    """The servers of a job.
+    """The parameter servers of a job.
 
     Attributes:
-        ring: who has copies of what, and who is lost.
-        returned: where those listen that were lost and counted again.
+        ring: the placement of the shards' copies, and the lost servers.
+        returned: the addresses of the servers that came back after a loss.
     """
 
     def __init__(self, servers: int, copies: int, *, stages: int) -> None:
         self.ring = ServerRing(servers, copies)
         self.returned: dict[int, str] = {}
-        self._everybody = frozenset(range(stages))
+        self._all_stages = frozenset(range(stages))
         self._filled: dict[tuple[int, str], frozenset[int]] = {}  # (server, its address) -> stages
 
     def lose(self, number: int) -> bool:
-        """Whether this server is lost from now on, and was not before; never one with the last copy of anything."""
+        """Mark a server as lost, unless it holds the last copy of a shard; return whether that changed anything."""
         left = self.ring.without(number)
         if left == self.ring or not left.whole:
             return False
@@ -33,15 +33,15 @@ class ServerMembership:
         return True
 
     def filled(self, number: int, address: str, stage: int) -> bool:
-        """Whether a lost server, which has this stage's weights now, has everything with them, and counts again."""
+        """Record that `stage` has restored its shards on a lost server; return whether the server is now live again."""
         if number not in self.ring.lost:
             return False
         stages = self._filled[number, address] = self._filled.get((number, address), frozenset()) | {stage}
-        if stages < self._everybody:
+        if stages < self._all_stages:
             return False
         self.ring, self.returned[number] = self.ring.with_restored(number), address
         return True
 
     def begin(self) -> None:
-        """Weights change from now on."""
+        """Discard partial restores, since a new segment changes the weights."""
         self._filled.clear()

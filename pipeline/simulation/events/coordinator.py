@@ -37,13 +37,13 @@ from pipeline.simulation.events.engine import Engine, Machine
 class PassThroughSerializer:
     """A `Serializer` that costs nothing: what is said is heard."""
 
-    def request(self, request: Message) -> Message:
+    def encode_request(self, request: Message) -> Message:
         return request
 
-    def asked(self, header: RequestHeader, request: Message) -> tuple[RequestHeader, Message]:
+    def add_header(self, header: RequestHeader, request: Message) -> tuple[RequestHeader, Message]:
         return header, request
 
-    def ping(self, ping: Ping) -> Ping:
+    def encode_ping(self, ping: Ping) -> Ping:
         return ping
 
     def decode_from_coordinator(self, payload: Message, pending_kind: Callable[[int], RequestKind | None]) -> Message:
@@ -52,10 +52,10 @@ class PassThroughSerializer:
     def decode_from_worker(self, payload: Any) -> Ping | tuple[RequestHeader, Message]:
         return payload  # type: ignore[no-any-return]
 
-    def answers(self, reply: Message, *numbers: int) -> list[Reply]:
+    def encode_replies(self, reply: Message, *numbers: int) -> list[Reply]:
         return [Reply(number, reply) for number in numbers]
 
-    def notification(self, notification: Message) -> Message:
+    def encode_notification(self, notification: Message) -> Message:
         return notification
 
 

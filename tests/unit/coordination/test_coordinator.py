@@ -240,7 +240,7 @@ def test_what_was_answered_ahead_of_time_is_not_asked_and_wakes_nobody() -> None
     session = Session(Hello(0, 0, 0, "", 9.0, JobRules(stages=1, pipelines=2)))
     first = session.ask(NextBatch(0, 0))
     assert session.has_unsent_requests and len(session.payloads()) == 1 and not session.has_unsent_requests
-    session.take(json.dumps({"n": first, "ticket": 5, "more": [8]}).encode(), 0.0)
+    session.take(json.dumps({"n": first, "batch_index": 5, "more": [8]}).encode(), 0.0)
     second = session.ask(NextBatch(0, 1))
     assert session.events() == [Resolved(first, 5), Resolved(second, 8)]
     assert not session.has_unsent_requests and session.payloads() == []
@@ -281,7 +281,7 @@ def test_without_the_key_nobody_gets_anything(capfd: pytest.CaptureFixture[str])
         assert knock(server.address, with_keys(KEY, other), PING) is None  # it knows the server's key, but is nobody
         assert knock(server.address, lambda sock: None, PING) is None  # no CURVE at all
         assert knock(server.address, with_keys(KEY, KEY), PING) is not None
-    assert capfd.readouterr().err.count("turned somebody away") == 1
+    assert capfd.readouterr().err.count("rejected a client") == 1
 
 
 def test_a_client_with_another_key_learns_that() -> None:
@@ -314,7 +314,7 @@ def test_what_is_malformed_is_dropped_and_said_once(capfd: pytest.CaptureFixture
         "not a JSON object",
         "more than one frame",
         f"longer than {FRAME_BYTES} bytes",
-        "hello with stage",
+        "hello: stage",
     ):
         assert complaint in said, said
 
@@ -345,7 +345,7 @@ def test_an_address_that_cannot_be_is_found_at_once(address: str) -> None:
 
 NO_FILES_LEFT = """
 import os, resource, sys
-from pipeline.coordination.rpc.future import Answer
+from pipeline.coordination.rpc.future import DeadlineFuture
 from pipeline.coordination.rpc.client import Client
 from pipeline.coordination.rpc.messages import JobRules
 from pipeline.errors import CoordinatorLost
@@ -371,9 +371,9 @@ def test_without_file_descriptors_hello_ends_and_says_so() -> None:
 
 
 def test_a_wait_ends_even_if_the_thread_never_answers() -> None:
-    stuck: DeadlineFuture[int] = DeadlineFuture(0.05, "the coordinator's answer (ready)")
+    stuck: DeadlineFuture[int] = DeadlineFuture(0.05, "the coordinator's reply (ready)")
     for wait in (stuck.result, stuck.exception):
-        with pytest.raises(PeerLost, match=r"waited 0.05 s for the coordinator's answer \(ready\)"):
+        with pytest.raises(PeerLost, match=r"waited 0.05 s for the coordinator's reply \(ready\)"):
             wait()
     stuck.set_exception(PeerTimeout("waited 300 s for stage 1"))
     with pytest.raises(PeerTimeout, match="for stage 1"):

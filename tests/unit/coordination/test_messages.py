@@ -50,7 +50,7 @@ def of_type(hint: Any) -> st.SearchStrategy[Any]:
     return st.one_of(*map(of_type, inner)) if inner else st.from_type(hint)
 
 
-CLASSES = {*(kind.asks for kind in REQUESTS.values()), *(kind.reply for kind in REQUESTS.values()), Refusal}
+CLASSES = {*(kind.request for kind in REQUESTS.values()), *(kind.reply for kind in REQUESTS.values()), Refusal}
 MESSAGES = sorted({*CLASSES, *NOTIFICATIONS.values()}, key=lambda cls: cls.__name__)
 
 
@@ -64,45 +64,45 @@ def test_every_message_that_is_written_is_read_back(cls: type[Message], data: st
 
 
 def test_every_question_has_a_handler() -> None:
-    assert {kind.asks for kind in REQUESTS.values()} == {*HANDLERS, Hello}  # the first one makes the job
+    assert {kind.request for kind in REQUESTS.values()} == {*HANDLERS, Hello}  # the first one makes the job
 
 
 @pytest.mark.parametrize(
     ("raw", "complaint"),
     [
-        ({"segment": 0}, "ticket with k missing"),
-        ({"segment": 0, "k": "7"}, "ticket with k = '7'"),
-        ({"segment": True, "k": 7}, "ticket with segment = True"),
-        ({"segment": None, "k": 7}, "ticket with segment = None"),
+        ({"segment": 0}, "batch: k is missing"),
+        ({"segment": 0, "k": "7"}, "batch: k = '7'"),
+        ({"segment": True, "k": 7}, "batch: segment = True"),
+        ({"segment": None, "k": 7}, "batch: segment = None"),
     ],
 )
 def test_a_field_that_is_missing_or_of_another_type_is_named(raw: dict[str, Any], complaint: str) -> None:
     with pytest.raises(Malformed, match=complaint):
-        read(NextBatch, raw, "ticket")
+        read(NextBatch, raw, "batch")
 
 
 def test_what_a_field_is_made_of_is_checked_as_well() -> None:
     known = parse(write(WelcomeReply(0, False, 0, 0, (0, 1), (0, 0), ((0, "a"), (1, "b")))))
     assert read(WelcomeReply, known, "it").peers == ((0, "a"), (1, "b"))
     for change in ({"live": [0, "1"]}, {"live": 0}, {"peers": [[0, "a", 1]]}, {"peers": [["a", 0]]}, {"peers": [0]}):
-        with pytest.raises(Malformed, match=f"it with {next(iter(change))} = "):
+        with pytest.raises(Malformed, match=f"it: {next(iter(change))} = "):
             read(WelcomeReply, {**known, **change}, "it")
 
 
 def test_values_that_do_not_fit_together_are_malformed() -> None:
     hello = parse(write(Hello(0, 0, 0, "", 9.0, RULES)))
-    with pytest.raises(Malformed, match="hello with rules: JobRules with hosts of another shape"):
+    with pytest.raises(Malformed, match=r"hello: rules = .*: hosts do not match"):
         read(Hello, {**hello, "rules": {**hello["rules"], "stages": 1}}, "hello")
-    with pytest.raises(ValueError, match="expected some seconds"):
+    with pytest.raises(ValueError, match="expected a positive number"):
         JobRules(**{**asdict(RULES), "heartbeat_timeout_s": 0.0})
 
 
 def test_the_same_answer_goes_to_many_questions() -> None:
-    assert JSON_SERIALIZER.answers(Gathered(0.5), 3, 12) == [
+    assert JSON_SERIALIZER.encode_replies(Gathered(0.5), 3, 12) == [
         b'{"n":3,"value":0.5,"rows":null}',
         b'{"n":12,"value":0.5,"rows":null}',
     ]
-    assert JSON_SERIALIZER.answers(Ack(), 3) == [b'{"n":3}']
+    assert JSON_SERIALIZER.encode_replies(Ack(), 3) == [b'{"n":3}']
 
 
 # --- the phases of a pipeline

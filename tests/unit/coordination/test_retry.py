@@ -25,7 +25,7 @@ def test_the_last_word_names_the_reasons_of_all_refusals() -> None:
     with pytest.raises(PeerLost) as error:
         patience.pause_s("pipeline 1 refused: RuntimeError: out of memory", 310.0)
     assert str(error.value) == (
-        "copying a replica's state was tried in vain for 300 s: "
+        "copying a replica's state kept failing for 300 s: "
         "pipeline 1 refused: RuntimeError: out of memory (2 times); pipeline 2 went away"
     )
 

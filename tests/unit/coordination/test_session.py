@@ -86,15 +86,15 @@ def test_a_late_group_has_the_generations_that_it_was_formed_with(rejoins: bool)
     assert [network.answers[one][0].generations for one in asked] == [{0: 0, 1: 1, 2: 0}] * 3
 
 
-@pytest.mark.parametrize("question", [JoinGroup(1, ""), AwaitClock(0), GatherValue("key", True, "all", "all")])
-def test_answers_on_a_new_connection_wait_for_the_membership_changes_that_were_missed(request: Message) -> None:
+@pytest.mark.parametrize("message", [JoinGroup(1, ""), AwaitClock(0), GatherValue("key", True, "all", "all")])
+def test_answers_on_a_new_connection_wait_for_the_membership_changes_that_were_missed(message: Message) -> None:
     network = Network(3)
     network.lose(1)
     network.cut.add(0)
     network.rejoin(1)
     network.lose(2)
-    network.ask(1, request)
-    number = network.sessions[0].ask(request)
+    network.ask(1, message)
+    number = network.sessions[0].ask(message)
     network.reconnect(0)
     _, live = network.answers[0, number]
     assert live == (0, 1)

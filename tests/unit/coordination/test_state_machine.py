@@ -12,7 +12,7 @@ import pytest
 from pipeline.coordination.rpc.codec import Malformed
 from pipeline.coordination.rpc.messages import JobRules
 from pipeline.coordination.state import reply_cache
-from pipeline.coordination.state.gather import HISTORY_SIZE, WAITING
+from pipeline.coordination.state.gather import HISTORY_SIZE, MAX_WAITING
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 
@@ -93,7 +93,7 @@ class Job:
         return self.say("final", pipeline, stage, segment=segment, attempt=attempt)
 
     def batch_index(self, pipeline: int, k: int, stage: int = 0, segment: int = 0) -> Any:
-        return self.reply(self.say("ticket", pipeline, stage, segment=segment, k=k))
+        return self.reply(self.say("batch", pipeline, stage, segment=segment, k=k))
 
     def gather(self, pipeline: int, stage: int = 0, /, **fields: Any) -> int:
         return self.say("gather", pipeline, stage, **{"key": "x", "scope": "all", "fold": "all", **fields})
@@ -361,11 +361,11 @@ def test_an_old_generation_is_kept_out_until_it_knows() -> None:
         "final": {"segment": 0, "attempt": 0},
         "begin": {"segment": 7, "first": 0, "stop": 1},
         "gather": {"key": "x", "value": 1, "scope": "all", "fold": "all"},
-        "giver": {"not_from": -1},
+        "state source": {"not_from": -1},
         "refreshed": {},
     }.items():
         assert job.error(job.say(kind, 1, g=0, **fields)) == "fenced", kind
-    assert job.batch_index(0, 0)["ticket"] == 0  # segment 7 has not begun
+    assert job.batch_index(0, 0)["batch_index"] == 0  # segment 7 has not begun
 
 
 def test_a_ping_of_an_old_generation_is_told_that_it_is_old() -> None:
@@ -403,41 +403,45 @@ def test_too_few_pipelines_stop_the_job_with_a_sentence() -> None:
 
 def test_all_stages_are_told_the_same_ticket() -> None:
     job = Job(stages=2).start().begin(0, 10, 13)
-    assert [job.batch_index(0, 0)["ticket"], job.batch_index(1, 0)["ticket"], job.batch_index(0, 1)["ticket"]] == [
+    assert [
+        job.batch_index(0, 0)["batch_index"],
+        job.batch_index(1, 0)["batch_index"],
+        job.batch_index(0, 1)["batch_index"],
+    ] == [
         10,
         11,
         12,
     ]
     assert [
-        job.batch_index(0, 0, 1)["ticket"],
-        job.batch_index(1, 0, 1)["ticket"],
-        job.batch_index(0, 1, 1)["ticket"],
+        job.batch_index(0, 0, 1)["batch_index"],
+        job.batch_index(1, 0, 1)["batch_index"],
+        job.batch_index(0, 1, 1)["batch_index"],
     ] == [10, 11, 12]
-    assert job.batch_index(0, 2)["ticket"] is None is job.batch_index(1, 1)["ticket"]
+    assert job.batch_index(0, 2)["batch_index"] is None is job.batch_index(1, 1)["batch_index"]
 
 
 def test_beginning_is_idempotent_but_must_agree() -> None:
     job = Job().start().begin(0, 0, 4).begin(0, 0, 4)
-    assert job.batch_index(0, 0)["ticket"] == 0
+    assert job.batch_index(0, 0)["batch_index"] == 0
     assert job.error(job.say("begin", 1, segment=0, first=0, stop=5)) == "refused"
     assert job.batch_index(1, 0, segment=1)["error"] == "refused"
 
 
 def test_stages_of_a_lost_pipeline_still_agree_on_its_tickets() -> None:
     job = Job(stages=2).start().begin(0, 0, 10)
-    assert job.batch_index(1, 0)["ticket"] == 0
+    assert job.batch_index(1, 0)["batch_index"] == 0
     job.lose(1)
     assert (
-        job.batch_index(1, 0, 1)["ticket"] == 0
-        and job.batch_index(1, 1, 1)["ticket"] is None is job.batch_index(1, 1)["ticket"]
+        job.batch_index(1, 0, 1)["batch_index"] == 0
+        and job.batch_index(1, 1, 1)["batch_index"] is None is job.batch_index(1, 1)["batch_index"]
     )
-    assert job.batch_index(0, 0)["ticket"] == 0  # done again by another
+    assert job.batch_index(0, 0)["batch_index"] == 0  # done again by another
     for pipeline in (0,):
         for stage in (0, 1):
             job.final(pipeline, stage)
     job.begin(1, 10, 20)
     assert (
-        job.batch_index(1, 0, 1)["ticket"] == 0 and job.batch_index(1, 1, 1)["ticket"] is None
+        job.batch_index(1, 0, 1)["batch_index"] == 0 and job.batch_index(1, 1, 1)["batch_index"] is None
     )  # the others are further
 
 
@@ -448,7 +452,7 @@ def back(job: Job, pipeline: int, incarnation: int = 0) -> list[int]:
     """All stages ask whom to copy from, and have copied; the numbers of their `refreshed`."""
     numbers = []
     for stage in range(job.rules.stages):
-        state_source = job.reply(job.say("giver", pipeline, stage, incarnation, not_from=-1))
+        state_source = job.reply(job.say("state source", pipeline, stage, incarnation, not_from=-1))
         assert state_source is not None and state_source["pipeline"] in job.state_machine.live, state_source
         numbers.append(job.say("refreshed", pipeline, stage, incarnation))
     return numbers
@@ -456,9 +460,9 @@ def back(job: Job, pipeline: int, incarnation: int = 0) -> list[int]:
 
 def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
     job = Job(stages=2, pipelines=3).start().begin(0)
-    assert [job.batch_index(1, k)["ticket"] for k in range(3)] == [0, 1, 2]
+    assert [job.batch_index(1, k)["batch_index"] for k in range(3)] == [0, 1, 2]
     job.lose(1)
-    state_source = job.reply(job.say("giver", 1, 0, not_from=-1))
+    state_source = job.reply(job.say("state source", 1, 0, not_from=-1))
     assert state_source is not None and state_source["mesh"] == f"host{state_source['pipeline']}:0.0"
     first = job.say("refreshed", 1, 0)
     assert job.reply(first) is None and job.state_machine.live == (0, 2)
@@ -468,7 +472,7 @@ def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
     assert job.state_machine.live == (0, 1, 2)
     (joined,) = job.pushes("joined", 2, 1)
     assert joined == {"type": "joined", "pipeline": 1, "g": 1, "mesh": "host1:1.0"}
-    assert job.batch_index(1, 3)["ticket"] == 0  # handed out again
+    assert job.batch_index(1, 3)["batch_index"] == 0  # handed out again
     waiting = [job.ready(pipeline) for pipeline in range(3)]
     assert job.members(waiting[0]) == [0, 1, 2]
 
@@ -478,7 +482,7 @@ def test_all_stages_copy_from_one_pipeline_and_change_it_together() -> None:
     job.lose(3)
 
     def state_source(stage: int, not_from: int = -1) -> int:
-        reply = job.reply(job.say("giver", 3, stage, not_from=not_from))
+        reply = job.reply(job.say("state source", 3, stage, not_from=not_from))
         assert reply is not None
         return int(reply["pipeline"])
 
@@ -494,13 +498,13 @@ def test_those_who_come_back_at_the_same_time_copy_from_different_pipelines() ->
     job = Job(pipelines=4).start().begin(0)
     job.lose(0)
     job.lose(1)
-    givers = [job.reply(job.say("giver", pipeline, not_from=-1)) for pipeline in (0, 1)]
+    givers = [job.reply(job.say("state source", pipeline, not_from=-1)) for pipeline in (0, 1)]
     assert sorted(state_source["pipeline"] for state_source in givers if state_source) == [2, 3]
 
 
 def test_processes_that_were_started_again_come_back() -> None:
     job = Job(stages=2, pipelines=2).start().begin(0)
-    assert job.batch_index(1, 0)["ticket"] == 0
+    assert job.batch_index(1, 0)["batch_index"] == 0
     job.lose(1)
     welcome = job.reply(job.hello(1, 0, incarnation=1))
     assert welcome is not None and welcome["late"] and welcome["k"] == 1 and welcome["live"] == [0]
@@ -597,12 +601,12 @@ def test_a_silent_stage_keeps_its_pipeline_out_until_it_speaks() -> None:
 def test_who_comes_back_after_the_end_is_told_so() -> None:
     job = Job(pipelines=2).start().begin(0)
     job.lose(1)
-    job.say("giver", 1, not_from=-1)
+    job.say("state source", 1, not_from=-1)
     job.final(0)
     waiting = job.say("refreshed", 1)
     assert job.reply(waiting) is None
     job.say("bye", 0)
-    assert job.error(waiting) == "over" == job.error(job.say("giver", 1, not_from=-1))
+    assert job.error(waiting) == "over" == job.error(job.say("state source", 1, not_from=-1))
     assert not job.state_machine.over
     job.say("bye", 1)
     assert job.state_machine.over
@@ -637,7 +641,7 @@ def test_nobody_copies_from_those_who_still_copy() -> None:
     job = two_came_back_late()
     for pipeline in (1, 2):
         for not_from in (-1, 0):
-            state_source = job.reply(job.say("giver", pipeline, not_from=not_from))
+            state_source = job.reply(job.say("state source", pipeline, not_from=not_from))
             assert state_source is not None and state_source["pipeline"] == 0
 
 
@@ -660,10 +664,10 @@ def test_when_the_newest_weights_are_lost_one_of_those_who_copied_them_goes_on_w
     job.now = 1.0
     job.say("ping", 2)  # it was heard of last
     job.lose(0)
-    givers = [job.reply(job.say("giver", pipeline, not_from=0)) for pipeline in (1, 2)]
+    givers = [job.reply(job.say("state source", pipeline, not_from=0)) for pipeline in (1, 2)]
     assert [state_source and state_source["pipeline"] for state_source in givers] == [2, 2]
     assert any("pipeline 2 goes on with an older copy" in note for note in job.state_machine.take_notes())
-    assert job.batch_index(2, 0, segment=1)["ticket"] == 5
+    assert job.batch_index(2, 0, segment=1)["batch_index"] == 5
 
 
 # --- final averages
@@ -784,12 +788,12 @@ def test_the_books_stay_small_when_uneven_replicas_probe_two_thousand_times() ->
             job.say("first", pipeline, key=f"live/{probe}", value=[0, 1, 2], segment=0)
     inner = job.state_machine._job
     assert inner is not None
-    assert len(inner.gathers) <= 2 * 3 * WAITING + HISTORY_SIZE  # open ones, who waits for them, and finished ones
+    assert len(inner.gathers) <= 2 * 3 * MAX_WAITING + HISTORY_SIZE  # open ones, who waits for them, and finished ones
     assert (
         len(inner.replies.expired(inner.membership.asking(), -1.0)) == 0
-        and len(inner.membership.asking()) <= 3 * WAITING
+        and len(inner.membership.asking()) <= 3 * MAX_WAITING
     )
-    assert all(len(worker.answers) <= reply_cache.HISTORY_SIZE for worker in inner.membership.members.values())
+    assert all(len(worker.sent_replies) <= reply_cache.HISTORY_SIZE for worker in inner.membership.members.values())
     for segment in (1, 2):
         job.begin(segment, 100 * segment, 100 * segment + 100)
     assert len(inner.first_values) == 0
@@ -816,9 +820,9 @@ def test_answers_that_have_arrived_are_not_remembered() -> None:
     job = Job(pipelines=1).start()
     asked = [job.gather(0, key=str(number), value="x" * 1000, fold="rows to first") for number in range(10)]
     worker = job.state_machine._job.membership.members[job.name(0)]  # type: ignore[union-attr]
-    assert set(asked) <= worker.answers.keys()
+    assert set(asked) <= worker.sent_replies.keys()
     job.say("ping", 0, a=asked[-1])
-    assert list(worker.answers) == asked[-1:]
+    assert list(worker.sent_replies) == asked[-1:]
     job.told.clear()
     late = {"type": "gather", "n": asked[0], "g": 0, "key": "0", "value": "x", "scope": "all", "fold": "rows to first"}
     job.state_machine.handle(job.name(0), wire(late), 0.0)  # a late copy of a question
@@ -901,13 +905,13 @@ def anything(job: Job, chance: random.Random, incarnations: dict[int, int], aske
     pipeline, stage = chance.randrange(job.rules.pipelines), chance.randrange(job.rules.stages)
     who = (pipeline, stage, incarnations[pipeline])
     segment = chance.randrange(3)
-    often = ("ready", "ready", "ticket", "begin", "refreshed", "ping", "wait")
-    seldom = ("final", "gather", "first", "giver", "suspect", "hello", "lost", "again", "bye")
+    often = ("ready", "ready", "batch", "begin", "refreshed", "ping", "wait")
+    seldom = ("final", "gather", "first", "state source", "suspect", "hello", "lost", "again", "bye")
     kind = chance.choice((*often, *often, *seldom))
     fields: dict[str, dict[str, Any]] = {
         "ready": {"step": 1, "scope": ""},
         "final": {"segment": segment, "attempt": 0},
-        "ticket": {"segment": segment, "k": chance.randrange(4)},
+        "batch": {"segment": segment, "k": chance.randrange(4)},
         "begin": {"segment": segment, "first": 10 * segment, "stop": 10 * segment + 10},
         "gather": {
             "key": "x",
@@ -916,7 +920,7 @@ def anything(job: Job, chance: random.Random, incarnations: dict[int, int], aske
             "fold": chance.choice(["nothing", "all", "given", "rows to first", "rows to speaker"]),
         },
         "first": {"key": "x", "value": 1, "segment": segment},
-        "giver": {"not_from": -1},
+        "state source": {"not_from": -1},
         "refreshed": {},
         "suspect": {"pipeline": chance.randrange(job.rules.pipelines)},
         "ping": {},

@@ -103,7 +103,7 @@ ODD = (
     RULES,
 )
 KINDS = (
-    "hello", "ready", "ticket", "final", "gather", "first", "tell", "giver", "refreshed", "suspect", "bye", "ping", "?",
+    "hello", "ready", "batch", "final", "gather", "first", "tell", "state source", "refreshed", "suspect", "bye", "ping", "?",
 )  # fmt: skip
 FIELDS: dict[str, Any] = {
     **HELLO, "g": 0, "a": 0, "segment": 0, "k": 0, "step": 1, "scope": "all", "key": "k", "fold": "any", "value": 1,
@@ -191,7 +191,9 @@ def test_what_is_no_message_at_all_does_not_end_a_worker(text: bytes) -> None:
     assert [type(event) for event in working.events()] == [MalformedMessage] and working.failure is None
 
 
-@pytest.mark.parametrize("answer", [{}, {"ticket": 3}, {"more": 1}, {"error": "unheard of"}, {"error": ["fenced"]}])
+@pytest.mark.parametrize(
+    "answer", [{}, {"batch_index": 3}, {"more": 1}, {"error": "unheard of"}, {"error": ["fenced"]}]
+)
 def test_an_answer_that_is_none_is_told_to_who_asked(answer: dict[str, Any]) -> None:
     working = session()
     number = working.ask(NextBatch(0, 0))
