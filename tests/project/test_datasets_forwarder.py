@@ -85,6 +85,7 @@ def hide_their_package(their_directory: Path, tmp_path: Path) -> str:
     return f"import sys\nsys.path[:] = [{str(mirror)!r} if p == {str(their_directory)!r} else p for p in sys.path]\n"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "first",
     [
@@ -97,6 +98,7 @@ def test_in_the_checkout_both_packages_work_under_one_name(first: str, their_dir
     python(first + HUGGING_FACE + OLD_SUBMODULES + OLD_NAMES + TRANSFORMERS, tmp_path, ROOT, their_directory)
 
 
+@pytest.mark.integration
 def test_without_their_package_old_names_and_transformers_work(their_directory: Path, tmp_path: Path) -> None:
     missing = """
     for statement in ("from datasets import load_dataset", "datasets.Dataset.from_dict({})", "datasets.Dataset()"):
@@ -111,6 +113,7 @@ def test_without_their_package_old_names_and_transformers_work(their_directory: 
     python(code, tmp_path, ROOT)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("first", ["import pipeline.datasets, datasets", "import datasets, pipeline.datasets"])
 def test_outside_the_checkout_their_package_is_untouched(first: str, their_directory: Path, tmp_path: Path) -> None:
     untouched = (
@@ -119,6 +122,7 @@ def test_outside_the_checkout_their_package_is_untouched(first: str, their_direc
     python(first + HUGGING_FACE + untouched, tmp_path, their_directory, ROOT)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("marker", ["prepare_wiki.py", "arrow_dataset.py"], ids=["released", "Hugging Face"])
 def test_old_paths_never_shadow_modules_that_the_package_has(marker: str, tmp_path: Path) -> None:
     (tmp_path / "datasets" / "recordio").mkdir(parents=True)
@@ -128,12 +132,14 @@ def test_old_paths_never_shadow_modules_that_the_package_has(marker: str, tmp_pa
     python(code, tmp_path, ROOT)
 
 
+@pytest.mark.integration
 def test_an_unrelated_datasets_package_gets_no_modules_from_us(tmp_path: Path) -> None:
     (tmp_path / "datasets").mkdir()
     (tmp_path / "datasets" / "__init__.py").touch()
     python("import importlib.util, pipeline\nassert importlib.util.find_spec('datasets.cifar') is None", tmp_path, ROOT)
 
 
+@pytest.mark.integration
 def test_a_second_checkout_and_leftover_directories_do_no_harm(their_directory: Path, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "datasets", tmp_path / "datasets")
     (tmp_path / "datasets" / "recordio" / "__pycache__").mkdir(parents=True, exist_ok=True)
@@ -143,6 +149,7 @@ def test_a_second_checkout_and_leftover_directories_do_no_harm(their_directory: 
     python(code, tmp_path, ROOT, their_directory)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("where", ["inside", pytest.param("outside", marks=thorough)])
 def test_a_user_file_trains_on_hugging_face_data(where: str, their_directory: Path, tmp_path: Path) -> None:
     source = """

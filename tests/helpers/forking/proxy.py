@@ -26,15 +26,18 @@ def fingerprint() -> set:
     """Return the properties of this process that a fork cannot take on, and that must equal the server's."""
     with open("/proc/self/cgroup") as file:
         cgroup = file.read()
+    # mpirun adds the directory of Open MPI's libraries, which they also find without it.
+    libraries = set(os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep)) - {"", os.path.join(sys.prefix, "lib")}
     return {
         ("interpreter", sys.prefix, *sys.flags, *sys.warnoptions, *sys._xoptions),
         ("user", os.getuid(), os.getgid()),
         ("cgroup", cgroup),
+        ("LD_LIBRARY_PATH", *sorted(libraries)),
         *(os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt", "pid", "uts", "ipc", "user")),
         *(
             f"{name}={value}"
             for name, value in os.environ.items()
-            if name.startswith(READ_AT_IMPORT) and name not in APPLIED_AFTER_FORK
+            if name.startswith(READ_AT_IMPORT) and name not in (*APPLIED_AFTER_FORK, "LD_LIBRARY_PATH")
         ),
     }
 

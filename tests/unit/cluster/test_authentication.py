@@ -80,6 +80,7 @@ def test_a_message_from_another_connection_or_job_does_not_decrypt() -> None:
             other.decrypt(message)
 
 
+@pytest.mark.integration
 def test_an_isolated_agent_finds_cryptography_where_the_launcher_does() -> None:
     """With -S there is no site-packages, just as -I hides the packages of `pip install --user`."""
     python, *arguments = isolated_command("heturun.agent.main")
@@ -280,6 +281,7 @@ def test_another_edition_is_an_error_at_the_start_and_a_warning_when_a_pipeline_
     assert isinstance(warning, RankOutput) and warning.lines == [f"WARNING: {failed.message}"]
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(find_mpirun() is None, reason="no Open MPI here")
 def test_the_ranks_of_an_mpi_world_on_one_host_listen_to_nobody() -> None:
     code = (
@@ -305,6 +307,7 @@ def test_mpirun_is_told_no_secret_and_its_own_pages_come_before_the_cause() -> N
     assert mpi.ssh_errors_last(page) == [page[1], page[3]]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dismissed", [True, False])
 def test_an_heir_settles_only_what_was_not_left_in_order(dismissed: bool, tmp_path: Path) -> None:
     code = (
@@ -323,6 +326,7 @@ def test_an_heir_settles_only_what_was_not_left_in_order(dismissed: bool, tmp_pa
     assert len(list(tmp_path.iterdir())) == (2 if dismissed else 0)
 
 
+@pytest.mark.integration
 def test_a_key_is_laid_down_for_its_owner_alone_and_goes_with_the_connection(tmp_path: Path) -> None:
     folder = tmp_path / "job"
     line = deliver.remote_line(str(folder), ("3", "5"))
@@ -342,6 +346,7 @@ def test_a_key_is_laid_down_for_its_owner_alone_and_goes_with_the_connection(tmp
     assert not folder.exists()
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(shutil.which("ssh") is None, reason="no ssh here")
 def test_ssh_reads_the_names_of_keys_with_signs_of_its_own(tmp_path: Path) -> None:
     for name in ("100%h", "a b", 'quo"te', "back\\slash"):

@@ -364,6 +364,7 @@ client.close()
 """
 
 
+@pytest.mark.integration
 def test_without_file_descriptors_hello_ends_and_says_so() -> None:
     command = [sys.executable, "-c", NO_FILES_LEFT, "127.0.0.1:4711"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SOON_S)
@@ -566,6 +567,7 @@ def test_sigterm_while_workers_need_it_is_a_failure() -> None:
         assert process.wait(SOON_S) == 128 + signal.SIGTERM
 
 
+@pytest.mark.integration
 def test_it_imports_no_torch() -> None:
     code = (
         "import sys, pipeline.coordination.server, pipeline.coordination.rpc.client; sys.exit('torch' in sys.modules)"

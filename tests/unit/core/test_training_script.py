@@ -31,6 +31,7 @@ def test_swapping_the_file_names_does_not_swap_the_tasks() -> None:
     assert (script_task("train_bert.py"), script_task("train_resnet.py")) == ("resnet", "bert")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", ["caf1492", "1cac1df"])
 @pytest.mark.parametrize("task", ["resnet", "bert"])
 def test_renamed_copies_of_released_scripts_are_recognised(release: str, task: str) -> None:

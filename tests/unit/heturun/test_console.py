@@ -117,6 +117,7 @@ def test_an_agent_waits_for_no_launcher_that_stands_still_and_drops_no_news() ->
     assert kept == list(range(50 - len(kept), 50)) and sum(dropped) == 50 - len(kept) > 30
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("how", ["full", "closed"])
 def test_a_stdout_that_cannot_be_written_ends_the_printing_and_not_the_job(how: str, tmp_path: Path) -> None:
     code = "print('out', rank); print('err', rank, file=sys.stderr)"
@@ -139,6 +140,7 @@ def test_a_stdout_that_cannot_be_written_ends_the_printing_and_not_the_job(how: 
     assert logs == ["err 0", "err 1", "out 0", "out 1"]
 
 
+@pytest.mark.integration
 def test_a_pipe_that_nobody_reads_for_long_slows_nothing_and_is_written_on_afterwards(tmp_path: Path) -> None:
     through, logs = tmp_path / "through", tmp_path / "logs"
     code = (
@@ -154,6 +156,7 @@ def test_a_pipe_that_nobody_reads_for_long_slows_nothing_and_is_written_on_after
     assert len((logs / "rank0-localhost-stage0-pipeline0.log").read_text().splitlines()) == 120_001
 
 
+@pytest.mark.integration
 def test_a_launcher_that_was_stopped_reads_what_its_agents_said_before_it_judges(tmp_path: Path) -> None:
     ready, go = tmp_path / "ready", tmp_path / "go"
     code = (

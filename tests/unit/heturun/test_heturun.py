@@ -120,6 +120,7 @@ def test_the_shipped_cluster_files_are_right(path: Path) -> None:
     assert cluster.workers == (4 if path.name == "local.yml" else 16)
 
 
+@pytest.mark.integration
 def test_a_dry_run_shows_every_process_and_starts_nothing(tmp_path: Path) -> None:
     layout = (
         "from pipeline.placement import rgpu\npair = [[rgpu('w0', 0), rgpu('w1', 0)], [rgpu('w0', 1), rgpu('w1', 1)]]"
@@ -145,6 +146,7 @@ def test_a_dry_run_shows_every_process_and_starts_nothing(tmp_path: Path) -> Non
     assert "servers: 1" in done.stdout
 
 
+@pytest.mark.integration
 def test_a_layout_that_does_not_fit_is_refused_before_anything_starts(tmp_path: Path) -> None:
     (tmp_path / "device_list.py").write_text(
         "from pipeline.placement import cpu, rcpu\nwide = [[cpu(i) for i in range(5)]]\nfar = [[rcpu('w9', 0)]]\n"
@@ -341,6 +343,7 @@ def test_an_agent_that_goes_away_after_its_ranks_is_no_failure() -> None:
     assert (lost.rank, lost.exited, lost.message) == (0, None, "gone")
 
 
+@pytest.mark.integration
 def test_help_is_instant_and_imports_no_torch() -> None:
     times: list[float] = []
     while (not times or min(times) >= 0.3) and len(times) < 10:  # other tests may keep the machine busy

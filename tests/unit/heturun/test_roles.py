@@ -181,6 +181,7 @@ def toys(code: str, *, places: str = "[here, here]", **rules: object) -> list[st
     return with_roles(f"ROLES['toy'] = Role(command={(*program(TOY + code), MARKER)}, places={places}{said})")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("asked", [False, True])
 def test_two_helpers_start_with_a_job_are_heard_under_their_names_and_end_with_it(asked: bool) -> None:
     with job("-w", "2", "--launcher", "local", code=WORK, starter=toys(WAIT, asked=asked)) as running:
@@ -191,6 +192,7 @@ def test_two_helpers_start_with_a_job_are_heard_under_their_names_and_end_with_i
     )
 
 
+@pytest.mark.integration
 def test_a_helper_that_fails_ends_the_job_with_one_line() -> None:
     code = f"if name == 'toy1': sys.exit(3)\n{WAIT}"
     with job("-w", "2", "--launcher", "local", code="time.sleep(100)", starter=toys(code)) as running:
@@ -199,6 +201,7 @@ def test_a_helper_that_fails_ends_the_job_with_one_line() -> None:
     assert [line for line in running.lines if "HELPS" not in line] == ["heturun: toy1 (localhost) exited with status 3"]
 
 
+@pytest.mark.integration
 def test_a_helper_that_may_is_started_again_and_the_job_goes_on() -> None:
     code = (
         "if name == 'toy1' and os.environ['HETURUN_INCARNATION'] == '0': os.kill(os.getpid(), signal.SIGKILL)\n"
@@ -213,6 +216,7 @@ def test_a_helper_that_may_is_started_again_and_the_job_goes_on() -> None:
     assert f"heturun: toy1 (localhost) {killed}; it starts again (1 of 2 restarts)" in running.lines
 
 
+@pytest.mark.integration
 def test_helpers_run_on_several_hosts_and_end_there(tmp_path: Path) -> None:
     (tmp_path / "two.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]")
     starter = toys(WAIT, places="[node.host for node in cluster.nodes]")

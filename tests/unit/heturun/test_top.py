@@ -359,6 +359,7 @@ def test_the_page_ends_with_the_job(tmp_path: Path) -> None:
         assert server.shared.over.is_set()
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium here (Debian's package chromium)")
 def test_a_browser_shows_the_page_and_keeps_it_up_to_date(tmp_path: Path) -> None:
     """The middle is asked for again: what the browser has in the end is newer than what the page came with."""
@@ -425,6 +426,7 @@ def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
     assert worker.loss is not None and (worker.memory_bytes or 0) > 1e6
 
 
+@pytest.mark.integration
 def test_top_finds_a_job_and_prints_what_its_processes_say(tmp_path: Path) -> None:
     words = row(0, device="cpu", together=[0], live=[0])
     code = f"""from pipeline.cluster.launcher_client import LauncherClient
@@ -445,6 +447,7 @@ time.sleep(100)"""
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.integration
 @thorough
 def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
     """Speeds, partners and losses of real workers."""

@@ -290,12 +290,14 @@ def test_a_config_checks_its_own_options() -> None:
         GossipConfig(topology="ring")
 
 
+@pytest.mark.integration
 def test_parsing_imports_no_torch() -> None:
     code = "import sys; from pipeline.cli import *; parse_resnet([]); parse_bert([]); "
     code += "print('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "False\n"
 
 
+@pytest.mark.integration
 def test_no_garbage_is_looked_for_until_arguments_are_read() -> None:
     script = (
         "import gc; usual = gc.get_threshold(); from pipeline.cli import parse_resnet; parse_resnet([]); "
@@ -307,6 +309,7 @@ def test_no_garbage_is_looked_for_until_arguments_are_read() -> None:
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@pytest.mark.integration
 def test_a_step_is_not_held_up_by_a_look_through_all_that_was_loaded(tmp_path: Path) -> None:
     """It took 60 ms, in some step of every worker's, and the others waited."""
     (tmp_path / "mine.py").write_text(
@@ -332,6 +335,7 @@ def test_a_step_is_not_held_up_by_a_look_through_all_that_was_loaded(tmp_path: P
     assert counts and max(counts[-2:]) < 20_000, done.stdout + done.stderr
 
 
+@pytest.mark.integration
 def test_a_process_that_has_trained_ends_without_a_look_through_all_that_is_left(tmp_path: Path) -> None:
     """Python's last collections find nothing to look at; of 32 workers in one process they took seconds."""
     words = ["train_resnet.py", "--emulate", "1,1", "--placement", "1x1", "--pipeline", "dp", "--dry-run"]
