@@ -26,7 +26,7 @@ from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
 from tests import simulated_gpu
-from tests.helpers.pipeline_harness import Job, run_threads
+from tests.helpers.pipeline_harness import Job, classification_batch, run_threads
 from tests.simulated_gpu import counters, streams
 
 pytestmark = pytest.mark.xdist_group("simulated_gpu")
@@ -46,9 +46,12 @@ class Recurrent(nn.Module):
 
 
 def _train_rnn(kind, device, batches):
+    def batch(microbatch):
+        return tuple((tensor.to(device),) for (tensor,) in classification_batch(microbatch))
+
     blocks = (Block("rnn", "rnn.", partial(Recurrent, kind)), Block("head", "head.", partial(nn.Linear, 8, 5)))
     model = LayeredModel(name="rnn", blocks=blocks, stem=0, head=0, sample=lambda size: (torch.zeros(size, 12),))
-    job = Job(model=model, counts=(1, 1), schedule="pipedream", batches=batches, device=device)
+    job = Job(model=model, counts=(1, 1), schedule="pipedream", batches=batches, batch=batch, device=device)
     _, state = run_threads(job, local_transports(2, devices=[device] * 2, timeout_s=15))
     assert all(tensor.device == device for name, tensor in state.items() if "weight" in name)
     return {name: tensor.cpu() for name, tensor in state.items()}
