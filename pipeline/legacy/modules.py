@@ -276,7 +276,7 @@ MOVED_MODULES = {
     "pipeline.simulation.emulation": "pipeline.hetero.emulator.spec",
     "pipeline.simulation.engine": "pipeline.simulation.events.engine",
     "pipeline.simulation.forecast": "pipeline.simulation.perf.prediction",
-    "pipeline.simulation.group_laws": "pipeline.simulation.fuzz.invariants",
+    "pipeline.simulation.group_laws": "pipeline.simulation.events.checked_scheduler",
     "pipeline.simulation.host_links": "pipeline.simulation.perf.network",
     "pipeline.simulation.job": "pipeline.simulation.events.job",
     "pipeline.simulation.leaving": "pipeline.hetero.preemption",

@@ -1,0 +1,1 @@
+"""The discrete-event simulator: a virtual clock, and virtual networks, workers and servers."""

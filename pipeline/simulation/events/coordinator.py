@@ -1,7 +1,7 @@
-"""The coordinator and its clients on a virtual clock: the real `CoordinatorStateMachine`, the real `Session`s, and lines that break.
+"""The real coordinator state machine and client sessions on a virtual clock, over connections that can be cut.
 
-Session ── payloads ──► .... delay, in order .... ──► Director.handle ──► answers and news ──► back
-                          └─ cut: all that is under way is lost; connected again a little later
+Session ── payloads ──► .... delayed, in order .... ──► handle() ──► replies and notifications ──► back
+                          └─ cut: everything in flight is lost; it reconnects later
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from pipeline.simulation.events.engine import Engine, Machine
 
 
 class PassThroughSerializer:
-    """A `Serializer` that costs nothing: what is said is heard."""
+    """A `Serializer` that passes the message objects through without encoding them."""
 
     def encode_request(self, request: Message) -> Message:
         return request
@@ -60,11 +60,7 @@ class PassThroughSerializer:
 
 
 class VirtualCoordinator:
-    """The director, with its timer.
-
-    Args:
-        delay_s: how long the next message is on its way. speech: how messages travel.
-    """
+    """The coordinator's state machine and its timer. `delay_s` returns the latency of the next message."""
 
     def __init__(
         self,
@@ -90,7 +86,7 @@ class VirtualCoordinator:
         self._send(self.state_machine.handle(name, payload, self.engine.now))
 
     def lost(self, pipeline: int, reason: str, incarnation: int) -> None:
-        """The launcher's notice."""
+        """Deliver the launcher's notice that a pipeline has exited."""
         self._send(self.state_machine.lost(pipeline, reason, self.engine.now, incarnation=incarnation))
 
     def _send(self, outgoing: Outgoing) -> None:
@@ -111,9 +107,9 @@ class VirtualCoordinator:
 
 
 class VirtualConnection:
-    """One worker's connection: messages arrive in order, or, when it is cut, never.
+    """One worker's connection: messages arrive in order, or never if it is cut.
 
-    What the worker sends while it is cut off waits on its host and comes over the next connection, before all else.
+    Messages sent during an outage are queued on the worker's host and go first over the next connection.
     """
 
     def __init__(self, coordinator: VirtualCoordinator, client: VirtualClient) -> None:
@@ -121,20 +117,20 @@ class VirtualConnection:
         self.name = client.identity
         self._connection = 0
         self._free_at = {True: 0.0, False: 0.0}  # towards the coordinator, and back
-        self._kept: list[Payload] = []  # what could not leave
+        self._queued: list[Payload] = []  # queued during an outage
         self.up = True
 
     def send(self, payload: Payload) -> None:
         if not self.up:
-            self._kept.append(payload)
+            self._queued.append(payload)
             return
-        self._carry(True, payload)
+        self._transmit(True, payload)
 
     def bring(self, payload: Payload) -> None:
         if self.up:
-            self._carry(False, payload)
+            self._transmit(False, payload)
 
-    def _carry(self, out: bool, payload: Payload) -> None:
+    def _transmit(self, out: bool, payload: Payload) -> None:
         engine = self._coordinator.engine
         due = self._free_at[out] = max(engine.now + self._coordinator.delay_s(), self._free_at[out])
         machine = None if out else self.client.machine
@@ -149,23 +145,23 @@ class VirtualConnection:
             self.client.take(payload)
 
     def cut(self, seconds: float) -> None:
-        """All that is under way is lost; there is a new connection so much later."""
+        """Drop everything in flight, and reconnect after `seconds`."""
         if self.up:
             self._connection, self.up = self._connection + 1, False
-            self._coordinator.engine.at(self._coordinator.engine.now + seconds, self._again)
+            self._coordinator.engine.at(self._coordinator.engine.now + seconds, self._reconnect)
 
-    def _again(self) -> None:
-        self.up, kept, self._kept = True, self._kept, []
-        for payload in kept:
+    def _reconnect(self) -> None:
+        self.up, queued, self._queued = True, self._queued, []
+        for payload in queued:
             self.send(payload)
         self._coordinator.engine.at(self._coordinator.engine.now, self.client.connected, self.client.machine)
 
 
 class VirtualClient(ClientApi):
-    """`coordination.client.Client` on a virtual clock.
+    """The coordinator's `Client` on a virtual clock.
 
     Attributes:
-        waited: kind of question -> the longest time until an answer, in seconds.
+        waited: request type -> the longest wait for a reply, in seconds.
     """
 
     def __init__(
@@ -182,7 +178,7 @@ class VirtualClient(ClientApi):
         self._engine = coordinator.engine
         self._session = Session(hello, serializer=coordinator.serializer)
         self._on_lost, self._on_joined, self._on_server = on_lost, on_joined, on_server
-        self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}  # with when they were asked what
+        self._futures: dict[int, tuple[Future[Any], type[Message], float]] = {}  # with the type and time of the request
         self.waited: defaultdict[type, float] = defaultdict(float)
         self.line = coordinator.join(self)
         self._wake_at = -1.0
@@ -200,7 +196,7 @@ class VirtualClient(ClientApi):
         return future
 
     def awaits(self, kind: type[Message]) -> bool:
-        """Whether a question of this kind is still unanswered."""
+        """Return whether a request of this type is unanswered."""
         return any(asked is kind for _, asked, _ in self._futures.values())
 
     def done(self, k: int) -> None:
@@ -221,7 +217,7 @@ class VirtualClient(ClientApi):
         self._pump()
 
     def take(self, payload: Payload) -> None:
-        """Something came."""
+        """Handle a received message."""
         self._session.take(payload, self._engine.now)
         self._pump()
 
@@ -232,7 +228,7 @@ class VirtualClient(ClientApi):
             self._pump()
 
     def _pump(self) -> None:
-        """Sends what is to be sent, tells what has happened, and comes back when something is due."""
+        """Send the session's messages, dispatch its events, and schedule its next timer."""
         for payload in self._session.payloads():
             self.line.send(payload)
         for event in self._session.events():

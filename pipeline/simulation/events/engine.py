@@ -1,14 +1,14 @@
-"""A virtual clock on which ordinary code runs: whoever waits gives way to the others, and time jumps to the next event.
+"""A discrete-event engine that runs ordinary blocking code: a task that waits yields, and time jumps to the next event.
 
     engine.spawn(worker)          worker:  compute ─ engine.sleep(0.002) ─ future.result() ─ ...
     engine.run()                                       │                      │
-                                  time   0 ────────────2 ms ─────────────── when somebody sets it
+                                  time   0 ────────────2 ms ─────────────── when the future is set
 
-Everything happens in one thread, in an order that depends on the events alone: the same again in every run. A task is a
-greenlet, so code that waits in the middle of a call needs no other form here than in a process of its own.
+Everything runs in one thread, in a deterministic order. A task is a greenlet, so code that blocks inside a call is the
+same here as in a real process.
 
-A task that is busy need not give way, as long as it touches nothing but what is its own: it may run ahead of the others
-on a time of its own, which all events have that it causes, until it waits or catches up.
+A task that touches only its own state may run ahead of the others on a local clock, which also stamps the events that
+it causes, until it waits or catches up.
 """
 
 from __future__ import annotations
@@ -25,149 +25,150 @@ T = TypeVar("T")
 
 
 class Machine:
-    """What lives, stands still and dies together: a process with all its tasks."""
+    """A simulated process: its tasks freeze and die together."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.alive = True
         self.frozen = False
         self.tasks: list[VirtualTask] = []
-        self.late: list[Callable[[], object]] = []  # what happened while it stood still
+        self.deferred: list[Callable[[], object]] = []  # events deferred while it is frozen
 
 
 ScheduledEvent = tuple[Machine | None, Callable[[], object]]
-Events = deque[ScheduledEvent]  # of one moment, in the order in which they were told
+Events = deque[ScheduledEvent]  # the events of one instant, in scheduling order
 
 
-class VirtualTask(greenlet):  # type: ignore[misc]  # which has no types
-    """Code that may wait. `resume_event`: the event that ends its wait."""
+class VirtualTask(greenlet):  # type: ignore[misc]  # greenlet has no type hints
+    """A greenlet of a machine; `resume_event` is the event that resumes it."""
 
-    __slots__ = ("resume_event", "machine")
+    __slots__ = ("machine", "resume_event")
     machine: Machine
     resume_event: ScheduledEvent
 
 
-current_task: Callable[[], VirtualTask] = getcurrent  # the task that calls this
+current_task: Callable[[], VirtualTask] = getcurrent  # returns the calling task
 
 
 class Engine:
-    """The clock, the events to come, and the tasks.
+    """The clock, the event queue and the tasks.
 
     Attributes:
-        now: in seconds; of a task that runs ahead, its own. allows_run_ahead: whether `busy_until` does.
+        now: the time in seconds; the local time of a task that runs ahead.
+        allows_run_ahead: whether `busy_until` lets a task run ahead.
     """
 
     def __init__(self) -> None:
-        self.now = self._of_all = 0.0
+        self.now = self._global_now = 0.0
         self.allows_run_ahead = False
         self.count = 0  # events so far
-        self._moments: list[float] = []  # a heap; replicas that are alike do many things at each
+        self._moments: list[float] = []  # a heap of distinct times; identical replicas share many of them
         self._later: dict[float, Events] = {}
-        self._soon: Events = deque()  # those at this time
+        self._soon: Events = deque()  # the events of the current instant
         self._hub, self._stopped = getcurrent(), False
 
     def time(self) -> float:
-        """The clock, for whoever wants a function."""
+        """Return `now`, for callers that need a clock function."""
         return self.now
 
     # --- events
 
     def at(self, time: float, act: Callable[[], object], machine: Machine | None = None) -> None:
-        """Calls `act` then, unless its machine is dead; when it goes on, if it stands still."""
-        self._tell(time, (machine, act))
+        """Schedule `act` at `time`. It is dropped if its machine is dead, and deferred while that is frozen."""
+        self._schedule(time, (machine, act))
 
-    def _tell(self, time: float, event: ScheduledEvent) -> None:
+    def _schedule(self, time: float, event: ScheduledEvent) -> None:
         self.count += 1
         if time < self.now:
             time = self.now
-        events = self._later.get(time) if time > self._of_all else self._soon
+        events = self._later.get(time) if time > self._global_now else self._soon
         if events is None:
             events = self._later[time] = deque()
             heappush(self._moments, time)
         events.append(event)
 
     def run(self, until: float = float("inf")) -> None:
-        """Until nothing more happens, that time, or somebody says `stop`."""
+        """Run until no event is left, the time `until`, or a call of `stop`."""
         self._hub, self._stopped = getcurrent(), False
         moments, soon = self._moments, self._soon
         while not self._stopped:
             if not soon:
                 if not moments or moments[0] > until:
                     break
-                self.now = self._of_all = heappop(moments)
+                self.now = self._global_now = heappop(moments)
                 soon = self._soon = self._later.pop(self.now)
             machine, act = soon.popleft()
             if machine is None or (machine.alive and not machine.frozen):
                 act()
             elif machine.alive:
-                machine.late.append(act)
+                machine.deferred.append(act)
 
     def stop(self) -> None:
-        """Ends `run` after this event."""
+        """End `run` after the current event."""
         self._stopped = True
 
     # --- tasks
 
     def spawn(self, machine: Machine, work: Callable[[], object]) -> None:
-        """Begins `work` on a machine, now; an error in it ends the run."""
+        """Start `work` as a task of `machine`. An exception in it ends the run."""
         task = VirtualTask(work, parent=self._hub)
         task.machine, task.resume_event = machine, (machine, task.switch)
         machine.tasks.append(task)
         self.wake(task)
 
     def sleep(self, seconds: float) -> None:
-        """The task that calls this goes on so much later."""
-        self._tell(self.now + seconds, current_task().resume_event)
-        self.now = self._of_all
+        """Suspend the calling task for `seconds`."""
+        self._schedule(self.now + seconds, current_task().resume_event)
+        self.now = self._global_now
         self._hub.switch()
 
     def busy_until(self, moment: float) -> None:
-        """The task that calls this goes on then, which is not before now; ahead of all others, if it may."""
+        """Advance the calling task to `moment`, ahead of the other tasks if that is allowed."""
         self.now = moment
         if not self.allows_run_ahead:
             self.catch_up()
 
     def catch_up(self) -> None:
-        """Returns when all others have come to the time of who calls this: before it looks at what they share."""
-        if self.now > self._of_all:
+        """Wait until the global clock reaches the calling task's local time. Call it before touching shared state."""
+        if self.now > self._global_now:
             self.sleep(0.0)
 
     def wait_for(self, wake: Callable[[Callable[..., object]], object]) -> None:
-        """The task that calls this goes on when somebody calls what `wake` is given; later calls do nothing."""
+        """Suspend the calling task until the callback passed to `wake` is called; further calls are ignored."""
         task, woken = current_task(), False
 
-        def go_on(*said: object) -> None:
+        def resume(*args: object) -> None:
             nonlocal woken
             if not woken:
                 woken = True
                 self.wake(task)
 
-        wake(go_on)
+        wake(resume)
         self.pause()
 
     def pause(self) -> None:
-        """The task that calls this goes on when somebody wakes it; quicker than `wait_for`."""
-        own, self.now = self.now, self._of_all
+        """Suspend the calling task until `wake`; faster than `wait_for`."""
+        local, self.now = self.now, self._global_now
         self._hub.switch()
-        if own > self.now:
-            self.now = own
+        if local > self.now:
+            self.now = local
 
     def wake(self, task: VirtualTask, at: float = 0.0) -> None:
-        """Ends the `pause` of a task, then or now, unless it was killed meanwhile; to be called once only."""
+        """Resume a paused task at `at` or now, unless it was killed. Call it once per pause."""
         if task.machine.alive:
-            self._tell(at, task.resume_event)
+            self._schedule(at, task.resume_event)
 
     def future(self) -> Future[Any]:
-        """One for whose result a task waits on this clock."""
+        """Return a future that tasks wait for on this clock."""
         made: Any = VirtualFuture(self)
         return made  # type: ignore[no-any-return]
 
-    # --- fates
+    # --- faults
 
     def kill(self, machine: Machine) -> None:
-        """Nothing of it goes on, in the midst of whatever it does."""
+        """End all tasks of a machine at once."""
         machine.alive = False
-        machine.late.clear()
+        machine.deferred.clear()
         for task in machine.tasks:
             if task and task is not getcurrent():
                 task.throw(GreenletExit)
@@ -176,18 +177,15 @@ class Engine:
         machine.frozen = True
 
     def thaw(self, machine: Machine) -> None:
-        """It does what it should have done, in order."""
+        """Unfreeze a machine, and run its deferred events in order."""
         machine.frozen = False
-        late, machine.late = machine.late, []
-        for act in late:
+        deferred, machine.deferred = machine.deferred, []
+        for act in deferred:
             self.at(self.now, act, machine)
 
 
 class VirtualFuture:
-    """`concurrent.futures.Future` as far as it is used here; who wants its end waits on the virtual clock, without end.
-
-    All happens in one thread, so it has no lock: making one is as quick as making any other object.
-    """
+    """The used subset of `concurrent.futures.Future`, with waits on the virtual clock. It has no lock or timeout."""
 
     __slots__ = ("_done", "_engine", "_error", "_value", "_waiting")
 
@@ -239,7 +237,7 @@ class VirtualFuture:
 
 
 class VirtualCondition:
-    """`threading.Condition` for tasks, of which only one runs at a time: its lock costs nothing."""
+    """`threading.Condition` for tasks. Only one task runs at a time, so it needs no lock."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -252,23 +250,23 @@ class VirtualCondition:
         return None
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Whether somebody notified before the time was up."""
+        """Wait for `notify_all`; return False on a timeout."""
         began, notified = self._engine.now, False
 
-        def hear(go_on: Callable[[], object]) -> None:
-            def told() -> None:
+        def register(resume: Callable[[], object]) -> None:
+            def notify() -> None:
                 nonlocal notified
                 notified = True
-                go_on()
+                resume()
 
-            self._waiting.append(told)
+            self._waiting.append(notify)
             if timeout is not None:
-                self._engine.at(began + timeout, go_on)
+                self._engine.at(began + timeout, resume)
 
-        self._engine.wait_for(hear)
+        self._engine.wait_for(register)
         return notified
 
     def notify_all(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for told in waiting:
-            told()
+        for notify in waiting:
+            notify()

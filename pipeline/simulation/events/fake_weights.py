@@ -1,4 +1,4 @@
-"""Weights that are a few numbers, for jobs that are simulated."""
+"""Stand-in weights of a few elements for simulated jobs."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from pipeline.transport.protocol import Tensors
 
 
 class FakeWeights:
-    """The weights of a worker: a vector that every update moves by its own little step, or by what replicas make of it.
+    """A worker's weights: a small vector that each update moves by a pseudo-random step.
 
-    That step stands for the gradient: to a `SynchroniserReducer` these are the weights, and the vector, of a stage.
+    The step stands for the gradient, so this class also serves a `SynchroniserReducer` as the stage's weights.
 
     Attributes:
-        vectors: as long as the weights that lie in x one after another. moved: the sum of all steps, of all lives.
+        vectors: how many weight-sized vectors are concatenated in `x`.
+        moved: the sum of all steps.
     """
 
     size, vectors = 2, 1
@@ -50,7 +51,7 @@ class FakeWeights:
 
     @property
     def count(self) -> int:
-        """Of weights alone."""
+        """The number of elements of the weights alone."""
         return self.x.numel() // self.vectors
 
     def forward(self, microbatch: int, inputs: Tensors, *more: Any, **rest: Any) -> Tensors:
@@ -62,7 +63,7 @@ class FakeWeights:
         return ()
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
-        """The gradient, (2,): the step that comes next."""
+        """Return the gradient, shape (2,): the next step."""
         rng = draw(self._seed, *self._place, self.updates)
         return torch.tensor([rng % 1000 / 1000 - 0.5, rng // 1000 % 1000 / 1000 - 0.5], dtype=torch.float64)
 

@@ -1,11 +1,11 @@
-"""Whole jobs on a virtual clock, made of the very objects that real jobs run.
+"""Run a whole elastic job on a virtual clock, with the objects that real jobs use.
 
-    Director, GroupScheduler, work queue      real, behind lines that delay, break and come back
-    replicas, mixers, dialogues, ticket book  real, in tasks instead of threads
-    programs, executor, stragglers            real; forwards and backwards take virtual time
-    weights                                   a few numbers, which every update moves elsewhere on every replica
+    coordinator, group scheduler, work queue   real, behind connections that delay, break and recover
+    replicas, mixers, synchronisers            real, in tasks instead of threads
+    programs, executor, stragglers             real; forwards and backwards take virtual time
+    weights                                    a few elements, which each update moves differently on each replica
 
-What happens to the job (losses, freezes, cut lines) is told beforehand, so that a run is the same whenever it is made.
+Faults are scheduled in advance, so a run is deterministic.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from pipeline.data.sampler import TrainSampler
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.placement import Place
 from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.simulation.events.checked_scheduler import CheckedScheduler
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.fake_weights import FakeWeights
@@ -37,18 +38,17 @@ from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker
-from pipeline.simulation.fuzz.invariants import CheckedScheduler
 from pipeline.sync.protocol import FullSynchroniser
 
 Watched = Callable[[Place, Handlers], Handlers]
 
 
 class Fault(NamedTuple):
-    """What happens to a pipeline, or to one of its stages' line to the coordinator, and for how long.
+    """A fault of a pipeline that begins at time `at` and lasts `seconds`.
 
-    killed: its processes end; started again after `seconds`, if that is finite. frozen: they stand still. cut: the line
-    of one stage breaks, with all that is under way on it, and there is a new one. `pipeline` may be a server, too
-    (`pipeline.core.peers`); it is spared while another is lost, for that one has the only copy of something.
+    "killed": its processes exit, and restart after `seconds` if that is finite. "frozen": they are suspended. "cut":
+    one stage's connection to the coordinator breaks, losing everything in flight. `pipeline` may also be a parameter
+    server (`pipeline.core.peers`), which is spared while it holds the only copy of a shard.
     """
 
     at: float
@@ -60,10 +60,13 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class VirtualJob:
-    """What is trained by whom, how fast, and what happens meanwhile; times are in seconds.
+    """The description of a simulated job: layout, speeds and faults. Times are in seconds.
 
-    stages: rows of the layout, each a worker, which holds `stages_per_worker` stages of the model. team: pipelines that
-    do every ticket together. ordered: transfers between stages follow NCCL's rules. replica_transport: "tcp" or "nccl".
+    Attributes:
+        stages: the workers per pipeline; each holds `stages_per_worker` stages of the model.
+        team: the number of pipelines that split every batch between them.
+        ordered: whether transfers between stages follow NCCL's rules.
+        replica_transport: "tcp" or "nccl".
     """
 
     sync: Callable[[], FullSynchroniser]
@@ -84,8 +87,8 @@ class VirtualJob:
     forward_s: float = 0.001
     backward_s: float = 0.002
     hetero: Slowdowns = field(default_factory=Slowdowns)
-    rules: Mapping[str, Any] = field(default_factory=dict)  # of the coordinator, beside what the synchroniser says
-    delay_s: float = 0.0  # messages are on their way for up to so long
+    rules: Mapping[str, Any] = field(default_factory=dict)  # overrides of the coordinator's `JobRules`
+    delay_s: float = 0.0  # the maximum latency of a message
     faults: tuple[Fault, ...] = ()
     norm: bool = False
     ordered: bool = False
@@ -94,7 +97,7 @@ class VirtualJob:
     timeout_s: float = 60.0
 
     def shape(self, **more: Any) -> PipelineSpec:
-        """What its programs are made for, but for what the synchroniser says."""
+        """Return the pipeline spec; `more` adds the fields that depend on the synchroniser."""
         return PipelineSpec(
             stages=self.stages * self.stages_per_worker,
             stages_per_worker=self.stages_per_worker,
@@ -107,15 +110,16 @@ class VirtualJob:
 
 
 class JobRun:
-    """A job from its first hello to the end of everybody, and what was seen of it.
+    """One run of a `VirtualJob`, and its observations.
 
     Attributes:
-        done: how often each ticket was trained. means: segment, stage -> weights after its average, of everybody.
-        scheduler: who decides on groups, since the first worker has come; `schedulers` makes it.
-        watched: makes of a worker's handlers those that it uses.
+        done: how often each global batch was trained.
+        means: (segment, stage) -> each replica's weights after the final average.
+        scheduler: the group scheduler, made by `schedulers` when the job starts.
+        watched: wraps a worker's action handlers, for tracing.
     """
 
-    serializer: Serializer = JSON_SERIALIZER  # how workers and the coordinator talk
+    serializer: Serializer = JSON_SERIALIZER
     coordinator_class: type[VirtualCoordinator] = VirtualCoordinator
     client_class: type[VirtualClient] = VirtualClient
 
@@ -165,7 +169,7 @@ class JobRun:
         self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.serializer)
         self.servers = VirtualServers(self.links, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}
-        self._coming = 0  # pipelines that are to be started again
+        self._restarting = 0  # pipelines that will restart
         self.done: Counter[int] = Counter()
         self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)
         for pipeline in range(job.pipelines):
@@ -187,23 +191,23 @@ class JobRun:
         return VirtualWorker(self, Place(pipeline, stage, "host"), pipe, incarnation)
 
     def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator:
-        """That of a worker, which is new."""
+        """Create the peer-to-peer communicator of a new worker."""
         return VirtualCommunicator(self.links, machine, place.pipeline, machine.name, timeout_s=self.job.timeout_s)
 
     def _delay_s(self) -> float:
         return self.job.delay_s * (draw(self.job.seed, self.engine.count) % 1000) / 1000
 
     def run(self, until: float = 1000.0) -> JobRun:
-        """To the end, or until that time, at which nothing can come of it any more."""
+        """Run to the end, or until the virtual time `until`."""
         self.engine.run(until)
         return self
 
     def ended(self) -> None:
-        """Somebody has; when all have, and nobody is to come back, nothing more is of interest."""
-        if not self.unfinished() and not self._coming:
+        """Handle a worker's end: stop the engine if none is left and no restart is due."""
+        if not self.unfinished() and not self._restarting:
             self.engine.stop()
 
-    # --- what happens to it
+    # --- faults
 
     def _start(self, pipeline: int, incarnation: int) -> None:
         pipe = self._make_pipe(pipeline)
@@ -245,7 +249,7 @@ class JobRun:
         )
 
     def _kill(self, pipeline: int, seconds: float) -> None:
-        """As the launcher does: the whole pipeline, and the coordinator is told."""
+        """Kill a whole pipeline and notify the coordinator, as the launcher does."""
         workers, now = self._of(pipeline), self.engine.now
         incarnation = workers[0].incarnation
         for worker in workers:
@@ -253,26 +257,26 @@ class JobRun:
             self.links.broke(worker.machine.name)
         self.engine.at(now + self._delay_s(), lambda: self.coordinator.lost(pipeline, "it was killed", incarnation))
         if seconds < float("inf"):
-            self._coming += 1
-            self.engine.at(now + seconds, partial(self._start_again, pipeline, incarnation + 1))
+            self._restarting += 1
+            self.engine.at(now + seconds, partial(self._restart, pipeline, incarnation + 1))
         self.ended()
 
-    def _start_again(self, pipeline: int, incarnation: int) -> None:
-        self._coming -= 1
+    def _restart(self, pipeline: int, incarnation: int) -> None:
+        self._restarting -= 1
         self._start(pipeline, incarnation)
 
-    # --- what was seen
+    # --- observations
 
     def stopped(self, worker: VirtualWorker, segment: int) -> None:
         self.means[segment, worker.place.stage].append(worker.numbers.read())
 
     def footprint(self) -> object:
-        """What is the same whenever this job is run: all that happened, when it ended, and the weights of everybody."""
+        """Return a value that must be equal in every run of this job: event count, end time, weights and batches."""
         weights = [worker.numbers.x.tolist() for worker in self.workers.values()]
         return self.engine.count, self.engine.now, weights, sorted(self.done.items())
 
     def unfinished(self) -> list[str]:
-        """Who lives and has not ended, and where it stands."""
+        """Describe each live worker that has not ended."""
         return [
             f"{worker.machine.name} is {worker.position}"
             for worker in self.workers.values()

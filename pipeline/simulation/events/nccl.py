@@ -18,12 +18,12 @@ GARBAGE = 0x7F
 
 @dataclass
 class VirtualNccl:
-    """What the communicators of a job share: the clock, how long a transfer takes, and the ends of rank 0 by id."""
+    """State shared by a job's communicators: the clock, the transfer time, and the rank-0 ends by id."""
 
     engine: Engine
     delay_s: Callable[[], float]
     roots: list[VirtualPair]
-    transfers: int = 0  # that have been completed
+    transfers: int = 0  # completed so far
 
 
 @dataclass
@@ -40,7 +40,7 @@ class VirtualTransfer:
 
 
 class VirtualPair:
-    """A `replicas.nccl_pair.PairCommunicator`."""
+    """Stands in for `replicas.nccl.pair.PairCommunicator`."""
 
     def __init__(self, nccl: VirtualNccl, machine: Machine, rank: int) -> None:
         self._nccl, self._machine, self._aborted = nccl, machine, False

@@ -21,14 +21,14 @@ from pipeline.transport.protocol import HOST_CHANNELS, Tensors
 
 
 class OrderedPipeEnd(PipeEnd):
-    """The `Transport` of one worker; it raises RuntimeError when a rule is broken."""
+    """One worker's `Transport`; it raises RuntimeError when a rule is violated."""
 
     def __init__(self, pipe: Pipe, worker: int) -> None:
         super().__init__(pipe, worker)
         self._queued = defaultdict[int, list[tuple[str, int, Tensors]]](list)
         self._launched = Counter[tuple[int, str]]()  # receives that have not been used yet
         self._complete_at = 0.0
-        self._offer = (False, False)  # (sends, receives) of the exchange at which it stands
+        self._offer = (False, False)  # (sends, receives) of its current exchange
         self._in_round = False
 
     def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
@@ -86,7 +86,7 @@ class OrderedPipeEnd(PipeEnd):
 
 
 class _ObservedGroups:
-    """`Groups` that tell the transport when a group is asked for."""
+    """`Groups` that notify the transport when a group is requested."""
 
     def __init__(self, groups: Groups, transport: OrderedPipeEnd) -> None:
         self._groups, self._transport = groups, transport

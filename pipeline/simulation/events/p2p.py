@@ -1,7 +1,7 @@
-"""Replicas that talk on a virtual clock: the real averages, exchanges and mailboxes over wires that are not there.
+"""Peer-to-peer communication on a virtual clock: the real averages, exchanges and mailboxes over simulated links.
 
 replica 0 ── frame ──► .......... latency, bytes / bandwidth .......... ──► mailbox of replica 1
-                                              a dead machine answers no more: its connections break
+                                              the connections of a dead machine break
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Frame = tuple[Header, bytes]
 
 
 class VirtualNetwork:
-    """Everybody's addresses, and how long frames are on their way.
+    """The listeners by address, and the links between them.
 
     Args:
         delay_s: (from, to, bytes) -> seconds.
@@ -41,13 +41,13 @@ class VirtualNetwork:
         self._free_at: dict[tuple[str, str], float] = {}
 
     def carry(self, source: str, to: str, nbytes: int, arrive: Callable[[], object]) -> None:
-        """Calls `arrive` when so many bytes have come; what leaves one for another arrives in order."""
+        """Call `arrive` when `nbytes` have been delivered. Messages between two addresses stay in order."""
         due = max(self.engine.now + self._delay_s(source, to, nbytes), self._free_at.get((source, to), 0.0))
         self._free_at[source, to] = due
         self.engine.at(due, arrive)
 
     def broke(self, address: str) -> None:
-        """Whoever was there is dead: its connections end, which the others notice when word of it arrives."""
+        """Remove a dead listener; its peers see their connections break after the link's delay."""
         gone = self.listeners.pop(address)
         for other in self.listeners.values():
             if other.knows(gone):
@@ -55,11 +55,11 @@ class VirtualNetwork:
 
 
 class VirtualCommunicator(Communicator):
-    """One replica's end, of the stage that it is of.
+    """One replica's communicator.
 
     Args:
-        address: where the others reach it; used once.
-        on_broken: as for `replicas.p2p.p2p.TcpCommunicator`.
+        address: where the other replicas reach it; never reused.
+        on_broken: as for `replicas.p2p.tcp.TcpCommunicator`.
     """
 
     def __init__(
@@ -77,32 +77,32 @@ class VirtualCommunicator(Communicator):
         super().__init__(pipeline, mailbox, timeout_s=timeout_s, now=engine.time)
         self._links, self._machine, self.address, self.on_broken = links, machine, address, on_broken
         self._peers: Mapping[int, str] = {}
-        self._first: dict[str, tuple[int, int]] = {}  # address -> both generations when it was first heard of
-        self._met: dict[str, tuple[int, int]] = {}  # and those of the last frame from there
-        self._asked: dict[Future[Frame], str] = {}  # questions that wait, and whom they went to
+        self._first: dict[str, tuple[int, int]] = {}  # address -> (its generation, ours) when it was first announced
+        self._met: dict[str, tuple[int, int]] = {}  # the same at the last frame from that address
+        self._pending: dict[Future[Frame], str] = {}  # pending requests -> their address
         links.listeners[address] = self
 
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
-        """Replaces who lives, where they listen, and the generations below which nothing counts any more."""
+        """Replace the live peers, their addresses, and the generations below which frames are dropped."""
         self._mailbox.update(peers.keys(), generations, own_generation)
         before, self._peers = self._peers, peers
         for peer, address in before.items():
             if peers.get(peer) != address:
-                self._fail([future for future, to in self._asked.items() if to == address], peer)
+                self._fail([future for future, to in self._pending.items() if to == address], peer)
         for pipeline, address in peers.items():
             self._first.setdefault(address, (generations.get(pipeline, 0), own_generation))
 
     def lost(self, pipeline: int, generation: int | None = None) -> None:
-        """Ends every wait for this pipeline, until `set_peers` names it again."""
+        """Fail every wait for this pipeline, until `set_peers` names it again."""
         self._mailbox.lose(pipeline, before=generation)
-        self._fail([future for future, to in self._asked.items() if to == self._peers.get(pipeline)], pipeline)
+        self._fail([future for future, to in self._pending.items() if to == self._peers.get(pipeline)], pipeline)
 
     def connect(self) -> None:
-        """There is nothing to make."""
+        """Do nothing: simulated links need no connection."""
 
     def _fail(self, asked: Sequence[Future[Frame]], pipeline: int, cause: OSError | None = None) -> None:
         for future in asked:
-            if self._asked.pop(future, None) is not None:
+            if self._pending.pop(future, None) is not None:
                 broken = GroupBroken(pipeline)
                 broken.__cause__ = cause
                 future.set_exception(broken)
@@ -120,7 +120,7 @@ class VirtualCommunicator(Communicator):
     def _arrive(self, address: str, header: Header, data: bytes) -> None:
         there = self._links.listeners.get(address)
         if there is not None:
-            there.hear(self.address, header, data)
+            there.receive_frame(self.address, header, data)
 
     def is_disconnected(self, peer: Peer) -> bool:
         return self._peers.get(peer) not in (None, *self._links.listeners)
@@ -135,14 +135,14 @@ class VirtualCommunicator(Communicator):
     def _rpc_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
         yield VirtualRpcConnection(self, peer, address)
 
-    def question(
+    def request(
         self, peer: Peer, address: str, header: Header, payload: Pieces, within_s: float | None = None
     ) -> Future[Frame]:
-        """Sends a question; the answer that will come, if it does within so long."""
+        """Send a request, and return the future of its reply, which fails after `within_s`."""
         future: Future[Frame] = self._links.engine.future()
         data = b"".join(payload)
         self.sent = self.sent.plus(SentBytes(len(data), frames.tensor_bytes(payload)))
-        self._asked[future] = address
+        self._pending[future] = address
 
         def ask() -> None:
             there = self._links.listeners.get(address)
@@ -157,18 +157,18 @@ class VirtualCommunicator(Communicator):
         return future
 
     def _expire(self, future: Future[Frame], peer: Peer) -> None:
-        if self._asked.pop(future, None) is not None:
+        if self._pending.pop(future, None) is not None:
             future.set_exception(PeerLost(f"{peer_name(peer)} did not answer in time"))
 
-    def answered(self, future: Future[Frame], frame: Frame) -> None:
-        """An answer has come, unless nobody waits for it any more."""
-        if self._asked.pop(future, None) is not None:
+    def _resolve(self, future: Future[Frame], frame: Frame) -> None:
+        """Resolve a request with its reply, unless it has already failed."""
+        if self._pending.pop(future, None) is not None:
             future.set_result(frame)
 
     # --- in, on this machine
 
-    def hear(self, source: str, header: Header, data: bytes) -> None:
-        """A frame of a round."""
+    def receive_frame(self, source: str, header: Header, data: bytes) -> None:
+        """Receive a frame of a round."""
 
         def take() -> None:
             self._met[source] = (header.generation, self._mailbox.generation)
@@ -180,28 +180,32 @@ class VirtualCommunicator(Communicator):
 
         self._links.engine.at(self._links.engine.now, take, self._machine)
 
-    def serve_one(self, asker: VirtualCommunicator, future: Future[Frame], header: Header, data: bytes) -> None:
-        """A question, answered by a task of its own, as by a thread of the real mesh."""
+    def serve_one(self, requester: VirtualCommunicator, future: Future[Frame], header: Header, data: bytes) -> None:
+        """Serve a request in a task of its own, as the real communicator does in a thread."""
 
         def reply() -> None:
             head, payload = self._reply_to(header, None if header.kind == FrameKind.STATE else _memory(data))
             came = b"".join(payload)
             self.sent = self.sent.plus(SentBytes(len(came), frames.tensor_bytes(payload)))
-            self._links.carry(self.address, asker.address, len(came), lambda: asker.answered(future, (head, came)))
+            self._links.carry(
+                self.address, requester.address, len(came), lambda: requester._resolve(future, (head, came))
+            )
 
         self._links.engine.spawn(self._machine, reply)
 
     def knows(self, other: VirtualCommunicator) -> bool:
-        """Whether there is a connection to it."""
+        """Return whether there is a connection to `other`."""
         return (
-            other.address in self._met or other.address in self._peers.values() or other.address in self._asked.values()
+            other.address in self._met
+            or other.address in self._peers.values()
+            or other.address in self._pending.values()
         )
 
     def broken(self, other: VirtualCommunicator) -> None:
-        """Its connections have ended without a goodbye."""
+        """Handle the abrupt end of the connections to `other`."""
 
         def notice() -> None:
-            self._fail([future for future, to in self._asked.items() if to == other.address], other.pipeline)
+            self._fail([future for future, to in self._pending.items() if to == other.address], other.pipeline)
             theirs, own = self._met.get(other.address) or self._first.get(other.address, (0, 0))
             if self._mailbox.cut(other.pipeline, theirs, own):
                 self.on_broken(other.pipeline)
@@ -210,21 +214,21 @@ class VirtualCommunicator(Communicator):
 
 
 class VirtualRpcConnection:
-    """`talking.RpcConnection` on which nothing waits for its sending."""
+    """An `RpcConnection` whose sends never block."""
 
     def __init__(self, p2p: VirtualCommunicator, peer: Peer, address: str, within_s: float | None = None) -> None:
         self._p2p, self._peer, self._address, self._within_s = p2p, peer, address, within_s
-        self._asked: deque[Future[Frame]] = deque()
+        self._pending: deque[Future[Frame]] = deque()
 
     def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
-        for question in requests:
-            self._asked.append(self._p2p.question(self._peer, self._address, header, question, self._within_s))
+        for request in requests:
+            self._pending.append(self._p2p.request(self._peer, self._address, header, request, self._within_s))
 
     def read_ahead(self, num_replies: int, take: Callable[[int], Any]) -> None:
-        """They come anyway."""
+        """Do nothing: replies arrive without being read."""
 
     def answer(self, take: Callable[[int], Any]) -> tuple[int, Any]:
-        head, came = self._asked.popleft().result()
+        head, came = self._pending.popleft().result()
         memory = take(len(came))
         (frames.view_of(memory) if isinstance(memory, Tensor) else memoryview(memory))[:] = came
         return head.kind, memory

@@ -1,4 +1,4 @@
-"""Servers on a virtual clock: the real shelves, each on a machine that may die or stand still."""
+"""Parameter servers on a virtual clock: the real shard stores, each on a machine that can die or freeze."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 
 
 def machine_of(number: int, incarnation: int = 0) -> str:
-    """What the machine of a server is called, also on the wires."""
+    """Return the name, and network address, of a server's machine."""
     return f"server{number}.i{incarnation}"
 
 
 class VirtualServers:
-    """So many, which workers reach over the wires.
+    """A job's parameter servers.
 
     Attributes:
-        stores: what each keeps. addresses: where each listens, or did last.
+        stores: each server's shard store.
+        addresses: where each server listens, or last did.
     """
 
     def __init__(self, links: VirtualNetwork, count: int, *, timeout_s: float) -> None:
@@ -42,11 +43,11 @@ class VirtualServers:
 
     @property
     def all_running(self) -> bool:
-        """Whether none is dead or stands still."""
+        """Whether no server is dead or frozen."""
         return all(machine.alive and not machine.frozen for machine in self._machines)
 
     def inject(self, number: int, kind: Literal["killed", "frozen", "cut"], seconds: float) -> None:
-        """Kills one, and starts it again after so long, or lets it stand still; there is no line to cut."""
+        """Kill a server and restart it after `seconds`, or freeze it for that long. "cut" does not apply."""
         machine, engine = self._machines[number], self._links.engine
         if not machine.alive:
             return

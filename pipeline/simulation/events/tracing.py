@@ -1,4 +1,4 @@
-"""Jobs on a virtual clock that leave behind what real ones leave under --trace."""
+"""Record simulated jobs in the files that real jobs write under --trace."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from pipeline.simulation.events.job import JobRun, VirtualJob
 from pipeline.timelines.recording import Recording, write_recording
 
 AnyRun = TypeVar("AnyRun", bound=JobRun)
-ACTIONS = 100_000  # that are kept of a worker
+ACTIONS = 100_000  # actions kept per worker
 
 
 def record_job(job: VirtualJob, folder: str | Path, *, until: float = 1000.0) -> JobRun:
-    """Runs a job, to that time at most."""
+    """Run a job, at most until the time `until`, and write its trace."""
     return recording(folder, partial(JobRun, job), until=until)
 
 
 def recording(
     folder: str | Path, make: Callable[..., AnyRun], *, until: float, settings: Mapping[str, Any] | None = None
 ) -> AnyRun:
-    """Makes a job and runs it; files are in virtual seconds, and of a worker's last life if it had several."""
+    """Make and run a job, and write its trace in virtual seconds; for a restarted worker, of its last incarnation."""
     recorders: dict[Place, Recorder] = {}
 
     def watched(place: Place, handlers: Handlers) -> Handlers:
@@ -41,7 +41,7 @@ def recording(
 
 
 def recorded(handlers: Handlers, recorder: Recorder, *, now: Callable[[], float]) -> Handlers:
-    """The same handlers, whose actions become spans; a step ends with its update."""
+    """Wrap handlers so that each action is recorded as a span; an update ends a step."""
 
     def timed(handler: Callable[[Action], object]) -> Callable[[Action], object]:
         def act(action: Action) -> None:

@@ -1,4 +1,4 @@
-"""The messages between the workers of one pipeline on a virtual clock."""
+"""The transport between the workers of one pipeline on a virtual clock."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ Edge = tuple[int, int, str]  # source, destination, channel
 
 
 class Pipe:
-    """The messages between the workers of one pipeline, in one life of it."""
+    """The message queues of one incarnation of a pipeline."""
 
     def __init__(self, engine: Engine, delay_s: Callable[[], float]) -> None:
         self.engine, self.delay_s = engine, delay_s
         self.queues: defaultdict[Edge, deque[tuple[int, Tensors]]] = defaultdict(deque)
         self.waiting: dict[Edge, VirtualTask] = {}
         self.free_at: defaultdict[Edge, float] = defaultdict(float)
-        self.at_exchange: dict[tuple[int, int], Any] = {}  # (worker, peer) -> who waits there (`ordered_pipe.py`)
+        # (worker, peer) -> the worker waiting at an exchange (ordered_transport.py)
+        self.at_exchange: dict[tuple[int, int], Any] = {}
 
     def due(self, edge: Edge) -> float:
-        """When a message that leaves now arrives."""
+        """Return the arrival time of a message sent now."""
         return self.engine.now + self.delay_s()
 
     def put(self, edge: Edge, message: tuple[int, Tensors]) -> None:
-        """It leaves now."""
+        """Send a message."""
 
         def arrive() -> None:
             self.queues[edge].append(message)
@@ -39,7 +40,7 @@ class Pipe:
         self.engine.at(self.free_at[edge], arrive)
 
     def take(self, edge: Edge) -> tuple[int, Tensors]:
-        """The next one, when it has come."""
+        """Wait for the next message of an edge, and return it."""
         while not self.queues[edge]:
             self.waiting[edge] = current_task()
             self.engine.pause()
@@ -47,7 +48,7 @@ class Pipe:
 
 
 class PipeEnd(BaseTransport):
-    """`Transport` of one worker."""
+    """One worker's `Transport`."""
 
     bytes_sent = 0
 

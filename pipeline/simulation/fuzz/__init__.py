@@ -1,0 +1,1 @@
+"""Fuzzers that check the invariants of random simulated jobs."""

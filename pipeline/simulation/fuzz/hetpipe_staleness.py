@@ -1,10 +1,10 @@
-"""Whether HetPipe's weights are ever older than it allows, in whatever order the workers of uneven pipelines get on.
+"""Fuzz HetPipe's staleness bound over random interleavings of the workers of pipelines of unequal speed.
 
     pipeline 0   F0 B0 F1 B1 ─ ─ ─ ─ ─ ─ ─ F2       waits until all have pushed a wave
-    pipeline 1   F0 ─ ─ ─ ─ B0 ─ ─ F1 ─ B1          whoever need not wait may be the next to do something
+    pipeline 1   F0 ─ ─ ─ ─ B0 ─ ─ F1 ─ B1          any worker that is not blocked may run next
 
-Programs, synchroniser and clock of waves are the real ones; nothing takes time, and a server is a sum. So it looks at
-many more orders than whole jobs on a virtual clock (`pipeline.simulation.fuzz.jobs`), in which other things happen too.
+The programs, the synchroniser and the wave clock are the real ones; nothing takes time, and a server is a sum. So this
+covers many more interleavings than the job fuzzer (`pipeline.simulation.fuzz.jobs`).
 
     python -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
 """
@@ -32,14 +32,17 @@ from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.hetpipe import HetPipe, Waves
 from pipeline.sync.timing import Timing
 
-MAX_FAILURES = 10  # complaints; the others are probably the same
+MAX_FAILURES = 10  # further failures probably have the same cause
 
 
 @dataclass(frozen=True, kw_only=True)
 class StalenessCase:
-    """What they have to do, and how often each is the next to get on.
+    """One test case.
 
-    counts: micro-batches of each. speeds: of each, in any unit. timing: when weights have what a push has brought.
+    Attributes:
+        timing: when the reply to a push is applied to the weights.
+        counts: the micro-batches of each pipeline.
+        speeds: the relative probability that a pipeline's workers run next.
     """
 
     seed: int
@@ -50,7 +53,7 @@ class StalenessCase:
 
 
 def random_staleness_case(seed: int) -> StalenessCase:
-    """Small ones that have enough to do to come as far apart as they may."""
+    """Return a small case with enough work for the pipelines to drift apart as far as the bound allows."""
     rng = Random(seed)
     stages = rng.choice((1, 1, 2, 3))
     waves = Waves(stages=stages, length=rng.choice((stages, 1, 2, 3)), staleness=rng.choice((0, 0, 1, 2)))
@@ -65,34 +68,34 @@ def random_staleness_case(seed: int) -> StalenessCase:
 
 
 def max_staleness(job: StalenessCase, make: Callable[..., HetPipe] = HetPipe) -> int:
-    """How many of the first p - 1 micro-batches of another pipeline the weights of any forward p lack, at the most.
+    """Return the most updates, among another pipeline's first p - 1, that the weights of any forward p lack.
 
-    Of a pipeline that has less to do nothing more can be wanted. The paper allows `job.waves.bound`.
+    A pipeline with fewer micro-batches counts only those that it has. The paper's bound is `job.waves.bound`.
 
     Raises:
-        RuntimeError: workers wait for ever, weights lack too many of the own micro-batches, or servers lost an update.
+        RuntimeError: a deadlock, a violation of the local staleness bound, or an update missing on a server.
     """
-    course = _StalenessRun(job, make)
+    run = _StalenessRun(job, make)
     places = [(pipeline, stage) for pipeline in range(len(job.counts)) for stage in range(job.waves.stages)]
-    stuck = _get_on({place: course.worker(*place) for place in places}, job)
+    stuck = _interleave({place: run.worker(*place) for place in places}, job)
     if stuck:
         raise RuntimeError(f"seed {job.seed}: (pipeline, stage) {stuck} wait for ever")
-    for stage, server in enumerate(course.servers):
+    for stage, server in enumerate(run.servers):
         if server.x.tolist() != list(job.counts):
             raise RuntimeError(f"seed {job.seed}: of {job.counts} updates stage {stage} has {server.x.tolist()}")
-    return course.lacking
+    return run.lacking
 
 
-def _get_on(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCase) -> list[tuple[int, int]]:
-    """Lets them get on in a random order; who waits when nobody can go on any more."""
+def _interleave(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCase) -> list[tuple[int, int]]:
+    """Advance the workers in a random order; return those that are blocked when none can advance."""
     rng, waiting = Random(job.seed), dict[tuple[int, int], Iterator[bool]]()
     while workers:
         (place,) = rng.choices(list(workers), [job.speeds[pipeline] for pipeline, _ in workers])
-        got_on = next(workers[place], None)
-        if got_on is False:
+        advanced = next(workers[place], None)
+        if advanced is False:
             waiting[place] = workers.pop(place)
             continue
-        if got_on is None:  # it has come to its end
+        if advanced is None:  # it has finished
             del workers[place]
         workers |= waiting
         waiting.clear()
@@ -100,7 +103,7 @@ def _get_on(workers: dict[tuple[int, int], Iterator[bool]], job: StalenessCase) 
 
 
 class _Sum(ParameterServerClient):
-    """One stage's weights on a server to which no wire leads; number q counts the updates of pipeline q."""
+    """An in-memory server of one stage; element q counts the updates of pipeline q."""
 
     def __init__(self, pipelines: int) -> None:
         super().__init__()
@@ -128,14 +131,14 @@ def _actions(stages: int, stage: int, count: int) -> tuple[Action, ...]:
 
 
 class _StageWeights:
-    """Those of one stage, x, and an answer of the servers that is not in them yet, as a mixer has them."""
+    """A stage's weights `x`, and a server reply not yet applied to them, as in a mixer."""
 
     def __init__(self, x: Tensor, sync: HetPipe) -> None:
         self.x, self._sync = x, sync
         self._coming: Tensor | None = None
 
     def become(self, result: Tensor) -> None:
-        """This, with all that is added to x meanwhile, as soon as it is adopted."""
+        """Stage `result`; updates made to `x` until `adopt` are preserved."""
         self._coming = result - self.x
 
     def adopt(self) -> None:
@@ -149,7 +152,7 @@ class _StageWeights:
 
 
 class _StalenessRun:
-    """What the workers have in common. `lacking`: the answer of `max_staleness` so far."""
+    """The state shared by the workers of a case; `lacking` is the maximum staleness so far."""
 
     def __init__(self, job: StalenessCase, make: Callable[..., HetPipe]) -> None:
         self._job, self._make = job, make
@@ -157,16 +160,16 @@ class _StalenessRun:
         self._clock = WaveClock(job.waves.stages)
         self._clock.begin(range(len(job.counts)))
         self._chance = Random(job.seed)
-        self._sent = Counter[tuple[str, int, int]]()  # channel, pipeline, stage that it is for
+        self._sent = Counter[tuple[str, int, int]]()  # (channel, pipeline, receiving stage)
         self.lacking = 0
 
     def worker(self, pipeline: int, stage: int) -> Iterator[bool]:
-        """Gets on until others may notice it, which is true, or it has to wait for them."""
+        """Run a worker, yielding True after each step visible to others, and False while it is blocked."""
         waves, server, timing = self._job.waves, self.servers[stage], self._job.timing
         sync = self._make(server, length=waves.length, staleness=waves.staleness, mean=False, timing=timing)
-        standing = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
+        context = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
         weights, step = _StageWeights(server.x, sync), 0
-        sync.begin(server.x, standing=standing)
+        sync.begin(server.x, context=context)
         for op, microbatch, _ in _actions(waves.stages, stage, self._job.counts[pipeline]):
             if op.traits.receives:
                 while self._sent[op.traits.receives, pipeline, stage] <= microbatch:
@@ -177,28 +180,29 @@ class _StalenessRun:
             elif op is Op.PACE and sync.renews(microbatch):
                 weights.adopt()
                 if sync.renews(microbatch):
-                    weights.become((yield from self._talk(sync.renew(weights.x, step), standing)))
+                    weights.become((yield from self._drive(sync.renew(weights.x, step), context)))
                     weights.adopt()
             elif op is Op.FORWARD:
-                self._look(weights.x, pipeline, microbatch)
+                self._check_forward(weights.x, pipeline, microbatch)
             elif op is Op.UPDATE:
                 weights.x, step = weights.x.clone(), step + 1
                 weights.x[pipeline] += 1
-            elif op is Op.MIX and (weights.complete or self._chance.random() < 0.5):  # else that is still under way
+            # otherwise the reply is still in flight
+            elif op is Op.MIX and (weights.complete or self._chance.random() < 0.5):
                 weights.adopt()
                 if sync.scope(step) is not None:
-                    weights.become((yield from self._talk(sync.mix(weights.x, step, None), standing)))
+                    weights.become((yield from self._drive(sync.mix(weights.x, step, None), context)))
                 if timing == "blocking":
                     weights.adopt()
         weights.adopt()
-        yield from self._talk(sync.wind_up(weights.x, step), standing)
+        yield from self._drive(sync.wind_up(weights.x, step), context)
         self._clock.drained(pipeline, stage)
 
-    def _talk(self, dialogue: CommGenerator[Tensor], standing: ReplicaContext) -> Generator[bool, None, Tensor]:
+    def _drive(self, generator: CommGenerator[Tensor], context: ReplicaContext) -> Generator[bool, None, Tensor]:
         answer: object = None
         while True:
             try:
-                request = dialogue.send(answer)
+                request = generator.send(answer)
             except StopIteration as end:
                 x: Tensor = end.value
                 return x
@@ -206,12 +210,12 @@ class _StalenessRun:
                 while self._clock.time < request.at_least:
                     yield False
             elif isinstance(request, WaveDone):
-                self._clock.pushed(standing.pipeline, standing.stage, request.wave)
+                self._clock.pushed(context.pipeline, context.stage, request.wave)
                 yield True
-            answer = standing if isinstance(request, Locate) else self._clock.time
+            answer = context if isinstance(request, Locate) else self._clock.time
 
-    def _look(self, x: Tensor, pipeline: int, before: int) -> None:
-        """At the weights of a forward, before which this pipeline had so many."""
+    def _check_forward(self, x: Tensor, pipeline: int, before: int) -> None:
+        """Check the weights of a forward that follows `before` micro-batches of this pipeline."""
         there = x.tolist()
         if before - there[pipeline] > self._job.waves.local:
             raise RuntimeError(f"seed {self._job.seed}: forward {before} of pipeline {pipeline} has {there} updates")
@@ -221,7 +225,7 @@ class _StalenessRun:
 
 
 def violation(job: StalenessCase) -> str:
-    """What is wrong with this order, in words; "" for nothing."""
+    """Describe the violation in this case, or return ""."""
     try:
         lacking = max_staleness(job)
     except RuntimeError as error:
@@ -231,7 +235,9 @@ def violation(job: StalenessCase) -> str:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--orders", type=int, default=1000, metavar="N", help="how many (default: %(default)s)")
+    parser.add_argument(
+        "--orders", type=int, default=1000, metavar="N", help="number of interleavings (default: %(default)s)"
+    )
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed (default: %(default)s)")
     options = parser.parse_args(arguments)
     found = 0
@@ -242,7 +248,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(wrong, flush=True)
         if found == MAX_FAILURES:
             break
-    print(f"{seed + 1 - options.first} orders, {found} with weights that are too old")
+    print(f"{seed + 1 - options.first} orders, {found} violated the staleness bound")
     sys.exit(1 if found else 0)
 
 

@@ -1,14 +1,19 @@
-"""A search for jobs that go wrong: random ones on the virtual clock, held against the laws, and made small when found.
+"""Fuzz elastic jobs: run random jobs with faults on the virtual clock, check invariants, and shrink the failures.
 
-    python -m pipeline.simulation.fuzz.jobs --jobs 10000      the seeds that break a law, each with the smallest such
-    job
-    python -m pipeline.simulation.fuzz.jobs --job '{...}'     that one again, as the search has printed it
+    python -m pipeline.simulation.fuzz.jobs --jobs 10000      prints each failing seed with its smallest failing job
+    python -m pipeline.simulation.fuzz.jobs --job '{...}'     reruns a printed job
 
-The laws (`first_violation`): everybody who lives comes to the end; every ticket is trained, and none twice unless a pipeline was
-lost meanwhile; the stages of a pipeline end a segment at the same batch; replicas are equal after an average, and their
-mean is what all updates together make of it; those that share gradients do not part meanwhile; every server has made
-each change once that a pipeline knows of, also one that was lost and came back; the same job goes the same way again.
-A third of the jobs have sends that block, and most of those mix over NCCL, whose rules are laws too (`ordered_pipe`).
+The invariants:
+- Every live worker finishes.
+- Every batch is trained, and only once unless a pipeline was lost.
+- The stages of a pipeline end each segment at the same batch.
+- Replicas are equal after a final average, and their mean equals the mean of all updates.
+- Replicas that share gradients do not drift apart.
+- Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
+- A job is deterministic.
+
+A third of the jobs have blocking sends, and most of those mix over NCCL, whose rules are checked too
+(`ordered_transport.py`).
 """
 
 from __future__ import annotations
@@ -58,8 +63,8 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import FullSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
-SERVERS = 3  # where they have copies for each other
-LONGEST_S = 300.0  # virtual; any of these jobs is over long before
+SERVERS = 3  # in jobs with replicated shards
+LONGEST_S = 300.0  # virtual seconds; far more than any of these jobs needs
 SYNCS: Mapping[str, Callable[[], FullSynchroniser]] = {
     "preduce": PartialReduce,
     "preduce, overlapped": lambda: PartialReduce(timing="background"),
@@ -94,12 +99,12 @@ HIERARCHICAL_SYNCS = ("local-sgd", *GOSSIPS, *(name for name in GRADIENT_SYNCS i
 
 
 DEFAULTS: Mapping[str, Any] = {"sync": "preduce", "hetero": "0", "samples": 40, "epochs": 1, "batch_size": 4}
-CODE = ("numbers",)  # what of a job cannot be written down
+CODE = ("numbers",)  # fields that cannot be written as JSON
 
 
 @dataclass(frozen=True)
 class NamedSync:
-    """Makes a synchroniser; two of the same name are equal."""
+    """A synchroniser factory that compares equal by name."""
 
     name: str
     team: int
@@ -110,7 +115,7 @@ class NamedSync:
 
 @dataclass(frozen=True)
 class Case:
-    """A job that can be written down: what is code in it has a name."""
+    """A job that can be written as JSON, with its synchroniser and slowdowns given by name."""
 
     job: VirtualJob
     sync: str
@@ -118,14 +123,14 @@ class Case:
 
     @classmethod
     def of(cls, **values: Any) -> Case:
-        """With these values of a `VirtualJob`, synchroniser and slow-downs by name; the others are as `DEFAULTS`."""
+        """Build a case from `VirtualJob` fields; the others come from `DEFAULTS`."""
         given = {**DEFAULTS, **values}
         sync = NamedSync(given["sync"], given.get("team", 1))
         named: dict[str, Any] = {"sync": sync, "hetero": parse_profile(given["hetero"])}
         return cls(VirtualJob(**{**given, **named}), given["sync"], given["hetero"])
 
     def but(self, **values: Any) -> Case:
-        """The same with other values."""
+        """Return a copy with these fields changed."""
         return Case.of(**{**self._all(), **values})
 
     def _all(self) -> dict[str, Any]:
@@ -133,12 +138,12 @@ class Case:
         return values | {"sync": self.sync, "hetero": self.hetero}
 
     def overrides(self) -> dict[str, Any]:
-        """Its values that are not as usual."""
+        """Return the fields that differ from the defaults."""
         usual = Case.of()._all()
         return {name: value for name, value in self._all().items() if value != usual[name]}
 
     def text(self) -> str:
-        """As JSON."""
+        """Return the case as JSON."""
         return json.dumps({"seed": self.job.seed, **self.overrides()})
 
     @classmethod
@@ -149,7 +154,7 @@ class Case:
 
 
 def random_case(seed: int) -> Case:
-    """Anything that may happen to a job, more of it than would happen in a year."""
+    """Return the random job of this seed, with far more faults than a real job meets."""
     rng = iter(range(10_000))
 
     def pick(*choices: Any) -> Any:
@@ -157,13 +162,11 @@ def random_case(seed: int) -> Case:
 
     pipelines, stages = pick(1, 2, 2, 3, 3, 4, 5), pick(1, 1, 2, 2, 3)
     sync = pick("preduce", "preduce", *SYNCS)
-    if draw(seed) % 4 == 0:  # a draw of its own: the other jobs stay what they are when there is more to gossip with
+    if draw(seed) % 4 == 0:  # a separate draw, so that adding an algorithm leaves other seeds' jobs unchanged
         sync = list(GOSSIPS)[draw(seed, 1) % len(GOSSIPS)]
     elif draw(seed) % 4 == 1:
         sync = list(GRADIENT_SYNCS)[draw(seed, 1) % len(GRADIENT_SYNCS)]
-    team = (
-        2 if sync in HIERARCHICAL_SYNCS and draw(seed, 2) % 3 == 0 else 1
-    )  # as many of them as there would be pipelines
+    team = 2 if sync in HIERARCHICAL_SYNCS and draw(seed, 2) % 3 == 0 else 1  # `pipelines` then counts teams
     schedule = "pipedream" if sync.startswith("hetpipe") else pick("pipedream", "pipedream", "1f1b", "gpipe")
     faults = tuple(
         Fault(
@@ -210,11 +213,11 @@ def _server_fault(seed: int, number: int) -> Fault:
     return Fault(at % 1000 / 1000, kinds[kind % 2], server(victim % SERVERS), 0, (0.01, 0.6, 2.0)[lasts % 3])
 
 
-# --- the laws
+# --- invariants
 
 
 def first_violation(case: Case) -> str:
-    """Which law the job breaks, in words; "" for none."""
+    """Run a case, and describe the first violated invariant, or return ""."""
     run = JobRun(case.job)
     try:
         run.run(LONGEST_S)
@@ -226,7 +229,7 @@ def first_violation(case: Case) -> str:
         and case.job.seed % RERUN_EVERY == 0
         and JobRun(case.job).run(LONGEST_S).footprint() != run.footprint()
     ):
-        return "it goes another way the second time"
+        return "a second run differs from the first"
     return violation
 
 
@@ -239,17 +242,17 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
         fault.kind != "cut" for fault in case.job.faults
     )
     if run.coordinator.state_machine.stopped:
-        return  # all were lost at the same time, and nobody can be copied
+        return  # all pipelines were lost at once, so there is no state to copy
     for worker in workers:
         if worker.machine.alive and worker.ended not in ("finished", "the job was over"):
             yield f"{worker.machine.name} ended with {worker.ended}"
     batch_indices = run.segments.batch_indices(len(run.segments.sync_points) - 1)[1]
     missing = [batch_index for batch_index in range(batch_indices) if not run.done[batch_index]]
     if missing and not losses:
-        yield f"nobody trained tickets {missing}"
+        yield f"batches were not trained: {missing}"
     twice = [batch_index for batch_index, times in run.done.items() if times > case.job.team]
     if twice and not losses:
-        yield f"tickets {twice} were trained twice, and nobody was lost"
+        yield f"batches {twice} were trained twice, although no pipeline was lost"
     yield from _replica_violations(case, run, losses=losses)
     for worker in workers:
         if worker.ended == "finished":
@@ -267,7 +270,7 @@ def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[st
             if len(ends) > 1:
                 yield f"the stages of pipeline {pipeline} ended segment {segment} at batches {sorted(map(str, ends))}"
     if losses or case.sync == "diloco" or "by hosts" in case.sync:
-        return  # an outer step goes further than the mean; whoever adopts the first one's weights forgets its own
+        return  # an outer step, or copying the first replica's weights, does not preserve the mean
     for stage in range(case.job.stages):
         replicas = [run.workers[pipeline, stage].numbers for pipeline in range(case.job.pipelines)]
         moved = torch.stack([numbers.moved for numbers in replicas]).mean(0)
@@ -277,11 +280,11 @@ def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[st
         workers = [run.workers[pipeline, stage] for pipeline in range(case.job.pipelines)]
         apart = max(cast(ElasticReplicas, worker.replicas).distance for worker in workers)
         if case.sync in GRADIENT_SYNCS and all(each.ends == workers[0].ends for each in workers) and apart > 1e-9:
-            yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last stop"
+            yield f"replicas of stage {stage} made the same updates, and were {apart} apart at the last sync point"
 
 
 def _server_violations(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
-    """Changes that this worker knows of and a server does not, or the other way round."""
+    """Report servers whose count of applied changes differs from this worker's."""
     changes, ring, whose = (
         worker.sync.notes().get("changes"),
         worker.elastic_group.comm_context.ring,
@@ -290,20 +293,20 @@ def _server_violations(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
     for each in worker.sync.slices:
         for number in ring.keepers(each.server):
             store = run.servers.alive.get(worker.elastic_group.keepers[server(number)])
-            if store is not None:  # else it was killed when nobody asked any more
+            if store is not None:  # otherwise it was killed after the last request
                 ledger, life = store.shards[worker.place.stage, each.start].made, worker.client.generation
                 made = {ledger.get((whose, life), LedgerEntry()).changes}
-                if (whose, life) not in ledger:  # it may have been lost when it had done everything
+                if (whose, life) not in ledger:  # it may have been lost after its last change
                     made.add(ledger.get((whose, life - 1), LedgerEntry()).changes)
                 if changes not in made:
                     yield f"server {number} made {max(made)} changes for {worker.machine.name}, not {changes}"
 
 
-# --- making it small
+# --- shrinking
 
 
 def smaller(case: Case) -> Iterator[Case]:
-    """Jobs in which one thing less happens."""
+    """Yield the cases that are simpler than this one in one respect."""
     job, overrides = case.job, case.overrides()
     for at in range(len(job.faults)):
         yield case.but(faults=job.faults[:at] + job.faults[at + 1 :])
@@ -324,14 +327,14 @@ def smaller(case: Case) -> Iterator[Case]:
 
 
 def shrink(case: Case, fails: Callable[[Case], object] = first_violation) -> Case:
-    """The smallest job on the way down that still breaks a law."""
+    """Shrink a failing case greedily, and return the smallest one that still fails."""
     found = True
     while found:
         found = False
         for less in smaller(case):
             try:
                 found = bool(fails(less))
-            except ValueError:  # no such job
+            except ValueError:  # not a valid job
                 found = False
             if found:
                 case = less
@@ -339,21 +342,21 @@ def shrink(case: Case, fails: Callable[[Case], object] = first_violation) -> Cas
     return case
 
 
-MAX_FAILURES = 10  # failures; the others are probably the same
+MAX_FAILURES = 10  # further failures probably have the same cause
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--jobs", type=int, default=300, metavar="N", help="how many (default: %(default)s)")
+    parser.add_argument("--jobs", type=int, default=300, metavar="N", help="number of jobs (default: %(default)s)")
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed (default: %(default)s)")
-    parser.add_argument("--job", metavar="JSON", help="one job, as the search has printed it")
-    parser.add_argument("--trace", metavar="DIR", help="of that job: leave there what heturun trace reads")
+    parser.add_argument("--job", metavar="JSON", help="run one job, as printed for a failure")
+    parser.add_argument("--trace", metavar="DIR", help="with --job: write a trace for heturun trace to DIR")
     options = parser.parse_args(arguments)
     if options.job and options.trace:
         record_job(Case.read(options.job).job, options.trace, until=LONGEST_S)
     if options.job:
         violation = first_violation(Case.read(options.job))
-        print(violation or "all laws hold")
+        print(violation or "all invariants hold")
         sys.exit(1 if violation else 0)
     found = 0
     for seed in range(options.first, options.first + options.jobs):
@@ -365,7 +368,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(f"  python -m pipeline.simulation.fuzz.jobs --job '{case.text()}'", flush=True)
         if found == MAX_FAILURES:
             break
-    print(f"{seed + 1 - options.first} jobs, {found} broke a law")
+    print(f"{seed + 1 - options.first} jobs, {found} violated an invariant")
     sys.exit(1 if found else 0)
 
 

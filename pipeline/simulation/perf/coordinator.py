@@ -1,6 +1,6 @@
-"""The coordinator of a timed job, whose lines are never cut and all as long: what leaves together is one event.
+"""The coordinator of a timed job. Connections have a constant latency, so simultaneous messages are one event.
 
-questions of one moment ── delay ──► the Director, one after another ── delay ──► all answers to them
+requests of one instant ── delay ──► the state machine, one by one ── delay ──► all their replies
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ READY = name_of(JoinGroup)
 
 
 class TimedConnection(VirtualConnection):
-    """A worker's way to it."""
+    """A connection that posts to the coordinator's batch of the current instant."""
 
     _coordinator: TimedCoordinator
 
@@ -29,7 +29,7 @@ class TimedConnection(VirtualConnection):
 
 
 class TimedClient(VirtualClient):
-    """Of a job in which nobody is lost. The question of every update, for a group, goes past the session's books."""
+    """The client of a job without losses. Group requests, made at every update, bypass the session for speed."""
 
     def __init__(self, *given: Any, **more: Any) -> None:
         super().__init__(*given, **more)
@@ -52,35 +52,35 @@ class TimedClient(VirtualClient):
 
 
 class TimedCoordinator(VirtualCoordinator):
-    """The same director and the same timer; `delay_s` is always the same."""
+    """The real state machine and timer, with batched delivery; `delay_s` must be constant."""
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
-        self._under_way: dict[float, Outgoing] = {}  # to the director, by their arrival
+        self._in_flight: dict[float, Outgoing] = {}  # requests by arrival time
 
     def _make_line(self, client: VirtualClient) -> VirtualConnection:
         return TimedConnection(self, client)
 
     def post(self, name: bytes, payload: Payload) -> None:
-        """What a worker says now."""
+        """Queue a message that a worker sends now."""
         due = self.engine.now + self.delay_s()
-        if due not in self._under_way:
-            self._under_way[due] = []
-            self.engine.at(due, self._hear_all)
-        self._under_way[due].append((name, payload))
+        if due not in self._in_flight:
+            self._in_flight[due] = []
+            self.engine.at(due, self._handle_batch)
+        self._in_flight[due].append((name, payload))
 
-    def _hear_all(self) -> None:
+    def _handle_batch(self) -> None:
         handle, now, outgoing = self.state_machine.handle, self.engine.now, Outgoing()
-        for name, payload in self._under_way.pop(now):
+        for name, payload in self._in_flight.pop(now):
             outgoing += handle(name, payload, now)
         self._send(outgoing)
 
     def _bring(self, outgoing: Outgoing) -> None:
         if outgoing:
-            self.engine.at(self.engine.now + self.delay_s(), partial(self._tell_all, outgoing))
+            self.engine.at(self.engine.now + self.delay_s(), partial(self._deliver_batch, outgoing))
 
-    def _tell_all(self, told: Outgoing) -> None:
-        for name, payload in told:
+    def _deliver_batch(self, outgoing: Outgoing) -> None:
+        for name, payload in outgoing:
             client = self._lines[name].client
             if client.machine.alive:
                 client.take(payload)

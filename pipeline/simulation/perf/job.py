@@ -1,4 +1,4 @@
-"""A job that is there to be timed: what work and messages cost is known; nobody is lost but by --hetero."""
+"""The description of a timed job: the costs of its computation and messages. Only --hetero causes losses."""
 
 from __future__ import annotations
 
@@ -18,22 +18,24 @@ AT_ONCE = LinkSpeed(0.0, float("inf"))
 
 @dataclass(frozen=True, kw_only=True)
 class TimedJob(VirtualJob):
-    """A job and what everything in it costs.
+    """A simulated job with costs.
 
     Args:
-        seconds: by host, of each stage of the model: those of a micro-batch, by operation, and of an update.
-        seconds_by_worker: (pipeline, worker) -> the same, of a device that is not like the others of its host; several numbers
-            are those of one micro-batch after another, over and over.
-        activation_bytes: of what each stage of the model gives the next one for a micro-batch.
-        weight_bytes: of each worker's weights. link_bytes: of the tied parameters that one worker lends another.
-        vectors: as large as the weights that are mixed at once.
-        hosts: [stage][pipeline]. server_hosts: those of servers that keep weights, and of the coordinator.
-        pace: (from, to) -> how long messages take between these hosts.
-        recompute: a backward runs its forward again, on stages where that saves memory.
-        cores: host -> what its workers lose by sharing them.
-        fixed: whether replicas share gradients by an all-reduce; else they go through the coordinator.
-        early: whether gradients are there when the backward begins, as on emulated devices.
-        alike: whether a synchroniser needs nothing later on of what it makes of the last answer in a group of all.
+        seconds: host -> for each model stage, the time of each operation on a micro-batch, and of an update.
+        seconds_by_worker: the same by (pipeline, worker), for a device that differs from the others of its host. A
+            sequence gives the times of successive micro-batches, and repeats.
+        activation_bytes: of each stage's output for one micro-batch.
+        weight_bytes: of each worker's weights.
+        link_bytes: of the tied parameters that one worker sends to another.
+        vectors: how many weight-sized vectors are mixed at once.
+        hosts: [stage][pipeline].
+        server_hosts: the hosts of the parameter servers and of the coordinator.
+        pace: (from, to) -> the speed of the link between two hosts.
+        recompute: whether a backward reruns its forward, on stages where that saves memory.
+        cores: host -> the slowdown of workers that share its cores.
+        fixed: whether replicas use a static all-reduce instead of the coordinator.
+        early: whether gradients are ready when the backward begins, as on emulated devices.
+        alike: whether the synchroniser keeps no state from the last reply of a round, so that it can be memoised.
     """
 
     seconds: Mapping[str, Sequence[Mapping[Op, float]]]

@@ -1,7 +1,7 @@
-"""A synchroniser of a replica that is like all others of its group: what all make of the same, one works out for all.
+"""Skip the arithmetic that all members of a group would repeat on identical data.
 
-replica 0   encode ── tell everybody ── add up a thousand payloads ── x
-replica 1   encode ── tell everybody ────────────────────────────── the same, without the adding up
+replica 0   encode ── all-gather ── sum a thousand payloads ── x
+replica 1   encode ── all-gather ──────────────────────────── x, without the sum
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pipeline.sync.protocol import FullSynchroniser
 
 
 class CollectiveKey(NamedTuple):
-    """A dialogue that every member of a group has, with the others."""
+    """Identifies a round that every member of a group runs."""
 
     stage: int
     round: int
@@ -25,9 +25,9 @@ class CollectiveKey(NamedTuple):
 
 
 class MemoizedSynchroniser:
-    """Any synchroniser for jobs in which weights are there to be sent, and stay what they are.
+    """Wraps a synchroniser in a job whose weights never change, so that only its communication matters.
 
-    said: talk -> after how many answers it ends, as soon as one member knows.
+    `said` is shared by all workers: round -> the number of replies after which its generator ends.
     """
 
     def __init__(self, sync: FullSynchroniser, stage: int, said: MutableMapping[CollectiveKey, int]) -> None:
@@ -43,30 +43,30 @@ class MemoizedSynchroniser:
         return self._once("combine", self._sync.combine(gradient, step, group), gradient, group)
 
     def _once(
-        self, what: str, dialogue: CommGenerator[Tensor], x: Tensor, group: Group | None
+        self, what: str, generator: CommGenerator[Tensor], x: Tensor, group: Group | None
     ) -> CommGenerator[Tensor]:
         if group is None:
-            return (yield from dialogue)
-        talk, answers, alike = CollectiveKey(self._stage, group.round, what), 0, True
+            return (yield from generator)
+        key, replies, identical = CollectiveKey(self._stage, group.round, what), 0, True
         try:
-            request = next(dialogue)
+            request = next(generator)
             while True:
-                alike = alike and _is_everybodys(request, group)
-                answer = yield request
-                answers += 1
-                if alike and self._said.get(talk) == answers:
-                    dialogue.close()
+                identical = identical and _is_collective(request, group)
+                reply = yield request
+                replies += 1
+                if identical and self._said.get(key) == replies:
+                    generator.close()
                     return x
-                request = dialogue.send(answer)
+                request = generator.send(reply)
         except StopIteration as end:
-            if alike:
-                self._said[talk] = answers
+            if identical:
+                self._said[key] = replies
             result: Tensor = end.value
             return result
 
 
-def _is_everybodys(request: Request, group: Group) -> bool:
-    """Whether all members make this request, and no other."""
+def _is_collective(request: Request, group: Group) -> bool:
+    """Return whether every member of the group makes this same request."""
     if isinstance(request, Exchange):
         return len(request.payloads) == len(group.members) - 1
     return isinstance(request, Locate | Average | Join)

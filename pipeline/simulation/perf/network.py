@@ -1,10 +1,10 @@
-"""What passes between hosts, and when it arrives: who shares a link waits for what was sent before.
+"""The link model: messages between two hosts share the link's bandwidth, first in, first out.
 
     w0 ══► w1    [ 3 MB of pipeline 0 ][ 3 MB of pipeline 1 ]      bytes / rate each, one after another
-    w0 ──► w0    each at once: memory is wide
+    w0 ──► w0    concurrent: memory bandwidth is not shared
 
-An average over replicas is one event. Whatever way it is made, each of n members sends 2 (n - 1) / n of its bytes: in a
-ring to its neighbour, else the same part of them to everybody.
+An average over n replicas is one event in which each member sends 2 (n - 1) / n of its bytes: to its neighbour in a
+ring, otherwise in equal parts to all members.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from typing import NamedTuple
 
 from pipeline.simulation.events.engine import Engine
 
-SMALL_BYTES = 1 << 14  # what is smaller slips in between
+SMALL_BYTES = 1 << 14  # smaller messages do not queue
 
 
 class LinkSpeed(NamedTuple):
-    """How long a message takes: `latency_s`, and its bytes at `bytes_per_s`."""
+    """A link's latency and bandwidth."""
 
     latency_s: float
     bytes_per_s: float
 
 
 def ring_bytes(nbytes: float, members: int) -> float:
-    """What each member of a ring sends for a mean of so many bytes."""
+    """Return the bytes that each member sends in a ring all-reduce of `nbytes`."""
     return 2 * nbytes * (members - 1) / members
 
 
@@ -36,11 +36,11 @@ class HostLinks:
     """The links between hosts.
 
     Args:
-        pace: (from, to) -> that of a link; of a host to itself, too.
+        pace: (from, to) -> the link's speed, also for a host to itself.
 
     Attributes:
         sent: (from, to) -> bytes so far.
-        way: (from, to, bytes) -> `due` of such a message; the same object for all who send them.
+        way: (from, to, bytes) -> a cached function that calls `due` for such a message.
     """
 
     def __init__(self, engine: Engine, pace: Callable[[str, str], LinkSpeed]) -> None:
@@ -50,13 +50,13 @@ class HostLinks:
         self.sent = defaultdict[tuple[str, str], float](int)
 
     def due(self, source: str, to: str, nbytes: float) -> float:
-        """When so many bytes that leave now have arrived."""
+        """Return the arrival time of `nbytes` sent now."""
         link, now = (source, to), self._engine.now
         latency_s, rate = self._pace(source, to)
         self.sent[link] += nbytes
         if source == to or nbytes < SMALL_BYTES:
             return now + latency_s + nbytes / rate
-        self._engine.catch_up()  # others may have something to send before
+        self._engine.catch_up()  # other workers may have earlier messages
         self._free_at[link] = sent = max(now, self._free_at.get(link, 0.0)) + nbytes / rate
         return sent + latency_s
 
@@ -64,21 +64,21 @@ class HostLinks:
         return partial(self.due, source, to, nbytes)
 
     def mean_due(self, hosts: Sequence[str], nbytes: float) -> float:
-        """When replicas on these hosts have their mean, if each sends a part to every other and gets its mean back."""
+        """Return when an all-to-all reduce-scatter and all-gather of `nbytes` among these hosts ends."""
         return self.gather_due(hosts, 2 * nbytes / len(hosts))
 
     def gather_due(self, hosts: Sequence[str], nbytes: float) -> float:
-        """When replicas on these hosts have told each other so many bytes each."""
+        """Return when an all-gather of `nbytes` per replica among these hosts ends."""
         on = Counter(hosts)
-        ways = {(a, b): on[a] * (on[b] - (a == b)) for a, b in product(on, repeat=2)}
-        return self._all_due(ways, nbytes)
+        counts = {(a, b): on[a] * (on[b] - (a == b)) for a, b in product(on, repeat=2)}
+        return self._all_due(counts, nbytes)
 
     def ring_due(self, hosts: Sequence[str], nbytes: float) -> float:
-        """The same for a ring of replicas in this order."""
-        ways = Counter(pairwise([*hosts, hosts[0]]))
-        return self._all_due(ways, ring_bytes(nbytes, len(hosts)))
+        """Return when a ring all-reduce among replicas on these hosts, in this order, ends."""
+        counts = Counter(pairwise([*hosts, hosts[0]]))
+        return self._all_due(counts, ring_bytes(nbytes, len(hosts)))
 
-    def _all_due(self, ways: Mapping[tuple[str, str], int], nbytes: float) -> float:
-        """When so many times these bytes have gone each way; replicas of one host send side by side."""
-        found = [self.due(*way, nbytes * times) for way, times in ways.items() if times]
+    def _all_due(self, counts: Mapping[tuple[str, str], int], nbytes: float) -> float:
+        """Return when each link has carried its count of messages of `nbytes`."""
+        found = [self.due(*way, nbytes * times) for way, times in counts.items() if times]
         return max(found, default=self._engine.now)

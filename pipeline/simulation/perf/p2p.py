@@ -1,6 +1,6 @@
-"""The mesh of a timed job: an average, or an exchange of payloads, is one event for each replica, not its messages.
+"""The communicator of a timed job: an average or an exchange is one event per replica instead of many messages.
 
-All replicas have the same numbers, so a mean of them is any of them. Where some may leave, exchanges are messages.
+All replicas have the same weights, so their mean is any of them. If replicas may leave, exchanges use real messages.
 """
 
 from __future__ import annotations
@@ -29,15 +29,12 @@ Hosts = Sequence[Sequence[str]]  # [stage][pipeline]
 
 
 class Collectives:
-    """Where replicas wait for each other, and for what they send then.
-
-    hosts: [stage][pipeline].
-    """
+    """Rendezvous points at which the members of a group wait for each other and for their transfer time."""
 
     def __init__(self, engine: Engine, hosts: Hosts) -> None:
         self._engine, self._hosts = engine, hosts
         self._open: dict[Hashable, tuple[Future[None], dict[Peer, Any], Collection[int]]] = {}
-        self._broken: dict[Hashable, int] = {}  # by whose loss
+        self._broken: dict[Hashable, int] = {}  # failed collective -> the pipeline that left
 
     def meet(
         self,
@@ -47,7 +44,9 @@ class Collectives:
         due: Callable[[Sequence[str]], float],
         said: Any = None,
     ) -> Mapping[Peer, Any]:
-        """What all members have said, each under the same name; `due`: when it is known to all, from their hosts.
+        """Wait for all members of the collective `name`, and return each one's `said`.
+
+        `due` computes the completion time from the members' hosts.
 
         Raises:
             GroupBroken: a member has left.
@@ -58,17 +57,17 @@ class Collectives:
             if key in self._broken:
                 raise GroupBroken(self._broken[key])
             meeting = self._open[key] = (self._engine.future(), {}, members)
-        known, words, _ = meeting
-        words[me.pipeline] = said
-        if len(words) == len(members):
+        known, values, _ = meeting
+        values[me.pipeline] = said
+        if len(values) == len(members):
             del self._open[key]
             hosts = self._hosts[me.stage]
             self._engine.at(due([hosts[member] for member in members]), lambda: known.set_result(None))
         known.result()
-        return words
+        return values
 
     def leave(self, pipeline: int) -> None:
-        """Nobody waits for this one any more."""
+        """Fail the open collectives of a pipeline that has left."""
         for key, (known, _, members) in list(self._open.items()):
             if pipeline in members:
                 del self._open[key]
@@ -78,17 +77,17 @@ class Collectives:
 
 @dataclass
 class _Exchange:
-    """One number of a stream: who has said what, when that arrives on which host, and who waits for how many."""
+    """One numbered exchange: the payloads sent, their arrival times by host, and who waits for how many."""
 
     said: dict[Peer, Mapping[Peer, Payload]] = field(default_factory=dict)
     due: dict[Peer, Mapping[str, float]] = field(default_factory=dict)
     missing: dict[Peer, int] = field(default_factory=dict)
     waiting: dict[Peer, Future[None]] = field(default_factory=dict)
-    over: int = 0  # for so many
+    over: int = 0  # replicas that have finished it
 
 
 class Exchanges:
-    """What replicas tell each other under a number; `due`: when bytes that leave now, (from, to, bytes), arrive."""
+    """Numbered exchanges between neighbours; `due(from, to, bytes)` gives the arrival time of a message sent now."""
 
     def __init__(self, engine: Engine, hosts: Hosts, due: Callable[[str, str, float], float]) -> None:
         self._engine, self._hosts, self._due = engine, hosts, due
@@ -97,7 +96,7 @@ class Exchanges:
     def meet(
         self, me: Place, stream: str, number: int, payloads: Mapping[Peer, Payload], nbytes: Mapping[Peer, float]
     ) -> dict[Peer, Payload]:
-        """What each of these peers has for this one, who have named it as well, when all of that has arrived."""
+        """Send `payloads`, wait for the payloads of the same peers to arrive, and return them."""
         key = (me.stage, stream, number)
         if key not in self._open:
             self._open[key] = _Exchange()
@@ -109,7 +108,7 @@ class Exchanges:
         exchange.said[mine] = payloads
         exchange.due[mine] = {host: self._due(me.host, host, size) for host, size in to.items()}
         exchange.missing[mine] = sum(peer not in exchange.said for peer in payloads)
-        self._tell(exchange, payloads)
+        self._notify(exchange, payloads)
         if exchange.missing[mine]:
             exchange.waiting[mine] = self._engine.future()
             exchange.waiting[mine].result()
@@ -117,12 +116,12 @@ class Exchanges:
         if due > self._engine.now:
             self._engine.sleep(due - self._engine.now)
         exchange.over += 1
-        if exchange.over == len(exchange.said):  # whoever comes later has nothing to do with these
+        if exchange.over == len(exchange.said):  # later arrivals have other neighbours
             del self._open[key]
         return {peer: exchange.said[peer][mine] for peer in payloads}
 
-    def _tell(self, exchange: _Exchange, peers: Mapping[Peer, Payload]) -> None:
-        """One more of those whom these wait for has come."""
+    def _notify(self, exchange: _Exchange, peers: Mapping[Peer, Payload]) -> None:
+        """Count this replica's arrival for each waiting peer."""
         for peer in peers:
             if exchange.missing.get(peer):
                 exchange.missing[peer] -= 1
@@ -131,7 +130,7 @@ class Exchanges:
 
 
 class Others(Mapping[Peer, Payload]):
-    """What all but one have said, of whom nobody has to make a list of his own."""
+    """A view of all payloads but one, which saves a copy per replica."""
 
     def __init__(self, but: Peer, said: Mapping[Peer, Payload]) -> None:
         self._but, self._said = but, said
@@ -147,7 +146,7 @@ class Others(Mapping[Peer, Payload]):
 
 
 class TimedAveragingCommunicator(VirtualCommunicator):
-    """One replica's end, where others may leave. What it sends is counted by the links between hosts."""
+    """A communicator for jobs that replicas may leave. `HostLinks` counts its bytes."""
 
     def __init__(self, run: TimedRun, machine: Machine, place: Place) -> None:
         super().__init__(run.links, machine, place.pipeline, machine.name, timeout_s=NO_TIMEOUT_S)
@@ -170,10 +169,10 @@ class TimedAveragingCommunicator(VirtualCommunicator):
 
 
 class TimedCommunicator(TimedAveragingCommunicator):
-    """The same where nobody does."""
+    """A communicator for jobs without losses, where exchanges are single events too."""
 
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
-        """Replaces who lives, for the first time: nobody is lost."""
+        """Set the live peers. Called once, since no replica is lost."""
         self._mailbox.update(peers.keys(), generations, own_generation)
         self._peers = peers
 
@@ -193,7 +192,7 @@ class TimedCommunicator(TimedAveragingCommunicator):
         return self._run.exchanges.meet(self._place, stream, number, payloads, nbytes)
 
     def _gather(self, payloads: Mapping[Peer, Payload], stream: str, number: int) -> Mapping[Peer, Payload | None]:
-        """Everybody tells everybody else the same."""
+        """All-gather one payload among all replicas."""
         payload, everybody = next(iter(payloads.values())), range(len(payloads) + 1)
         nbytes = self._nbytes(payload)
         due = partial(self._run.network.gather_due, nbytes=nbytes)

@@ -1,10 +1,10 @@
-"""What a timed job tells of the real one: its speed, who waits how much, what each device holds and each link carries.
+"""The prediction from a timed run: throughput, waiting, memory per device and traffic per link.
 
     worker 0   F0 F1 ....... B0 ... B1        |........| its span: first forward to last backward
-    worker 1      F0 F1 B0 B1                 the makespan is that of all together
+    worker 1      F0 F1 B0 B1                 the makespan covers all workers
 
-The bubble of the makespan is the part of it that workers do not compute, fill and drain of the pipe included; that of
-the span leaves out what a worker has to wait before its first op and after its last one.
+The makespan bubble is the idle fraction of the makespan, including pipeline fill and drain. The span bubble leaves out
+the time before a worker's first operation and after its last.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pipeline.simulation.perf.run import TimedRun
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerPrediction:
-    """One device. busy, waited: of the run's time, computing and waiting for other replicas; batches: that it did."""
+    """One device; `busy` (computing) and `waited` (for replicas) are fractions of the run's time."""
 
     pipeline: int
     stage: int
@@ -37,7 +37,7 @@ class WorkerPrediction:
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
-    """A run from its first forward to the last average: `seconds`; shares are of 1, links [from, to, bytes]."""
+    """A run from its first forward to its last average. Bubbles are fractions; `links` has (from, to, bytes)."""
 
     samples_per_s: float
     seconds: float
@@ -49,13 +49,13 @@ class Prediction:
     links: tuple[tuple[str, str, int], ...]
 
     def to_values(self) -> dict[str, Any]:
-        """As JSON-able values."""
+        """Return the prediction as JSON values."""
         return asdict(self)
 
 
 @contextmanager
 def reduced_gc() -> Iterator[None]:
-    """Python looks for unreachable circles less often: among so many live objects that takes half of the time."""
+    """Run the cycle collector less often; with so many live objects it would take half of the time."""
     before = gc.get_threshold()
     gc.set_threshold(3_000_000, 50, 100)
     try:
@@ -71,21 +71,21 @@ def predict_job(
     memory_bytes: Sequence[int],
     run: Callable[[TimedJob], TimedRun] = lambda job: TimedRun(job).run(),
 ) -> Prediction:
-    """What a job on these devices will show; `memory_bytes`: that a worker of each stage needs.
+    """Simulate a job on these devices; `memory_bytes` is the estimate for a worker of each stage.
 
     Raises:
-        RuntimeError: it does not come to its end: everybody waits for somebody.
+        RuntimeError: the simulated job deadlocks.
     """
     with reduced_gc():
         devices = {(worker.pipeline, worker.stage): str(worker.device) for worker in placement.workers()}
-        return _shown(run(job), devices=devices, memory_bytes=memory_bytes)
+        return _summarise(run(job), devices=devices, memory_bytes=memory_bytes)
 
 
-def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_bytes: Sequence[int]) -> Prediction:
+def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_bytes: Sequence[int]) -> Prediction:
     if run.unfinished():
         raise RuntimeError(f"the simulated job got stuck: {'; '.join(run.unfinished()[:4])}")
     workers = run.timed_workers
-    working = [worker for worker in workers if worker.busy_s]  # those that had left by then did not
+    working = [worker for worker in workers if worker.busy_s]  # a worker may have left before it computed
     begun = min(worker.began for worker in working)
     seconds = max(worker.stopped for worker in workers) - begun
     makespan = max(worker.last for worker in workers) - min(worker.first for worker in working)
@@ -114,7 +114,7 @@ def _shown(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_byte
 
 
 def format_prediction(found: Prediction, title: str) -> str:
-    """A short table: the whole job, a line per stage with its mean over pipelines, and the links."""
+    """Format a prediction as a table: the job, each stage averaged over pipelines, and the links."""
     stages = sorted({worker.stage for worker in found.workers})
     lines = [
         f"{title}: predicted, not measured",

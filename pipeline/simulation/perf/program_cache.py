@@ -1,7 +1,7 @@
-"""A program that many workers play from: written once, as far as anybody has come, however much each of them does.
+"""A program generated once, lazily, and replayed by many workers with feeds of different lengths.
 
-without end    F0 F1 B0 | F2 B1 | F3 B2 | ...          | here it asks whether there is one more micro-batch
-3 of them      F0 F1 B0 | F2 B1 | B2
+endless feed      F0 F1 B0 | F2 B1 | F3 B2 | ...          | the program asks for another micro-batch
+3 micro-batches   F0 F1 B0 | F2 B1 | B2
 """
 
 from __future__ import annotations
@@ -14,31 +14,28 @@ from pipeline.schedules.orders import Program
 
 
 class CachedProgram:
-    """What `write` makes of micro-batches from number `first` on."""
+    """The cached output of `write` for the micro-batches from `first` on."""
 
     def __init__(self, write: Callable[[Iterable[int]], Program], first: int) -> None:
         self._write, self._first = write, first
         self._actions: list[Action] = []
         self._asked: list[int] = []  # how many actions were written when the next micro-batch was asked for
-        self._endings: dict[int, list[Action]] = {}  # by how many there are
+        self._endings: dict[int, list[Action]] = {}  # by the number of micro-batches
         self._rest = write(self)
 
     def __iter__(self) -> Iterator[int]:
-        """The feed that has no end."""
+        """Yield an endless feed, recording where the program asks for each micro-batch."""
         for ahead in count():
             if ahead == len(self._asked):
                 self._asked.append(len(self._actions))
             yield self._first + ahead
 
     def play(self, feed: Iterable[int], *, ahead: int = 0) -> Program:
-        """The program for this feed, which is asked for every micro-batch when the program itself would ask.
-
-        ahead: so many actions earlier, as by an executor that reads ahead.
-        """
+        """Replay the program, pulling from `feed` where the original would, or `ahead` actions earlier."""
         return chain.from_iterable(self._stretches(iter(feed), ahead))
 
     def _stretches(self, numbers: Iterator[int], ahead: int) -> Iterator[list[Action]]:
-        """The actions from one question to the next."""
+        """Yield the actions between two pulls from the feed."""
         actions, asked, at = self._actions, self._asked, 0
         for known in count():
             while known == len(asked):

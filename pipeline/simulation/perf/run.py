@@ -1,11 +1,11 @@
-"""Jobs on a virtual clock to be timed: what work and messages cost is known; nobody is lost but by --hetero.
+"""Run a timed job on the virtual clock.
 
-    forward, backward     last as long as the profile of their stage says, and as --hetero makes them
-    message in a pipeline its bytes over the link between two hosts
-    average of replicas   one event, when the last one has come and their bytes have gone
-    weights               a thousand numbers that stay as they are, each of which stands for many
+    forward, backward       take the time of their stage's profile, stretched by --hetero
+    message in a pipeline   takes the time of its bytes on the link between two hosts
+    average of replicas     one event, after the last member has arrived and the bytes have been sent
+    weights                 a thousand constant elements, each standing for many
 
-Programs, synchronisers, coordinator and servers are those of real jobs.
+Programs, synchronisers, the coordinator and the parameter servers are the real ones.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from pipeline.sync.decentralized.base import Gossip
 
 
 class TimedRun(JobRun):
-    """A timed job from its first hello to its end."""
+    """One run of a `TimedJob`."""
 
     job: TimedJob
     network: HostLinks
@@ -46,14 +46,15 @@ class TimedRun(JobRun):
     def __init__(self, job: TimedJob, watched: Watched = lambda place, handlers: handlers) -> None:
         self._left, self._training = job.stages * job.pipelines, False
         sync = job.sync()
-        self.gossips = isinstance(sync, Gossip)  # whoever has all for neighbours may be the only one
-        self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}  # of workers who do the same
-        self.said: dict[CollectiveKey, int] = {}  # of dialogues that are the same for all members of a group
+        self.gossips = isinstance(sync, Gossip)  # in gossip, only some replicas may have all others as neighbours
+        # shared by workers with the same program
+        self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}
+        self.said: dict[CollectiveKey, int] = {}  # see `MemoizedSynchroniser`
         if job.hetero.leaving:
             self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
         disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
-        self.engine.allows_run_ahead = not disturbed  # nothing happens to a worker, or beside it, while it computes
+        self.engine.allows_run_ahead = not disturbed  # safe only if nothing can affect a worker while it computes
 
     def _make_links(self) -> VirtualNetwork:
         job = self.job
@@ -64,14 +65,14 @@ class TimedRun(JobRun):
             [TimedAllReduce(job, stage, self.engine, self.network) for stage in range(job.stages)] if job.fixed else []
         )
         self._at = {machine_of(number): (host, 0.0) for number, host in enumerate(job.server_hosts)}
-        return VirtualNetwork(self.engine, self._way_s)
+        return VirtualNetwork(self.engine, self._transfer_s)
 
     def run(self, until: float = float("inf")) -> TimedRun:
         super().run(until)
         return self
 
     def begin(self) -> None:
-        """Somebody begins to train: what was sent until now was to begin alike."""
+        """Mark the start of training, and discard the traffic of the initial synchronisation."""
         if not self._training:
             self._training = True
             self.network.sent.clear()
@@ -82,10 +83,10 @@ class TimedRun(JobRun):
         return [worker for worker in self.workers.values() if isinstance(worker, TimedWorker)]
 
     def bytes_scale(self, stage: int) -> float:
-        """How many bytes of real weights each byte of the numbers here stands for."""
+        """Return how many bytes of real weights one byte of the stand-in weights represents."""
         return self.job.weight_bytes[stage] / (4 * ConstantWeights.COUNT)
 
-    def _way_s(self, source: str, to: str, nbytes: int) -> float:
+    def _transfer_s(self, source: str, to: str, nbytes: int) -> float:
         (host, one), (other, another) = self._at[source], self._at[to]
         return self.network.due(host, other, nbytes * max(one, another)) - self.engine.now
 

@@ -1,4 +1,4 @@
-"""The messages between the workers of one pipeline of a timed job: each takes the time of its bytes."""
+"""The pipeline transport of a timed job: each message takes the time of its bytes."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import HostLinks
 from pipeline.transport.protocol import Tensors
 
-SMALL_MESSAGES = {"N": 64, "C": 24}  # norms, tickets: channel -> bytes
+SMALL_MESSAGES = {"N": 64, "C": 24}  # bytes of a norm and of a batch index, by channel
 Message = tuple[int, Tensors]
 NOTHING: Message = (0, ())
 
 
 class TimedEdge:
-    """One channel from a worker to another. `due`: when a message that leaves now arrives."""
+    """One channel between two workers; `due` returns the arrival time of a message sent now."""
 
     __slots__ = ("_due", "_engine", "_sent", "_waiting")
 
@@ -30,7 +30,7 @@ class TimedEdge:
         self._waiting: VirtualTask | None = None
 
     def put(self, action: Action | None = None, message: Message = NOTHING) -> None:
-        """It leaves now; as the handler of an action it sends a message that says nothing."""
+        """Send a message; an empty one when used as an action handler."""
         due = self._due()
         self._sent.append((due, message))
         if self._waiting is not None:
@@ -38,7 +38,7 @@ class TimedEdge:
             self._waiting = None
 
     def take(self, action: Action | None = None) -> Message:
-        """The next one, when it has come."""
+        """Wait for the next message, and return it."""
         engine = self._engine
         if not self._sent:
             self._waiting = current_task()
@@ -50,7 +50,7 @@ class TimedEdge:
 
 
 class TimedPipe(Pipe):
-    """The messages of one pipeline, whose workers are these."""
+    """The channels between the workers in `row`."""
 
     def __init__(self, job: TimedJob, network: HostLinks, row: Sequence[Place], engine: Engine) -> None:
         super().__init__(engine, lambda: 0.0)
@@ -66,7 +66,7 @@ class TimedPipe(Pipe):
         return self.edge(edge).take()
 
     def edge(self, edge: Edge) -> TimedEdge:
-        """The same for both of its ends."""
+        """Return the channel object that sender and receiver share."""
         found = self._edges.get(edge)
         if found is None:
             source, to, _ = edge
@@ -78,7 +78,7 @@ class TimedPipe(Pipe):
         return found
 
     def _limited(self, due: Callable[[], float], ends: tuple[int, int], seconds: float) -> float:
-        """Under --hetero all channels between two workers share what their link carries."""
+        """Return the arrival time under a --hetero bandwidth limit, which all channels of two workers share."""
         self._limited_until[ends] = max(self.engine.now, self._limited_until[ends]) + seconds
         return max(due(), self._limited_until[ends])
 
@@ -88,5 +88,6 @@ class TimedPipe(Pipe):
             return SMALL_MESSAGES[kind]
         if kind in "TW":
             return self._job.link_bytes[(source, to) if kind == "W" else (to, source)]
-        behind = lap * self._job.stages + (to if kind == "A" else source)  # the boundary is called like this stage
+        # a boundary has the number of the stage after it
+        behind = lap * self._job.stages + (to if kind == "A" else source)
         return self._job.activation_bytes[behind - 1]

@@ -217,7 +217,7 @@ def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> 
     assert small == Case.of(seed=3, stages=1, pipelines=1, samples=16, faults=misfortunes[1:2])
     with pytest.raises(SystemExit) as stopped:
         main(["--job", small.but(pipelines=2).text()])
-    assert stopped.value.code == 0 and capsys.readouterr().out == "all laws hold\n"
+    assert stopped.value.code == 0 and capsys.readouterr().out == "all invariants hold\n"
 
 
 # --- what it costs

@@ -1,4 +1,4 @@
-"""The laws of groups, held against a scheduler at work: whoever breaks one is told so at that event."""
+"""A group scheduler that checks its invariants after every event."""
 
 from __future__ import annotations
 
@@ -8,26 +8,27 @@ from pipeline.coordination.groups.events import Command, Entered, Event, Final, 
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
 
-OVERTAKEN = "the average of a stage before waits"  # does not connect, and cannot wait until it would
+OVERTAKEN = "the average of a stage before waits"  # such a group is exempt from the connectivity bound
 
 
 class CheckedScheduler(GroupScheduler):
-    """A `GroupScheduler` that is looked at from outside: who waits, who was answered, which replicas are connected.
+    """A `GroupScheduler` that tracks, independently, the open requests and which replicas are connected.
 
-    Groups are disjoint, of those who have asked and no larger than allowed; and within the bound all have met.
+    Groups must be disjoint, consist of replicas that requested one, and respect `max_group`; all replicas must become
+    connected within the bound.
 
     Raises:
-        AssertionError: from `handle`, when a law is broken.
+        AssertionError: from `handle`, when an invariant is violated.
     """
 
     def __init__(self, stages: int, pipelines: int, rules: Rules, **more: Any) -> None:
         super().__init__(stages, pipelines, rules, **more)
         self.rules, self.pipelines = rules, pipelines
         self.limit = 10 * pipelines if rules.connect_within is None else rules.connect_within
-        self.open: list[dict[int, str]] = [{} for _ in range(stages)]  # pipeline -> what it asked
+        self.open: list[dict[int, str]] = [{} for _ in range(stages)]  # pipeline -> the type of its request
         self._drained: list[set[int]] = [set() for _ in range(stages)]
-        self._parts = [[{pipeline} for pipeline in self.live] for _ in range(stages)]  # who is connected with whom
-        self._rounds = [0] * stages  # since connected, but those while another stage held
+        self._parts = [[{pipeline} for pipeline in self.live] for _ in range(stages)]  # the connected components
+        self._rounds = [0] * stages  # since all were connected, without the rounds in which another stage held
         self._all_rounds = [0] * stages
         self._round = 0
 
@@ -94,5 +95,5 @@ class CheckedScheduler(GroupScheduler):
         if self.rules.policy == "partial" and len(self._parts[stage]) > 1:
             possible = -(-(self.pipelines - 1) // (self.rules.max_group - 1))
             assert self._rounds[stage] < max(self.limit, possible), f"replicas of stage {stage} do not meet"
-            if self.rules.connect_within is None:  # then even while another stage holds
+            if self.rules.connect_within is None:  # the default bound also counts rounds in which another stage holds
                 assert self._all_rounds[stage] < self.limit, f"replicas of stage {stage} do not meet"
