@@ -38,7 +38,7 @@ from pipeline.cli import parse_resnet
 from pipeline.datasets.base import Options, Splits
 from pipeline.datasets.vision import fashion_mnist
 from pipeline.errors import UserError
-from pipeline.report.plots import draw_falling
+from pipeline.report.plots import draw_convergence
 from pipeline.settings import Settings
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -190,7 +190,7 @@ def in_rounds(study: Study, results: Results, *, picture: str, measured: str) ->
     """After how many rounds every run has come so far, and where it ends; and a picture in docs/."""
     curves = {run.label: results[run.label][0]["curve"] for run in study.runs if results[run.label]}
     if curves:
-        draw_falling(ROOT / "docs" / picture, curves, title=study.title, measured=measured, lowest=1e-12)
+        draw_convergence(ROOT / "docs" / picture, curves, title=study.title, measured=measured, lowest=1e-12)
     lines = [
         f"| rounds until | {' | '.join(f'{mark:.0e}' for mark in MARKS)} | last |",
         "|---" * (len(MARKS) + 2) + "|",

@@ -292,9 +292,9 @@ def client(options: argparse.Namespace) -> None:
     """One of them: a step is two waits, as long as a forward and a backward."""
     from pipeline.coordination.rpc.client import Client
     from pipeline.coordination.rpc.messages import JobRules
-    from pipeline.hetero.emulator.precise_sleep import ExactClock
+    from pipeline.hetero.emulator.precise_sleep import SpinClock
 
-    clock = ExactClock()
+    clock = SpinClock()
     rules = JobRules(
         stages=1, pipelines=REPLICAS, policy="partial", max_group=8, connect_within=None, wait="adaptive", seed=0,
         even=False, min_replicas=1, heartbeat_timeout_s=3.0, hosts=(("here",) * REPLICAS,),

@@ -25,8 +25,8 @@ from pipeline.analysis.plan import rank_proposals, simulate_proposal  # noqa: E4
 from pipeline.analysis.simulate import settings_of  # noqa: E402
 from pipeline.models.profile_file import BlockCost  # noqa: E402
 from pipeline.placement import rcpu  # noqa: E402
-from pipeline.planning.formatting import Judged, table  # noqa: E402
-from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question  # noqa: E402
+from pipeline.planning.formatting import SimulatedPlan, table  # noqa: E402
+from pipeline.planning.problem import DeviceKind, Proposal, Question, Strategy  # noqa: E402
 from pipeline.planning.search import search  # noqa: E402
 from pipeline.simulation.perf.network import LinkSpeed  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
@@ -34,7 +34,7 @@ from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 BATCH, UPDATES, FORWARD_S = 8, 24, 0.012  # of a block on a device of speed 1; backwards take twice as long
 APART, WORST = 0.03, 0.08
 WAYS = tuple(
-    Manner(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
+    Strategy(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
     for schedule, parts, sync in (("pipedream", 1, "allreduce"), ("pipedream", 1, "preduce"), ("1f1b", 4, "allreduce"))
 )
 
@@ -114,7 +114,7 @@ def mistakes(speeds: Sequence[tuple[float, float]]) -> list[str]:
     return found
 
 
-def best_three(question: Question) -> list[Judged]:
+def best_three(question: Question) -> list[SimulatedPlan]:
     """As heturun plan finds them."""
     settings = settings_of(
         ROOT / "train_resnet.py", ["--emulate", "1,2", "--batch-size", str(BATCH), "--momentum", "0"]
@@ -123,7 +123,7 @@ def best_three(question: Question) -> list[Judged]:
     def pace(source: str, to: str) -> LinkSpeed:
         return LinkSpeed(1e-4, 2e9)
 
-    def simulate(proposal: Proposal) -> Judged:
+    def simulate(proposal: Proposal) -> SimulatedPlan:
         return simulate_proposal(settings, question, pace, proposal, updates=UPDATES)
 
     return rank_proposals(simulate, search(question), clock=lambda: 0.0, say=lambda done, of: None)[:3]

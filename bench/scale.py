@@ -24,7 +24,7 @@ sys.path.insert(0, str(ROOT))
 from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
 from pipeline.models.profile_file import BlockCost  # noqa: E402
 from pipeline.placement import grid, rgpu  # noqa: E402
-from pipeline.planning.problem import DeviceKind, Manner, Question  # noqa: E402
+from pipeline.planning.problem import DeviceKind, Question, Strategy  # noqa: E402
 from pipeline.planning.search import search  # noqa: E402
 from pipeline.report.summary import peak_memory_bytes  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
@@ -32,7 +32,7 @@ from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 STAGES, PIPELINES, UPDATES = 4, 1024, 100
 SPEEDS, PER_HOST, BLOCKS = (1.0, 0.8, 0.6, 0.4), 8, 24
 WAYS = tuple(
-    Manner(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
+    Strategy(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
     for schedule, parts in (("pipedream", 1), ("1f1b", 4))
     for sync in ("allreduce", "preduce")
 )

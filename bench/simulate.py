@@ -43,8 +43,8 @@ from bench.trace_accuracy import step_s  # noqa: E402
 from heturun.agent.main import die_with_parent  # noqa: E402
 from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
 from pipeline.placement import Placement, load_placement  # noqa: E402
-from pipeline.timelines.report import read_account  # noqa: E402
-from pipeline.timelines.wait_analysis import as_done  # noqa: E402
+from pipeline.timelines.report import read_run  # noqa: E402
+from pipeline.timelines.wait_analysis import recorded_spans  # noqa: E402
 from pipeline.train.plan import microbatch_size  # noqa: E402
 from tests.helpers.netns import NAMES, two_hosts, why_not  # noqa: E402
 
@@ -189,7 +189,7 @@ def steady(words: Sequence[str]) -> float:
     """Samples per second of a real run by its median update."""
     with tempfile.TemporaryDirectory() as name, command_of(words, folder := Path(name)) as command:
         carry_out(command, folder)
-        spans = as_done(read_account(folder / TRACE).past)
+        spans = recorded_spans(read_run(folder / TRACE).past)
     return int(words[words.index("--batch-size") + 1]) * placement_of(words).num_pipelines / step_s(spans)
 
 

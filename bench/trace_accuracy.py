@@ -36,9 +36,9 @@ sys.path.insert(0, str(ROOT))
 from pipeline.analysis.trace_replay import deciding  # noqa: E402
 from pipeline.core.actions import Action, Op  # noqa: E402
 from pipeline.core.trace import Recorder, Span, kind  # noqa: E402
-from pipeline.timelines.report import RunAccount, read_account  # noqa: E402
-from pipeline.timelines.wait_analysis import as_done  # noqa: E402
-from pipeline.timelines.what_if import Mend, as_the_others, even_cut, gains, replay, speed  # noqa: E402
+from pipeline.timelines.report import RecordedRun, read_run  # noqa: E402
+from pipeline.timelines.wait_analysis import recorded_spans  # noqa: E402
+from pipeline.timelines.what_if import Scenario, even_cut, factors_to_match_peers, gains, replay, speed  # noqa: E402
 
 FORWARD_MS, BACKWARD_MS = 20.0, 40.0
 PLACES = ("a pipeline", "a stage", "one of four")
@@ -46,7 +46,7 @@ LIMIT_S = 120
 WARMUP = 5  # updates that do not count
 
 
-def run(folder: Path, layout: str, *more: str, slow: str = "0", scale: float = 1.0, steps: int) -> RunAccount:
+def run(folder: Path, layout: str, *more: str, slow: str = "0", scale: float = 1.0, steps: int) -> RecordedRun:
     """One job as it was recorded."""
     stages, pipelines = map(int, layout.split("x"))
     schedule = ("1f1b", "--microbatches", "4") if stages > 1 else ("dp",)
@@ -60,7 +60,7 @@ def run(folder: Path, layout: str, *more: str, slow: str = "0", scale: float = 1
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, cwd=folder)
     if done.returncode:
         sys.exit(done.stdout[-2000:] + done.stderr[-2000:])
-    return read_account(folder / "trace")
+    return read_run(folder / "trace")
 
 
 def step_s(spans: Sequence[Span]) -> float:
@@ -79,17 +79,21 @@ def foretold(where: str, factor: float, steps: int) -> tuple[float, float, float
             account = run(Path(one), "1x4", "--preduce", slow=f"slow:pipeline=1,factor={factor}", steps=steps)
             gain = gains(account.past, account.hosts, deciding(account))["pipeline 1 as fast as the others"]
             mixed = run(Path(other), "1x4", "--preduce", steps=steps).past
-            slow_ms, mended_ms = (4e3 / speed(as_done(past)) for past in (account.past, mixed))
+            slow_ms, mended_ms = (4e3 / speed(recorded_spans(past)) for past in (account.past, mixed))
             return slow_ms, slow_ms / (1 + gain), mended_ms
         if where == "a pipeline":
             slow = run(Path(one), "1x2", slow=f"slow:pipeline=1,factor={factor}", steps=steps).past
-            mend = Mend(pace=as_the_others(slow, [seat for seat in slow if seat[0] == 1]))
+            mend = Scenario(pace=factors_to_match_peers(slow, [seat for seat in slow if seat[0] == 1]))
             mended = run(Path(other), "1x2", steps=steps).past
         else:
             slow = run(Path(one), "2x1", slow=f"slow:stage=1,factor={factor}", steps=steps).past
-            mend = Mend(pace=even_cut(slow))
+            mend = Scenario(pace=even_cut(slow))
             mended = run(Path(other), "2x1", scale=(1 + factor) / 2, steps=steps).past
-        return 1e3 * step_s(as_done(slow)), 1e3 * step_s(replay(slow, mend)), 1e3 * step_s(as_done(mended))
+        return (
+            1e3 * step_s(recorded_spans(slow)),
+            1e3 * step_s(replay(slow, mend)),
+            1e3 * step_s(recorded_spans(mended)),
+        )
 
 
 def recording_us(actions: int = 50, steps: int = 4000) -> float:

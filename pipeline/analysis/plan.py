@@ -21,8 +21,8 @@ from pipeline.models.profile_file import Profile, read_profile_file
 from pipeline.models.profiler import tied_size
 from pipeline.placement import AvailableDevice, Placement
 from pipeline.planning.device_types import kinds_of
-from pipeline.planning.formatting import Judged, device_list, left_out, options_of, reason, table, without
-from pipeline.planning.problem import Manner, Proposal, Question
+from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
+from pipeline.planning.problem import Proposal, Question, Strategy
 from pipeline.planning.search import search
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import schedule_of
@@ -117,7 +117,7 @@ def build_problem(
     )
 
 
-def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devices: int) -> tuple[Manner, ...]:
+def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devices: int) -> tuple[Strategy, ...]:
     """As the command says; where it does not, what goes at the pace of the slowest, and what does not."""
     given = {word.partition("=")[0] for word in words}
     chosen = given & {"--sync", "--preduce", "--adpsgd", "--local-sgd", "--kvstore", "--kv-store"}
@@ -133,7 +133,7 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devic
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )
     ways = tuple(
-        Manner(schedule, number, sync, sync not in ASYNCHRONOUS_SYNCS)
+        Strategy(schedule, number, sync, sync not in ASYNCHRONOUS_SYNCS)
         for schedule in schedules
         for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
         for sync in syncs
@@ -146,7 +146,7 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devic
     return going or ways  # which one is then refused with its reason
 
 
-def _goes(settings: Settings, way: Manner) -> bool:
+def _goes(settings: Settings, way: Strategy) -> bool:
     """Whether it goes together with what the command says: float16, for one, with gradients that all share."""
     try:
         _as(settings, way)
@@ -155,7 +155,7 @@ def _goes(settings: Settings, way: Manner) -> bool:
     return True
 
 
-def _as(settings: Settings, way: Manner) -> Settings:
+def _as(settings: Settings, way: Strategy) -> Settings:
     """The settings of a run that does it this way."""
     return replace(
         settings, pipeline=way.schedule, microbatches=way.parts, sync=way.synchroniser, preduce=False, adpsgd=False,
@@ -164,14 +164,14 @@ def _as(settings: Settings, way: Manner) -> Settings:
 
 
 def rank_proposals(
-    simulate: Callable[[Proposal], Judged],
+    simulate: Callable[[Proposal], SimulatedPlan],
     proposals: Sequence[Proposal],
     *,
     clock: Callable[[], float],
     say: Callable[[int, int], None],
-) -> list[Judged]:
+) -> list[SimulatedPlan]:
     """The proposals, the first of them at least, as a virtual clock sees them; the fastest first."""
-    found, end_s = list[Judged](), clock() + SIMULATE_S
+    found, end_s = list[SimulatedPlan](), clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
         if found and clock() > end_s:
             break
@@ -183,7 +183,7 @@ def rank_proposals(
 
 def simulate_proposal(
     settings: Settings, question: Question, pace: LinkModel, proposal: Proposal, *, updates: int = UPDATES
-) -> Judged:
+) -> SimulatedPlan:
     """One of them: its own programs, synchroniser and coordinator, with every device as fast as it is."""
     way, seats = proposal.way, proposal.seats
     settings = replace(_as(settings, way), partition=None, hetero=None, epochs=1, max_steps=updates)
@@ -203,7 +203,7 @@ def simulate_proposal(
     memory_bytes = tuple(each.total for each in memories)
     timed = replace(job, seconds_by_worker=_seconds(question, proposal))
     seen = predict_job(timed, placement, memory_bytes=memory_bytes)
-    return Judged(
+    return SimulatedPlan(
         proposal=proposal,
         samples_per_s=seen.samples_per_s,
         busy=mean(worker.busy for worker in seen.workers),

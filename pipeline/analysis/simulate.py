@@ -27,7 +27,7 @@ from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.models.profile_file import Profile, read_profile_file
 from pipeline.placement import Place, Placement
 from pipeline.replicas.elastic_collectives import make_job_rules
-from pipeline.report.plots import draw_growth
+from pipeline.report.plots import draw_scaling
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.simulation.events.tracing import recording
@@ -93,7 +93,7 @@ def _draw(settings: Settings, placement: Placement, path: Path, predicted: Calla
     _progress("")
     if not found:
         raise UserError("; ".join(said))
-    draw_growth(path, found, title=f"{placement.num_stages} stage(s), {settings.pipeline}: predicted")
+    draw_scaling(path, found, title=f"{placement.num_stages} stage(s), {settings.pipeline}: predicted")
     return "\n".join([*said, f"picture: {path}"])
 
 

@@ -27,9 +27,9 @@ from pipeline.schedules.validator import WorkerId
 from pipeline.settings import Settings
 from pipeline.simulation.perf.prediction import predict_job
 from pipeline.timelines import report as telling
-from pipeline.timelines.report import RunAccount
-from pipeline.timelines.wait_analysis import Deed, Deeds
-from pipeline.timelines.what_if import Decide, Mend, mended_costs
+from pipeline.timelines.report import RecordedRun
+from pipeline.timelines.wait_analysis import History, TimedAction
+from pipeline.timelines.what_if import Decide, Scenario, scaled_costs
 from pipeline.train.checkpointing.migrations import restore_settings
 
 MOST_UPDATES, LEAST_UPDATES, BATCHES = 200, 20, 4000  # that are simulated for a speed
@@ -42,7 +42,7 @@ def tell(folders: Sequence[Path]) -> str:
     return telling.tell(folders, deciding=deciding)
 
 
-def deciding(account: RunAccount) -> Decide | None:
+def deciding(account: RecordedRun) -> Decide | None:
     """The speed of this run at any pace; None where replicas do not mix weights, or its settings are not known."""
     past = _whole(account.past)
     if account.settings is None or len({pipeline for pipeline, _ in past}) < 2:
@@ -52,20 +52,20 @@ def deciding(account: RunAccount) -> Decide | None:
         if not settings.elastic:
             return None
         again = partial(replay_throughput, settings, past, account.hosts)
-        again(Mend(), updates=1)
+        again(Scenario(), updates=1)
     except UserError:  # settings of another version, or a file of the user's that is not here
         return None
     return again
 
 
-def _whole(past: Deeds) -> Deeds:
+def _whole(past: History) -> History:
     """Without pipelines of which a worker has left nothing."""
     there = Counter(pipeline for pipeline, _ in past)
     return {seat: deeds for seat, deeds in past.items() if there[seat[0]] == max(there.values())}
 
 
 def replay_throughput(
-    settings: Settings, past: Deeds, hosts: Mapping[WorkerId, str], mend: Mend, *, updates: int | None = None
+    settings: Settings, past: History, hosts: Mapping[WorkerId, str], mend: Scenario, *, updates: int | None = None
 ) -> float:
     """Samples per second of so many updates (by default as many as are soon done)."""
     pipelines, workers = sorted({pipeline for pipeline, _ in past}), 1 + max(worker for _, worker in past)
@@ -92,9 +92,9 @@ def replay_throughput(
     return predict_job(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 
-def _costs(deeds: Sequence[Deed], worker: int, stages: int, pace: float) -> list[Costs]:
+def _costs(deeds: Sequence[TimedAction], worker: int, stages: int, pace: float) -> list[Costs]:
     """Of each stage, what one micro-batch after another took, an update with the backward before it."""
-    seconds, last = mended_costs(deeds, pace), list[float]()
+    seconds, last = scaled_costs(deeds, pace), list[float]()
     found = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
     for deed in deeds:
         if deed.action.op in SLOWED:
@@ -105,7 +105,7 @@ def _costs(deeds: Sequence[Deed], worker: int, stages: int, pace: float) -> list
     return [{op: times or [0.0] for op, times in stage.items()} for stage in found]
 
 
-def _messages(past: Deeds, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int) -> list[int]:
+def _messages(past: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int) -> list[int]:
     """The bytes that each stage would have to give the next one for a message to last as long as it usually did."""
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), deeds in past.items():
@@ -116,7 +116,7 @@ def _messages(past: Deeds, hosts: Mapping[WorkerId, str], settings: PlacementCon
     return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
 
 
-def _averages(past: Deeds, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
+def _averages(past: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
     """The same of the weights that each worker mixes: of the shortest times, in which nobody was waited for."""
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), deeds in past.items():

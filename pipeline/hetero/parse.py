@@ -41,19 +41,19 @@ from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import (
     LAST,
-    Away,
     Between,
     Collection,
     Lengths,
     Link,
     Pause,
+    Preemption,
     Rule,
+    Selector,
     Slow,
     Slowdowns,
-    Spells,
+    SlowPeriods,
     Trace,
-    Whom,
-    sped_up,
+    time_scaled,
 )
 
 Read = Callable[[str], str]
@@ -75,10 +75,10 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
     return Slowdowns(
         pauses=tuple(rule for rule in rules if isinstance(rule, Pause | Collection)),
         slowdowns=tuple(rule for rule in rules if isinstance(rule, Slow | Trace)),
-        spells=tuple(rule for rule in rules if isinstance(rule, Spells)),
+        spells=tuple(rule for rule in rules if isinstance(rule, SlowPeriods)),
         lengths=tuple(rule for rule in rules if isinstance(rule, Lengths)),
         links=tuple(rule for rule in rules if isinstance(rule, Link)),
-        leaving=tuple(rule for rule in rules if isinstance(rule, Away)),
+        leaving=tuple(rule for rule in rules if isinstance(rule, Preemption)),
     )
 
 
@@ -91,7 +91,7 @@ def _rules_of(part: str, read: Read | None) -> tuple[Rule, ...]:
     name, _, rest = part.partition(":")
     if name in PROFILES:
         scale = _scale(part, rest)
-        return () if read is None else tuple(sped_up(rule, scale) for rule in _rules_in(file_of(name), read))
+        return () if read is None else tuple(time_scaled(rule, scale) for rule in _rules_in(file_of(name), read))
     if is_yaml(part) and part.partition(":")[0] not in _KINDS:
         return () if read is None else _rules_in(part, read)
     return _rules_of_entry(_written(part, _shown(part)), read, folder=PurePath())
@@ -219,9 +219,9 @@ class _Arguments:
     def complaint(self, what: str) -> UserError:
         return UserError(f"--hetero {self._text}: {what}; expected something like {self._example}")
 
-    def whom(self) -> Whom:
+    def whom(self) -> Selector:
         given = self.given
-        return Whom(
+        return Selector(
             text=self._text, pipeline=self._whole("pipeline"), stage=self._whole("stage"), host=given.get("host")
         )
 
@@ -294,20 +294,20 @@ def _lengths(a: _Arguments) -> Lengths:
     return Lengths(a.whom(), a.number("spread", most=2.0))
 
 
-def _spells(a: _Arguments) -> Spells:
+def _spells(a: _Arguments) -> SlowPeriods:
     every_s = a.number("every")
     if every_s == 0:
         raise a.complaint("every is 0, not seconds above it")
     probability = a.number("probability", most=1.0)
-    return Spells(a.whom(), every_s, probability, a.between("lasts"), a.between("factor", least=1.0))
+    return SlowPeriods(a.whom(), every_s, probability, a.between("lasts"), a.between("factor", least=1.0))
 
 
 def _flap(a: _Arguments) -> Link:
     return Link(a.whom(), a.rate(), _spells(a))
 
 
-def _away(a: _Arguments) -> Away:
-    return Away(a.whom(), a.number("stays"), a.between("lasts"))
+def _away(a: _Arguments) -> Preemption:
+    return Preemption(a.whom(), a.number("stays"), a.between("lasts"))
 
 
 def _no_rule(a: _Arguments) -> Rule:
@@ -347,7 +347,7 @@ def _example(name: str) -> str:
     return f"expected something like {_KINDS[name].example if name in _KINDS else 'slow:pipeline=3,factor=5'}"
 
 
-def parse_trace(text: str, *, file: str, whom: Whom) -> tuple[Trace, ...]:
+def parse_trace(text: str, *, file: str, whom: Selector) -> tuple[Trace, ...]:
     """The speeds of a CSV file, one trace per column after the first.
 
         time_s,pipeline=0,host=w1      or time_s,speed for everybody, or for those that the profile names
@@ -383,16 +383,16 @@ def parse_trace(text: str, *, file: str, whom: Whom) -> tuple[Trace, ...]:
     return tuple(Trace(_column(name, whom, file), times, column) for name, column in columns.items())
 
 
-def _column(name: str, whom: Whom, file: str) -> Whom:
+def _column(name: str, whom: Selector, file: str) -> Selector:
     """Whom a column concerns: those of the profile, and of them those that its name selects."""
     if name == "speed":
         return whom
     key, _, value = name.partition("=")
     text = f"{whom.text}, column {name}"
     if key == "host" and value:
-        return Whom(text=text, pipeline=whom.pipeline, stage=whom.stage, host=value)
+        return Selector(text=text, pipeline=whom.pipeline, stage=whom.stage, host=value)
     if key == "pipeline" and _is_index(value):
-        return Whom(text=text, pipeline=int(value), stage=whom.stage, host=whom.host)
+        return Selector(text=text, pipeline=int(value), stage=whom.stage, host=whom.host)
     if key == "stage" and _is_index(value):
-        return Whom(text=text, pipeline=whom.pipeline, stage=int(value), host=whom.host)
+        return Selector(text=text, pipeline=whom.pipeline, stage=int(value), host=whom.host)
     raise UserError(f"--hetero {file}: column {quoted(name)}; call it speed, pipeline=0, stage=0 or host=w1")

@@ -23,7 +23,7 @@ def _end() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-class Lease:
+class PreemptibleMachine:
     """What a worker runs on, for as long as it has it.
 
     Args:
@@ -60,7 +60,7 @@ class Lease:
             self._wait(self._life.away_s)
 
     @contextmanager
-    def while_it_stays(self) -> Iterator[None]:
+    def until_preempted(self) -> Iterator[None]:
         """Inside, the process ends when the machine is taken away."""
         stays_s = threading.TIMEOUT_MAX if self._life is None else min(self._life.stays_s, threading.TIMEOUT_MAX)
         timer = threading.Timer(stays_s, self._end)

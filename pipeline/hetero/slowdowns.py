@@ -50,7 +50,7 @@ class Between(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Whom:
+class Selector:
     """Whom a rule concerns, and the words it was given in; None is anybody."""
 
     text: str
@@ -58,7 +58,7 @@ class Whom:
     stage: int | None = None
     host: str | None = None
 
-    def with_last(self, pipeline: int, stage: int) -> Whom:
+    def with_last(self, pipeline: int, stage: int) -> Selector:
         """The same, where these are the last ones."""
         return replace(
             self,
@@ -83,7 +83,7 @@ class Whom:
 class Pause:
     """Before a forward or a backward, with this probability, wait that many seconds."""
 
-    whom: Whom
+    whom: Selector
     probability: float
     seconds: float
 
@@ -100,7 +100,7 @@ class Collection:
     every = 6    ..#... | ....#. | ...#..        between two of them lie 2/3 to 4/3 as many
     """
 
-    whom: Whom
+    whom: Selector
     every: int
     seconds: Between
 
@@ -116,7 +116,7 @@ class Collection:
 class Slow:
     """From `start_s` to `stop_s` of training an op lasts `factor` times as long."""
 
-    whom: Whom
+    whom: Selector
     slowdown: float
     start_s: float = 0.0
     stop_s: float = math.inf
@@ -133,7 +133,7 @@ class Slow:
 class Trace:
     """From each time (in seconds of training) to the next one this speed, of a full speed of 1; full speed before."""
 
-    whom: Whom
+    whom: Selector
     times: tuple[float, ...]
     speeds: tuple[float, ...]
 
@@ -147,13 +147,13 @@ class Trace:
 
 
 @dataclass(frozen=True)
-class Spells:
+class SlowPeriods:
     """Slow spells that come by chance: in each stretch of `every_s`, with this probability, one that lasts a while.
 
     |    #####      |               |        ###### |        a pipeline has its own
     """
 
-    whom: Whom
+    whom: Selector
     every_s: float
     probability: float
     lasts_s: Between
@@ -185,7 +185,7 @@ class Lengths:
     The shortest run at full speed: exp(spread (z + 2)), z normal, and 1 or more.
     """
 
-    whom: Whom
+    whom: Selector
     spread: float
 
     def factor(self, pipeline: int, microbatch: int, *key: int) -> float:
@@ -202,9 +202,9 @@ class Link:
     spells: in which it carries less.
     """
 
-    whom: Whom
+    whom: Selector
     bandwidth: float
-    spells: Spells | None = None
+    spells: SlowPeriods | None = None
 
     def rate(self, at_s: float, pipeline: int, *key: int) -> float:
         """What it carries at this time."""
@@ -219,13 +219,13 @@ class Life(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Away:
+class Preemption:
     """A pipeline's machine is taken away after `stays_s` on average, at any time alike, and comes back after a while.
 
     Pipeline 0 stays, unless it is named.
     """
 
-    whom: Whom
+    whom: Selector
     stays_s: float
     away_s: Between
 
@@ -239,10 +239,10 @@ class Away:
         return Life(away_s, -self.stays_s * math.log(1.0 - _drawn(*own)))
 
 
-Rule = Pause | Collection | Slow | Trace | Spells | Lengths | Link | Away
+Rule = Pause | Collection | Slow | Trace | SlowPeriods | Lengths | Link | Preemption
 
 
-def sped_up(rule: Rule, by: float) -> Rule:
+def time_scaled(rule: Rule, by: float) -> Rule:
     """The rule on a clock that runs so many times as fast: what takes hours of training then takes minutes.
 
     Single ops, and pauses between them, last as long as they do.
@@ -251,12 +251,12 @@ def sped_up(rule: Rule, by: float) -> Rule:
         return replace(rule, start_s=rule.start_s / by, stop_s=rule.stop_s / by)
     if isinstance(rule, Trace):
         return replace(rule, times=tuple(time / by for time in rule.times))
-    if isinstance(rule, Spells):
+    if isinstance(rule, SlowPeriods):
         return replace(rule, every_s=rule.every_s / by, lasts_s=rule.lasts_s.over(by))
     if isinstance(rule, Link) and rule.spells is not None:
         spells = replace(rule.spells, every_s=rule.spells.every_s / by, lasts_s=rule.spells.lasts_s.over(by))
         return replace(rule, spells=spells)
-    if isinstance(rule, Away):
+    if isinstance(rule, Preemption):
         return replace(rule, stays_s=rule.stays_s / by, away_s=rule.away_s.over(by))
     return rule
 
@@ -267,10 +267,10 @@ class Slowdowns:
 
     pauses: tuple[Pause | Collection, ...] = ()
     slowdowns: tuple[Slow | Trace, ...] = ()
-    spells: tuple[Spells, ...] = ()
+    spells: tuple[SlowPeriods, ...] = ()
     lengths: tuple[Lengths, ...] = ()
     links: tuple[Link, ...] = ()
-    leaving: tuple[Away, ...] = ()
+    leaving: tuple[Preemption, ...] = ()
     seed: int = 0
 
     def on(self, places: Sequence[Place], *, seed: int) -> Slowdowns:

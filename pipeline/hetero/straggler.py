@@ -15,7 +15,7 @@ from functools import partial
 import torch
 
 from pipeline.core.actions import Action, Handlers
-from pipeline.hetero.emulator.precise_sleep import Clock, ExactClock
+from pipeline.hetero.emulator.precise_sleep import Clock, SpinClock
 from pipeline.hetero.slowdowns import SLOWED, Slowdowns
 from pipeline.placement import Place
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
@@ -43,7 +43,7 @@ class Straggler:
         waited: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._profile, self._place, self._seed = profile, place, seed
-        self._clock: Clock = clock or ExactClock()
+        self._clock: Clock = clock or SpinClock()
         self._began, self._waited = began, waited
         self._settle = synchronize or (lambda: None)
         self._stretches = profile.stretches(place)

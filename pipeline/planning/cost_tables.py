@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT
-from pipeline.planning.problem import Manner, Question, Seats, at_once
+from pipeline.planning.problem import Assignment, Question, Strategy, at_once
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import peak_versions, updates_of
@@ -26,7 +26,7 @@ Indices = NDArray[np.int64]
 LARGE_BYTES = 1 << 24  # of the message that tells a link's bandwidth
 
 
-class WayTables:
+class CostTables:
     """Costs of all stages that there could be, for one way to train.
 
     Attributes:
@@ -34,7 +34,7 @@ class WayTables:
         entering: (i,) bytes that a micro-batch brings to block i; 0 behind the last. room: (kind,) bytes of memory.
     """
 
-    def __init__(self, question: Question, way: Manner) -> None:
+    def __init__(self, question: Question, way: Strategy) -> None:
         parts = way.microbatches
         self.question, self.way = question, way
         blocks = question.kinds[0].costs[parts]
@@ -75,7 +75,7 @@ class WayTables:
         shape = PipelineSpec(stages=stages, microbatches=self.way.microbatches)
         return [_held_by(self.way, shape, worker) for worker in range(stages)]
 
-    def seated(self, seats: Seats) -> Floats:
+    def seated(self, seats: Assignment) -> Floats:
         """(stage, i, j, pipeline) -> seconds of a batch, on these devices and with the links between them."""
         stages, devices = len(seats), self.question.devices
         hosts = [[devices[number][0].host for number in row] for row in seats]
@@ -146,27 +146,27 @@ def _before(size: int) -> NDArray[np.bool_]:
     return np.arange(size)[:, None] < np.arange(size)[None, :]
 
 
-def _held_by(way: Manner, shape: PipelineSpec, worker: int) -> tuple[int, int]:
+def _held_by(way: Strategy, shape: PipelineSpec, worker: int) -> tuple[int, int]:
     batches = -(-2 * shape.stages // shape.microbatches)  # until the pipe is full
     order = list(updates_of(SCHEDULES[way.schedule], shape, worker, range(batches * shape.microbatches)))
     flying = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
     return peak_versions(order), max(flying)
 
 
-def least_left(tables: WayTables) -> Floats:
+def remaining_seconds(tables: CostTables) -> Floats:
     """(i,) -> seconds of a micro-batch with the blocks from i on, each on the device that is best at it."""
     blocks = _of_blocks(tables).min(0)
     return np.append(np.cumsum(blocks[::-1])[::-1], 0.0)
 
 
-def paces(tables: WayTables) -> Floats:
+def paces(tables: CostTables) -> Floats:
     """(kind,) -> at most so many times as fast as the best device at each block; no one is above 1."""
     blocks = _of_blocks(tables)
     found: Floats = np.max(blocks.min(0) / np.maximum(blocks, 1e-300), axis=1)
     return found
 
 
-def _of_blocks(tables: WayTables) -> Floats:
+def _of_blocks(tables: CostTables) -> Floats:
     """(kind, block) seconds."""
     return np.diagonal(tables.seconds, offset=1, axis1=1, axis2=2)
 

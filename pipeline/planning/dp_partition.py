@@ -40,7 +40,7 @@ class StageChain(NamedTuple):
     choices: tuple[int, ...]
 
 
-class _UnfinishedPlans(NamedTuple):
+class _PartialPlans(NamedTuple):
     """Partial plans, the most promising first."""
 
     ends: Indices
@@ -57,25 +57,25 @@ def best_chain(
     speed: Callable[[Floats], Floats],
     at_most: Callable[[Indices, Indices], Floats],
     above: float,
-    most_pairs: int,
+    max_pairs: int,
 ) -> StageChain | None:
     """The fastest choice of an option for every stage, if it is faster than `above`.
 
-    most_pairs: of a partial plan and an option that are looked at for a stage. Where there are more, the least
+    max_pairs: of a partial plan and an option that are looked at for a stage. Where there are more, the least
     promising plans are dropped, and what is found may not be the best.
 
     there: devices of each kind. speed: times of pipelines (row, ...) -> batches a second, of all together. at_most:
     (devices used, end of the last stage) -> a speed that nobody can pass who goes on from there.
     """
     pipelines = stages[0].times.shape[1]
-    plans = _UnfinishedPlans(
+    plans = _PartialPlans(
         np.zeros(1, np.int64),
         np.zeros((1, len(there)), np.int64),
         np.zeros((1, pipelines)),
         np.zeros((1, 0, 2), np.int64),
     )
     for number, options in enumerate(stages):
-        plan, option = _pairs(plans.ends, options, most_pairs)
+        plan, option = _pairs(plans.ends, options, max_pairs)
         used, ends = plans.used[plan] + options.taken[option], options.ends[option]
         left = len(stages) - 1 - number
         fits = (used <= there).all(1) & (ends <= num_blocks - left if left else ends == num_blocks)
@@ -90,7 +90,7 @@ def best_chain(
         best = _different(best, ends, used, times)
         steps = np.stack([ends[best], options.choices[option[best]]], axis=1)
         path = np.concatenate([plans.path[plan[best]], steps[:, None]], axis=1)
-        plans = _UnfinishedPlans(ends[best], used[best], times[best], path)
+        plans = _PartialPlans(ends[best], used[best], times[best], path)
     found = plans.path[0]
     return StageChain(float(speed(plans.times[:1])[0]), tuple(map(int, found[:, 0])), tuple(map(int, found[:, 1])))
 

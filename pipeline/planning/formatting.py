@@ -10,7 +10,7 @@ from pipeline.planning.problem import Proposal, Question
 
 
 @dataclass(frozen=True, kw_only=True)
-class Judged:
+class SimulatedPlan:
     """A proposal that was simulated.
 
     busy: the mean share of time in which devices compute. memory_bytes: by stage.
@@ -47,7 +47,7 @@ def without(words: Sequence[str], names: Sequence[str]) -> list[str]:
     return left
 
 
-def table(plans: Sequence[Judged]) -> str:
+def table(plans: Sequence[SimulatedPlan]) -> str:
     """A line per plan."""
     lines = [
         f"{'':>2} {'samples/s':>10} {'busy':>5} {'memory':>9}  stages x pipelines, blocks per stage, schedule, sync"
@@ -64,7 +64,7 @@ def table(plans: Sequence[Judged]) -> str:
     return "\n".join(lines)
 
 
-def reason(question: Question, plans: Sequence[Judged]) -> str:
+def reason(question: Question, plans: Sequence[SimulatedPlan]) -> str:
     """Why the first is better than the second: how much of all devices' speed each uses, and how busy it keeps them."""
     used = f"1 uses {_used(question, plans[0]):.0%} of the speed there is"
     first = f"{used}, and its devices compute {plans[0].busy:.0%} of the time"
@@ -74,19 +74,19 @@ def reason(question: Question, plans: Sequence[Judged]) -> str:
     return f"{first}; of 2 it is {_used(question, plans[1]):.0%} and {plans[1].busy:.0%}: 1 is {ahead:.1%} faster"
 
 
-def left_out(question: Question, plan: Judged) -> str:
+def left_out(question: Question, plan: SimulatedPlan) -> str:
     """Which devices have nothing to do, or "" where there are none."""
     used = {number for row in plan.proposal.seats for number in row}
     names = [str(device) for number, (device, _) in enumerate(question.devices) if number not in used]
     return f"left out, since it is faster without: {', '.join(names)}" if names else ""
 
 
-def _used(question: Question, plan: Judged) -> float:
+def _used(question: Question, plan: SimulatedPlan) -> float:
     speeds = [1 / question.kind_of(number).batch_s for number in range(len(question.devices))]
     return sum(speeds[number] for row in plan.proposal.seats for number in row) / sum(speeds)
 
 
-def device_list(question: Question, plans: Sequence[Judged]) -> str:
+def device_list(question: Question, plans: Sequence[SimulatedPlan]) -> str:
     """The layouts as a file of Python that --placement reads."""
     lines = ['"""Layouts that heturun plan has made, the fastest first: a row is a stage, a column a pipeline."""', ""]
     lines += ["from pipeline.placement import rcpu, rgpu", ""]

@@ -7,36 +7,36 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pipeline.planning.cost_tables import Floats, Indices, WayTables, least_left, paces, speeds_of
+from pipeline.planning.cost_tables import CostTables, Floats, Indices, paces, remaining_seconds, speeds_of
 from pipeline.planning.dp_partition import Options, StageChain, best_chain
 from pipeline.planning.layouts import groups_of, multisets
-from pipeline.planning.problem import Seats
+from pipeline.planning.problem import Assignment
 
-MOST_CHOICES = 200  # of devices for a stage
+MAX_CHOICES = 200  # of devices for a stage
 
 
-class AnyDevices:
+class FreeAssignment:
     """Every choice of devices for every stage of so many pipelines, with links that cost nothing.
 
     shared: whether pipelines go at the pace of the slowest.
     """
 
-    def __init__(self, tables: WayTables, stages: int, pipelines: int, *, shared: bool) -> None:
+    def __init__(self, tables: CostTables, stages: int, pipelines: int, *, shared: bool) -> None:
         self._tables, self._stages, self._pipelines, self._shared = tables, stages, pipelines, shared
         self._speed = speeds_of(pipelines, shared=shared)
         question = self._question = tables.question
-        self._groups = groups_of(question, pipelines, most=MOST_CHOICES)
+        self._groups = groups_of(question, pipelines, most=MAX_CHOICES)
         kinds = Counter(kind for _, kind in question.devices)
         self._there = np.array([sum(kinds[kind] for kind in group) for group in self._groups])
         self._choices = np.array(list(multisets(pipelines, self._there.tolist())), np.int64)
         seconds = np.stack([tables.seconds[group].max(0) for group in self._groups])
         self._times = seconds * tables.way.steps(stages)  # (group, i, j)
 
-    def best(self, *, above: float, most_pairs: int) -> StageChain | None:
+    def best(self, *, above: float, max_pairs: int) -> StageChain | None:
         """The fastest choice for every stage, if it is faster than `above`."""
         every = self._options(above)
         pace = np.array([paces(self._tables)[group].max() for group in self._groups])
-        least = least_left(self._tables) * self._tables.way.steps(self._stages)
+        least = remaining_seconds(self._tables) * self._tables.way.steps(self._stages)
 
         def at_most(used: Indices, ends: Indices) -> Floats:
             left: Floats = (self._there - used) @ pace / least[ends]
@@ -44,7 +44,7 @@ class AnyDevices:
 
         return best_chain(
             self._that_fit(every), self._question.num_blocks, self._there, speed=self._speed, at_most=at_most,
-            above=above, most_pairs=most_pairs,
+            above=above, max_pairs=max_pairs,
         )  # fmt: skip
 
     def _options(self, above: float) -> Options:
@@ -71,7 +71,7 @@ class AnyDevices:
         fits = needs <= room_of_choice[every.choices]
         return [Options(*(column[mine] for column in every)) for mine in fits]
 
-    def seats(self, chain: StageChain) -> Seats:
+    def seats(self, chain: StageChain) -> Assignment:
         """Devices for a chain: the fastest pipeline has the fastest of each stage, on one host if possible."""
         pools = [
             [number for number, (_, kind) in enumerate(self._question.devices) if kind in group]

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from math import comb
 
-from pipeline.planning.problem import Question, Seats
+from pipeline.planning.problem import Assignment, Question
 
 
 def multisets(number: int, there: Sequence[int]) -> Iterator[tuple[int, ...]]:
@@ -47,7 +47,7 @@ def groups_of(question: Question, pipelines: int, *, most: int) -> list[list[int
     return groups
 
 
-def by_hand(question: Question, stages: int, pipelines: int) -> Iterator[Seats]:
+def regular_layouts(question: Question, stages: int, pipelines: int) -> Iterator[Assignment]:
     """Regular layouts of the fastest devices: by node, equal, hybrid."""
     fastest = sorted(range(len(question.devices)), key=lambda number: question.kind_of(number).batch_s)
     by_host = defaultdict[str, list[int]](list)
@@ -72,11 +72,11 @@ def _paired(hosts: Sequence[Sequence[int]], stages: int) -> list[int]:
     return found
 
 
-def in_pipelines(numbers: Sequence[int], stages: int) -> Seats:
+def in_pipelines(numbers: Sequence[int], stages: int) -> Assignment:
     """Devices in a row are a pipeline."""
     return tuple(tuple(numbers[stage::stages]) for stage in range(stages))
 
 
-def in_stages(numbers: Sequence[int], pipelines: int) -> Seats:
+def in_stages(numbers: Sequence[int], pipelines: int) -> Assignment:
     """Devices in a row are a stage."""
     return tuple(tuple(numbers[first : first + pipelines]) for first in range(0, len(numbers), pipelines))

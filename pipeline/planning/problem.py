@@ -40,7 +40,7 @@ class DeviceKind:
 
 
 @dataclass(frozen=True, order=True)
-class Manner:
+class Strategy:
     """How pipelines work, and what keeps them together.
 
     shared: gradients are added up over all before an update, so that everybody goes at the pace of the slowest; else
@@ -78,7 +78,7 @@ class Question:
 
     kinds: tuple[DeviceKind, ...]
     devices: tuple[tuple[Device, int], ...]
-    ways: tuple[Manner, ...]
+    ways: tuple[Strategy, ...]
     moments: int = 1
     input_bytes: int = 0
     tied: tuple[TiedSize, ...] = ()
@@ -95,15 +95,15 @@ class Question:
         return self.kinds[self.devices[number][1]]
 
 
-Seats = tuple[tuple[int, ...], ...]  # [stage][pipeline] -> number of a device
+Assignment = tuple[tuple[int, ...], ...]  # [stage][pipeline] -> number of a device
 
 
 @dataclass(frozen=True)
 class Proposal:
     """Who does what: `counts` blocks to each stage; and how many batches a second that is, by the slowest stages."""
 
-    way: Manner
-    seats: Seats
+    way: Strategy
+    seats: Assignment
     counts: tuple[int, ...]
     batches_per_s: float
 

@@ -17,28 +17,28 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from pipeline.planning.cost_tables import Floats, WayTables, least_left, paces, speeds_of
+from pipeline.planning.cost_tables import CostTables, Floats, paces, remaining_seconds, speeds_of
 from pipeline.planning.dp_partition import Options, best_chain, even_cut
-from pipeline.planning.free_assignment import AnyDevices
-from pipeline.planning.layouts import by_hand
-from pipeline.planning.problem import Manner, Proposal, Question, Seats
+from pipeline.planning.free_assignment import FreeAssignment
+from pipeline.planning.layouts import regular_layouts
+from pipeline.planning.problem import Assignment, Proposal, Question, Strategy
 
 KEPT = 8  # proposals
 FEW = 8  # devices of which nothing is left out
-MOST_PAIRS = 1 << 12  # of partial plans and options that are looked at for a stage where there are more devices
-MOST_TASKS = 60  # that are looked at closely then
+MAX_PAIRS = 1 << 12  # of partial plans and options that are looked at for a stage where there are more devices
+MAX_TASKS = 60  # that are looked at closely then
 
 
 class _LayoutSize(NamedTuple):
     """Layouts of so many stages and pipelines that train in one way; none is faster than `limit`."""
 
     limit: float
-    tables: WayTables
+    tables: CostTables
     stages: int
     pipelines: int
 
     @property
-    def group(self) -> tuple[Manner, int]:
+    def group(self) -> tuple[Strategy, int]:
         """Of which one proposal is made."""
         return self.tables.way, self.stages
 
@@ -47,7 +47,7 @@ class _Best:
     """The fastest proposal for every way and number of stages."""
 
     def __init__(self, kept: int) -> None:
-        self._found: dict[tuple[Manner, int], Proposal] = {}
+        self._found: dict[tuple[Strategy, int], Proposal] = {}
         self._kept = kept
 
     def take(self, proposal: Proposal | None) -> None:
@@ -63,7 +63,7 @@ class _Best:
         """The fastest first, and of equally fast ones that with the fewest stages."""
         return sorted(self._found.values(), key=lambda each: (-each.batches_per_s, each.num_stages))[: self._kept]
 
-    def _speed_of(self, group: tuple[Manner, int]) -> float:
+    def _speed_of(self, group: tuple[Strategy, int]) -> float:
         return self._found[group].batches_per_s if group in self._found else 0.0
 
 
@@ -75,22 +75,22 @@ def search(question: Question, *, kept: int = KEPT) -> list[Proposal]:
     best, promising = _Best(kept), list[tuple[float, _LayoutSize]]()
     for task in _tasks(question):
         if task.limit > best.to_beat(task):
-            found = [even(task.tables, seats) for seats in set(by_hand(question, task.stages, task.pipelines))]
+            found = [even(task.tables, seats) for seats in set(regular_layouts(question, task.stages, task.pipelines))]
             for proposal in found:
                 best.take(proposal)
             promising.append((max((each.batches_per_s for each in found if each), default=0.0), task))
     promising.sort(key=lambda each: (-each[0], -each[1].limit))
     few = len(question.devices) <= FEW
-    for _, task in promising if few else promising[:MOST_TASKS]:
-        for seats in _freely(task, best, most_pairs=1 << 20 if few else MOST_PAIRS):
+    for _, task in promising if few else promising[:MAX_TASKS]:
+        for seats in _freely(task, best, max_pairs=1 << 20 if few else MAX_PAIRS):
             best.take(even(task.tables, seats))
-            best.take(_best_cut(task.tables, seats, above=best.to_beat(task), most_pairs=MOST_PAIRS * 4))
+            best.take(_best_cut(task.tables, seats, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
     return best.sorted()
 
 
-def best_cut(question: Question, way: Manner, seats: Seats) -> Proposal | None:
+def best_partition(question: Question, way: Strategy, seats: Assignment) -> Proposal | None:
     """The fastest cut for devices that already have their places; None if the model does not fit into them."""
-    return _best_cut(WayTables(question, way), seats, above=0.0, most_pairs=1 << 20)
+    return _best_cut(CostTables(question, way), seats, above=0.0, max_pairs=1 << 20)
 
 
 def _tasks(question: Question) -> list[_LayoutSize]:
@@ -98,9 +98,9 @@ def _tasks(question: Question) -> list[_LayoutSize]:
     number, tasks = len(question.devices), []
     alone = {(way.schedule, way.microbatches): way for way in reversed(question.ways)}.values()  # others do the same
     for way in question.ways:
-        tables = WayTables(question, way)
+        tables = CostTables(question, way)
         pace = sorted(paces(tables)[[kind for _, kind in question.devices]], reverse=True)
-        whole_s = float(least_left(tables)[0])
+        whole_s = float(remaining_seconds(tables)[0])
         most = 1 if way.schedule == "dp" else min(number, question.num_blocks)
         for stages in range(1, most + 1):
             for pipelines in range(number // stages, 0 if way in alone else 1, -1):
@@ -109,7 +109,7 @@ def _tasks(question: Question) -> list[_LayoutSize]:
     return sorted(tasks, key=lambda task: (-task.limit, task.stages))
 
 
-def _freely(task: _LayoutSize, best: _Best, *, most_pairs: int) -> Iterator[Seats]:
+def _freely(task: _LayoutSize, best: _Best, *, max_pairs: int) -> Iterator[Assignment]:
     """Any devices for any stage, if that may be faster than what there is.
 
     Pipelines of even speed are sooner found, and good for those too that need not be even.
@@ -117,27 +117,27 @@ def _freely(task: _LayoutSize, best: _Best, *, most_pairs: int) -> Iterator[Seat
     for shared in dict.fromkeys([True, task.tables.way.shared]):
         above = best.to_beat(task)
         if task.limit > above:
-            free = AnyDevices(task.tables, task.stages, task.pipelines, shared=shared)
-            chain = free.best(above=above, most_pairs=most_pairs)
+            free = FreeAssignment(task.tables, task.stages, task.pipelines, shared=shared)
+            chain = free.best(above=above, max_pairs=max_pairs)
             if chain is not None:
                 yield free.seats(chain)
 
 
-def even(tables: WayTables, seats: Seats) -> Proposal | None:
+def even(tables: CostTables, seats: Assignment) -> Proposal | None:
     """The cut whose slowest stage, of all pipelines, is the fastest; None if the model does not fit."""
     times = tables.seated(seats)
     ends = even_cut(times.max(3))
     return None if ends is None else _proposal(tables.way, seats, ends, times)
 
 
-def _best_cut(tables: WayTables, seats: Seats, *, above: float, most_pairs: int) -> Proposal | None:
+def _best_cut(tables: CostTables, seats: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
     """The fastest cut, if it is faster than `above`: another than the even one where pipelines need not be even."""
     times, speed = tables.seated(seats), speeds_of(len(seats[0]), shared=tables.way.shared)
     compared = times.max(3, keepdims=True) if tables.way.shared else times
     found = best_chain(
         [_rows_of(stage, speed(stage) > above) for stage in compared], tables.question.num_blocks,
         np.zeros(0, np.int64), speed=speed, at_most=lambda used, ends: np.full(len(ends), np.inf), above=above,
-        most_pairs=most_pairs,
+        max_pairs=max_pairs,
     )  # fmt: skip
     return None if found is None else _proposal(tables.way, seats, found.ends, times)
 
@@ -149,7 +149,7 @@ def _rows_of(times: Floats, wanted: NDArray[np.bool_]) -> Options:
     return Options(starts, ends, nothing, np.zeros((len(starts), 0), np.int64), times[starts, ends])
 
 
-def _proposal(way: Manner, seats: Seats, ends: tuple[int, ...], times: Floats) -> Proposal:
+def _proposal(way: Strategy, seats: Assignment, ends: tuple[int, ...], times: Floats) -> Proposal:
     """What this cut comes to: times (stage, i, j, pipeline)."""
     starts = (0, *ends[:-1])
     slowest = times[np.arange(len(ends)), starts, ends].max(0)

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from pipeline.cluster.json_collectives import broadcast_value, gather_values
 from pipeline.cluster.world import World
-from pipeline.report.training_log import InStep, Listeners
+from pipeline.report.training_log import MetricsExchange, SynchronousExchange
 
 
 class Collectives(Protocol):
@@ -79,7 +79,7 @@ class Collectives(Protocol):
     def is_logging_rank(self) -> bool:
         """Whether the last stage of this pipeline logs for all; waits for nobody."""
 
-    def listeners(self) -> Listeners:
+    def listeners(self) -> MetricsExchange:
         """The ways between the last stages."""
 
     def agree_on_run_name(self, own: str) -> str:
@@ -184,8 +184,8 @@ class StaticCollectives:
     def is_logging_rank(self) -> bool:
         return self.world.pipeline == 0
 
-    def listeners(self) -> Listeners:
-        return InStep(self.sum_over_pipelines)
+    def listeners(self) -> MetricsExchange:
+        return SynchronousExchange(self.sum_over_pipelines)
 
     def agree_on_run_name(self, own: str) -> str:
         """Only the one that speaks uses it."""

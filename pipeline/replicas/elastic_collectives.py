@@ -41,8 +41,8 @@ from pipeline.replicas.parameter_server.discovery import find_servers, lookup_se
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
-from pipeline.report.event_log import Diary
-from pipeline.report.training_log import AtWill, Listeners
+from pipeline.report.event_log import EventLog
+from pipeline.report.training_log import AsynchronousExchange, MetricsExchange
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import GOSSIPING
 from pipeline.transport import device_waiter
@@ -131,7 +131,7 @@ class ElasticCollectives:
         world.connect(everybody=False)
         address, key = self._find_coordinator()
         self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
-        diary = Diary.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
+        diary = EventLog.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
         p2p = TcpCommunicator(
             world.pipeline,
             key,
@@ -281,8 +281,8 @@ class ElasticCollectives:
         """That of the lowest pipeline that is live."""
         return self.world.pipeline == min(self.elastic_group.client.live, default=-1)
 
-    def listeners(self) -> Listeners:
-        return AtWill(self, self.is_logging_rank)
+    def listeners(self) -> MetricsExchange:
+        return AsynchronousExchange(self, self.is_logging_rank)
 
     def tell(self, value: Any) -> None:
         """Sends a value to the one that speaks; nobody waits for it."""

@@ -18,7 +18,7 @@ from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.core.peers import Peer, returning_server, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.sync_driver import CommContext, MixStats
-from pipeline.report.event_log import Diary
+from pipeline.report.event_log import EventLog
 from pipeline.sync.protocol import Slice
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class ElasticGroup:
 
     client: ClientApi
 
-    def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, diary: Diary) -> None:
+    def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, diary: EventLog) -> None:
         self.p2p, self.stage, self.pipeline, self.diary = p2p, stage, pipeline, diary
         self.servers: Mapping[Peer, str] = {}
         self.shares: tuple[float, ...] = ()

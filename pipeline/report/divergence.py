@@ -10,10 +10,10 @@ import math
 
 from pipeline.errors import UserError
 
-IN_A_ROW = 3  # losses that are not finite before anything is done about it
+MAX_NON_FINITE = 3  # losses that are not finite before anything is done about it
 
 
-class LossWatch:
+class DivergenceCheck:
     """Looks at the losses of a run in order; `policy` is "stop", "warn" or "off"."""
 
     def __init__(self, policy: str) -> None:
@@ -32,7 +32,7 @@ class LossWatch:
             return None
         self._first = self._first if self._bad else update
         self._bad += 1
-        if self._bad != IN_A_ROW or self._policy == "off":
+        if self._bad != MAX_NON_FINITE or self._policy == "off":
             return None
         text = f"the loss is not finite any more since update {self._first:.0f} ({self._bad} in a row)"
         if self._policy == "stop":

@@ -23,7 +23,7 @@ from torch import Tensor
 VARIABLE = "HETURUN_DIARY"
 
 
-class Diary:
+class EventLog:
     """Writes events down; `open` says whether anybody reads them, and so whether hashes are worth their time."""
 
     def __init__(self, path: Path | None) -> None:
@@ -31,12 +31,12 @@ class Diary:
         self._file = None if path is None else path.open("a", buffering=1, encoding="utf-8")
 
     @classmethod
-    def of(cls, *, pipeline: int, stage: int, incarnation: int) -> Diary:
+    def of(cls, *, pipeline: int, stage: int, incarnation: int) -> EventLog:
         """This worker's, in the folder that the environment names."""
         return cls.named(f"p{pipeline}.s{stage}.i{incarnation}")
 
     @classmethod
-    def named(cls, name: str) -> Diary:
+    def named(cls, name: str) -> EventLog:
         """That of another process, there."""
         folder = os.environ.get(VARIABLE)
         if not folder:

@@ -28,7 +28,7 @@ class Mark(NamedTuple):
     waited_s: float
 
 
-class RecentPace(NamedTuple):
+class RecentThroughput(NamedTuple):
     """What a worker does of late.
 
     own_s: seconds of its own computing for an update. busy, waits: the shares of time in which it computes and in which
@@ -41,14 +41,14 @@ class RecentPace(NamedTuple):
     waits: float
 
 
-def pace_of(marks: Sequence[Mark], now: float) -> RecentPace | None:
+def throughput_of(marks: Sequence[Mark], now: float) -> RecentThroughput | None:
     """What happened between these marks; None where nothing did.
 
     An update that takes more than twice as long as any before it makes the pace slower already now.
 
-    >>> pace_of([Mark(0, 0, 0, 0, 0), Mark(2, 4, 32, 1.5, 0.25)], now=2)
-    RecentPace(samples_per_s=16.0, own_s=0.375, busy=0.75, waits=0.125)
-    >>> pace_of([Mark(0, 0, 0, 0, 0), Mark(2, 4, 32, 1.5, 0.25)], now=8).samples_per_s
+    >>> throughput_of([Mark(0, 0, 0, 0, 0), Mark(2, 4, 32, 1.5, 0.25)], now=2)
+    RecentThroughput(samples_per_s=16.0, own_s=0.375, busy=0.75, waits=0.125)
+    >>> throughput_of([Mark(0, 0, 0, 0, 0), Mark(2, 4, 32, 1.5, 0.25)], now=8).samples_per_s
     4.0
     """
     if len(marks) < 2:
@@ -59,7 +59,7 @@ def pace_of(marks: Sequence[Mark], now: float) -> RecentPace | None:
     updates, busy_s = last.updates - first.updates, last.busy_s - first.busy_s
     if seconds <= 0 or updates == 0:
         return None
-    return RecentPace(
+    return RecentThroughput(
         samples_per_s=(last.samples - first.samples) / seconds,
         own_s=busy_s / updates,
         busy=min(1.0, busy_s / seconds),
@@ -67,7 +67,7 @@ def pace_of(marks: Sequence[Mark], now: float) -> RecentPace | None:
     )
 
 
-class Pulse:
+class LiveStats:
     """Counts for the thread that trains, and tells any other.
 
     Args:
@@ -103,9 +103,9 @@ class Pulse:
         if now >= self._due:
             self._mark(now, samples)
 
-    def pace(self) -> RecentPace | None:
+    def pace(self) -> RecentThroughput | None:
         """What it does of late; None before its first updates."""
-        return pace_of(self._marks, self._time())
+        return throughput_of(self._marks, self._time())
 
     def _time(self) -> float:
         """Of training."""

@@ -74,7 +74,7 @@ def run_name(name: str, *, now: datetime) -> str:
     return name or now.strftime("%Y-%m-%d_%H-%M-%S")
 
 
-MOST_POINTS = 200_000  # of a curve: it goes into every checkpoint
+MAX_POINTS = 200_000  # of a curve: it goes into every checkpoint
 
 
 class Losses:
@@ -102,7 +102,7 @@ class Losses:
         while len(self._open) > self._most:
             oldest = min(self._open)
             self._settled.append((oldest, self._means(self._open.pop(oldest))["loss"]))
-        if len(self._settled) > MOST_POINTS:
+        if len(self._settled) > MAX_POINTS:
             del self._settled[1::2]
 
     def points(self) -> list[tuple[float, float]]:
@@ -123,7 +123,7 @@ class Traffic(NamedTuple):
     update: int = 0
 
 
-class RunLog:
+class MetricsLogger:
     """Says each event once: a line on the console, the same numbers to every writer, the losses to `losses`.
 
     `validations` holds (update, loss) for every validation, and `reached` (bytes sent between replicas until then,

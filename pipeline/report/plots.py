@@ -88,7 +88,7 @@ def draw_losses(path: str | Path, curve: Curve, validations: Curve) -> None:
     figure.savefig(path)
 
 
-def draw_reached(path: str | Path, reached: Curve) -> None:
+def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
     """The accuracy of every validation against the megabytes that replicas had sent each other by then, as a PNG."""
     figure, axes = _figure(width=8, height=4.5)
     axes.plot([sent / 1e6 for sent, _ in reached], [accuracy for _, accuracy in reached], "o-", color="#f58518")
@@ -107,10 +107,10 @@ def draw_distances(path: str | Path, found: Mapping[float, Sequence[float]], *, 
     names = {stepsize: f"{stepsize:.2g}" + (", the best" if stepsize == best else "") for stepsize in found}
     curves = {names[stepsize]: [1.0, *distances] for stepsize, distances in found.items()}
     thick, measured = None if best is None else names[best], "distance to the mean, of that at first"
-    draw_falling(path, curves, best=thick, title=title, names="step size", measured=measured)
+    draw_convergence(path, curves, best=thick, title=title, names="step size", measured=measured)
 
 
-def draw_falling(
+def draw_convergence(
     path: str | Path,
     curves: Mapping[str, Sequence[float]],
     *,
@@ -137,7 +137,7 @@ def draw_falling(
     figure.savefig(path)
 
 
-def draw_growth(path: str | Path, found: Mapping[str, Sequence[tuple[int, float]]], *, title: str) -> None:
+def draw_scaling(path: str | Path, found: Mapping[str, Sequence[tuple[int, float]]], *, title: str) -> None:
     """Samples per second against the number of pipelines, a line for each name, both axes in powers, as a PNG."""
     figure, axes = _figure(width=9, height=5.5)
     for place, (name, curve) in enumerate(found.items()):

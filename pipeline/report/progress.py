@@ -6,7 +6,7 @@ import sys
 from typing import Any, Protocol, TextIO
 
 
-class DrawsBars(Protocol):
+class ProgressSink(Protocol):
     """The launcher's end: `pipeline.cluster.launcher_client.LauncherClient`."""
 
     def progress(self, done: int, total: int, text: str) -> None: ...
@@ -30,7 +30,7 @@ class NoProgress:
 class LauncherProgress:
     """The launcher draws."""
 
-    def __init__(self, control: DrawsBars) -> None:
+    def __init__(self, control: ProgressSink) -> None:
         self._control = control
 
     def show(self, done: int, total: int, text: str) -> None:
@@ -64,7 +64,7 @@ class BarProgress:
             self._bar.stop()
 
 
-def make_progress(control: DrawsBars | None, stream: TextIO) -> Progress:
+def make_progress(control: ProgressSink | None, stream: TextIO) -> Progress:
     """Whichever there is to show it."""
     if control is not None:
         return LauncherProgress(control)
@@ -74,7 +74,7 @@ def make_progress(control: DrawsBars | None, stream: TextIO) -> Progress:
 class LiveProgress:
     """Shows how far the job is, from the first call on: through the launcher, or here if stderr is a terminal."""
 
-    def __init__(self, control: DrawsBars | None) -> None:
+    def __init__(self, control: ProgressSink | None) -> None:
         self._control = control
         self._shown: Progress | None = None
 

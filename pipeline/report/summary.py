@@ -29,7 +29,7 @@ from pipeline.core.trace import (
     write_chrome_trace,
 )
 from pipeline.errors import UserError
-from pipeline.report.plots import Curve, draw_losses, draw_reached, draw_timeline
+from pipeline.report.plots import Curve, draw_accuracy_over_bytes, draw_losses, draw_timeline
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -228,7 +228,7 @@ def _files(
     if curve or validations:
         writers["loss.png"] = lambda path: draw_losses(path, curve, validations)
     if reached:
-        writers["accuracy.png"] = lambda path: draw_reached(path, reached)
+        writers["accuracy.png"] = lambda path: draw_accuracy_over_bytes(path, reached)
     return writers
 
 

@@ -24,9 +24,9 @@ from pipeline.core.io.encoding import finite, write_line
 from pipeline.core.io.stdout import print_line
 from pipeline.data.epochs import StepSchedule
 from pipeline.models.criterion import Criterion
-from pipeline.report.divergence import LossWatch
+from pipeline.report.divergence import DivergenceCheck
 from pipeline.report.log_format import add_sums
-from pipeline.report.metrics_logger import RunLog, Traffic, Window
+from pipeline.report.metrics_logger import MetricsLogger, Traffic, Window
 from pipeline.report.summary import peak_memory_bytes
 from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard, group_sizes
 
@@ -53,7 +53,7 @@ def line_due(before: int, after: int, *, every: int, per_epoch: int) -> bool:
     return lines(after) > lines(before)
 
 
-class Listeners(Protocol):
+class MetricsExchange(Protocol):
     """The ways between the last stages of a job.
 
     Attributes:
@@ -68,11 +68,11 @@ class Listeners(Protocol):
     def total(self, sums: dict[str, float]) -> dict[str, float]:
         """The sums over all last stages; all of them call it, and wait."""
 
-    def at_speaker(self, sums: dict[str, float]) -> dict[str, float]:
+    def total_at_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
         """The same where they speak, {} elsewhere."""
 
 
-class InStep:
+class SynchronousExchange:
     """Where all last stages have made the same updates.
 
     Args:
@@ -82,7 +82,7 @@ class InStep:
     in_step = True
 
     def __init__(self, add_up: Callable[[dict[str, float]], dict[str, float]]) -> None:
-        self.total = self.at_speaker = add_up
+        self.total = self.total_at_logging_rank = add_up
 
     def share(self, own: list[Row]) -> list[Row]:
         flat = {f"{number} {name}": value for number, (_, row) in enumerate(own) for name, value in row.items()}
@@ -106,14 +106,14 @@ class Reporter(Protocol):
     def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]: ...
 
 
-class AtWill:
+class AsynchronousExchange:
     """Where every pipeline does as much as it can, and waits for nobody."""
 
     in_step = False
 
     def __init__(self, post: Reporter, is_logging_rank: Callable[[], bool]) -> None:
         self._post, self._is_logging_rank = post, is_logging_rank
-        self.total, self.at_speaker = post.sum_over_pipelines, post.sum_to_logging_rank
+        self.total, self.total_at_logging_rank = post.sum_over_pipelines, post.sum_to_logging_rank
 
     def share(self, own: list[Row]) -> list[Row]:
         if not self._is_logging_rank():
@@ -143,7 +143,7 @@ class TrainingLog:
         criterion: Criterion,
         *,
         is_logging_rank: Callable[[], bool],
-        listeners: Listeners,
+        listeners: MetricsExchange,
         length: Callable[[int], int],
         rate: Callable[[int], float],
         progress: Callable[[int, int, str], object],
@@ -159,18 +159,18 @@ class TrainingLog:
         self._listeners, self._length = listeners, length
         self._rate, self._clock, self._progress = rate, clock, progress
         self._busy_s, self._device = busy_s, device
-        self._names, self._means, self._watch = criterion.names, criterion.means, LossWatch(settings.nan)
+        self._names, self._means, self._watch = criterion.names, criterion.means, DivergenceCheck(settings.nan)
         means = tuple(criterion.means({}))
         writers = [
-            WhoeverSpeaks(
+            LoggingRankWriter(
                 is_logging_rank, lambda first: _writers(settings, run_name, means, append=resumed or not first)
             )
         ]
-        self._own_writer: WhoeverSpeaks | None = None
+        self._own_writer: LoggingRankWriter | None = None
         if own_writer is not None:
-            self._own_writer = WhoeverSpeaks(lambda: True, lambda first: (own_writer,))
+            self._own_writer = LoggingRankWriter(lambda: True, lambda first: (own_writer,))
             writers.append(self._own_writer)
-        self.log = RunLog(criterion, say=say or self._say, writers=tuple(writers))
+        self.log = MetricsLogger(criterion, say=say or self._say, writers=tuple(writers))
         self._unread, self._updates = Window(), list[float]()  # sums on the device, and the updates they are of
         self.own_loss: float | None = None  # of this pipeline, when it was read last
         self._own: list[Row] = []  # read, and not yet told to the others
@@ -234,7 +234,7 @@ class TrainingLog:
         if self._listeners.in_step:
             return  # all was said at the last update
         self._exchange()
-        done = self._listeners.at_speaker({f"samples_of_pipeline_{pipeline}": samples})
+        done = self._listeners.total_at_logging_rank({f"samples_of_pipeline_{pipeline}": samples})
         self._exchange()  # what the others have told came before their part of the sum
         self._batches, self._tickets = batches, batch_index
         if self._ends_epoch(batches):
@@ -382,7 +382,7 @@ def _number(value: float | None) -> float:
     return math.nan if value is None else value
 
 
-ADDED_UP = (
+CUMULATIVE = (
     GROUPS,
     "waited_s",
     "mixed_s",
@@ -399,13 +399,13 @@ def mixed_since(before: Mapping[str, float], now: Mapping[str, float]) -> dict[s
     >>> mixed_since({"groups_of_2": 5, "waited_s": 1.0}, {"groups_of_2": 8, "waited_s": 1.5, "lost": 1})
     {'groups_of_2': 3, 'waited_s': 0.5, 'lost': 1, 'partner': 2.0}
     """
-    since = {name: v - before.get(name, 0) if name.startswith(ADDED_UP) else v for name, v in now.items()}
+    since = {name: v - before.get(name, 0) if name.startswith(CUMULATIVE) else v for name, v in now.items()}
     sizes = group_sizes(since)
     count = sum(sizes.values())
     return {**since, "partner": sum(size * times for size, times in sizes.items()) / count if count else 0.0}
 
 
-class WhoeverSpeaks:
+class LoggingRankWriter:
     """A writer that opens the real ones when this rank has something to write for the first time.
 
     Args:

@@ -67,7 +67,7 @@ def read_recordings(folder: str | Path) -> list[Recording]:
     found = [recording for path in paths if (recording := _read(path)).report.spans]
     if not found:
         raise UserError(f"{folder}: nothing was trained in that run, or not for one whole step")
-    kept = of_last_run(on_one_clock(found))
+    kept = of_last_run(align_clocks(found))
     return sorted(kept, key=lambda each: (each.report.pipeline, each.report.stage))
 
 
@@ -87,7 +87,7 @@ def _read(path: Path) -> Recording:
         raise UserError(f"{path}: is not what --trace writes ({describe_parse_error(error)})") from None
 
 
-def on_one_clock(recordings: Sequence[Recording]) -> list[Recording]:
+def align_clocks(recordings: Sequence[Recording]) -> list[Recording]:
     """The same in the launcher's time. Of the ranks of a host, the one that compared clocks best speaks for all."""
     surest: dict[str, HostClock] = {}
     for report, clock, _ in recordings:
@@ -110,7 +110,7 @@ def of_last_run(recordings: Sequence[Recording]) -> list[Recording]:
     return [each for each in recordings if each.report.spans[-1].end > began]
 
 
-def longest_stretch(reports: Sequence[RankReport]) -> list[Span]:
+def longest_segment(reports: Sequence[RankReport]) -> list[Span]:
     """What all did between the same two stops, those between which there is most: a stop itself is no training.
 
     Where nobody knows of stops, everything.

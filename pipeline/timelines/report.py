@@ -12,8 +12,15 @@ from pipeline.errors import UserError
 from pipeline.report.plots import draw_timelines
 from pipeline.report.summary import RankReport
 from pipeline.schedules.validator import WorkerId
-from pipeline.timelines.recording import longest_stretch, read_recordings
-from pipeline.timelines.wait_analysis import Cause, Deed, Deeds, as_done, causes_of_waiting, look_back
+from pipeline.timelines.recording import longest_segment, read_recordings
+from pipeline.timelines.wait_analysis import (
+    Cause,
+    History,
+    TimedAction,
+    analyse_spans,
+    causes_of_waiting,
+    recorded_spans,
+)
 from pipeline.timelines.what_if import Decide, gains, planned_bubble, speed
 
 BOXES = 20  # of computing that a row of the picture has; more could not be read
@@ -21,14 +28,14 @@ CAUSES = 3
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunAccount:
+class RecordedRun:
     """One run as it is told."""
 
     name: str
     reports: Sequence[RankReport]
     within_s: float  # clocks of its hosts agree
     spans: Sequence[Span]  # between two stops
-    past: Deeds
+    past: History
     settings: Mapping[str, Any] | None = None  # as values, if the run has left them
 
     @property
@@ -45,7 +52,7 @@ class RunAccount:
         return f"pipeline {seat[0]} stage {seat[1]} on {self.hosts[seat]}"
 
 
-Deciding = Callable[[RunAccount], Decide | None]
+Deciding = Callable[[RecordedRun], Decide | None]
 
 
 def tell(folders: Sequence[Path], *, deciding: Deciding = lambda account: None) -> str:
@@ -56,7 +63,7 @@ def tell(folders: Sequence[Path], *, deciding: Deciding = lambda account: None) 
     Raises:
         UserError: a folder has no trace, or cannot be written.
     """
-    accounts = [read_account(folder) for folder in folders]
+    accounts = [read_run(folder) for folder in folders]
     pictures = {folder / "timeline.png": [account] for folder, account in zip(folders, accounts, strict=True)}
     if len(accounts) > 1:
         pictures[folders[-1] / "beside.png"] = accounts
@@ -72,7 +79,7 @@ def tell(folders: Sequence[Path], *, deciding: Deciding = lambda account: None) 
     return "\n".join([*lines, "", f"written: {', '.join(map(str, written))} (trace.json is for ui.perfetto.dev)"])
 
 
-def read_account(folder: Path) -> RunAccount:
+def read_run(folder: Path) -> RecordedRun:
     """A run, as --trace has kept it.
 
     Raises:
@@ -80,12 +87,12 @@ def read_account(folder: Path) -> RunAccount:
     """
     recordings = read_recordings(folder)
     reports = [recording.report for recording in recordings]
-    spans = longest_stretch(reports)
-    past = look_back(spans)
+    spans = longest_segment(reports)
+    past = analyse_spans(spans)
     if not past:
         raise UserError(f"{folder}: there is no micro-batch that all stages have kept; train for some more steps")
     within_s = max(recording.clock.within_s for recording in recordings)
-    return RunAccount(
+    return RecordedRun(
         name=str(folder), reports=reports, within_s=within_s, spans=spans, past=past, settings=recordings[0].settings
     )
 
@@ -100,11 +107,11 @@ def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:
     return [span for span in spans if span.start >= begin]
 
 
-def _table(accounts: Sequence[RunAccount]) -> Iterator[str]:
+def _table(accounts: Sequence[RecordedRun]) -> Iterator[str]:
     """A line for everything that is a number, a column for every run; of two also how they compare."""
-    rows: list[tuple[str, Callable[[RunAccount], float | None], Callable[[float], str]]] = [
-        ("micro-batches per second", lambda each: speed(as_done(each.past)), "{:.1f}".format),
-        ("bubble", lambda each: bubble_fraction(as_done(each.past)), "{:.1%}".format),
+    rows: list[tuple[str, Callable[[RecordedRun], float | None], Callable[[float], str]]] = [
+        ("micro-batches per second", lambda each: speed(recorded_spans(each.past)), "{:.1f}".format),
+        ("bubble", lambda each: bubble_fraction(recorded_spans(each.past)), "{:.1%}".format),
         ("bubble of the schedule itself", lambda each: planned_bubble(each.past), "{:.1%}".format),
     ]
     for seat in sorted({seat for account in accounts for seat in account.past}):
@@ -126,20 +133,20 @@ def _compared(found: Sequence[float | None]) -> str:
     return f"{found[1] / found[0]:>9.2f}x"
 
 
-def _of(seat: WorkerId, value: Callable[[Sequence[Deed]], float]) -> Callable[[RunAccount], float | None]:
+def _of(seat: WorkerId, value: Callable[[Sequence[TimedAction]], float]) -> Callable[[RecordedRun], float | None]:
     return lambda account: value(account.past[seat]) if seat in account.past else None
 
 
-def _own_ms(deeds: Sequence[Deed]) -> float:
+def _own_ms(deeds: Sequence[TimedAction]) -> float:
     return 1e3 * sum(deed.own_s for deed in deeds) / len({deed.action.microbatch for deed in deeds})
 
 
-def _waiting(deeds: Sequence[Deed]) -> float:
+def _waiting(deeds: Sequence[TimedAction]) -> float:
     """Of its time."""
     return sum(deed.waited_s for deed in deeds) / max(1e-9, deeds[-1].over - deeds[0].start)
 
 
-def _explained(account: RunAccount, deciding: Deciding) -> Iterator[str]:
+def _explained(account: RecordedRun, deciding: Deciding) -> Iterator[str]:
     """What was waited for and what would help, in words."""
     all_s = sum(deeds[-1].over - deeds[0].start for deeds in account.past.values())
     agree = (
@@ -155,5 +162,5 @@ def _explained(account: RunAccount, deciding: Deciding) -> Iterator[str]:
         yield f"  {gain:+6.1%}  {words}"
 
 
-def _in_words(cause: Cause, account: RunAccount) -> str:
+def _in_words(cause: Cause, account: RecordedRun) -> str:
     return cause.what if cause.whom is None else f"{account.name_of(cause.whom)} {cause.what}"

@@ -31,7 +31,7 @@ MOST = 500  # micro-batches that are looked at; more would tell nothing new
 CHANCE = 0.01  # of all the time
 
 
-class Deed(NamedTuple):
+class TimedAction(NamedTuple):
     """One action as it was done, in seconds of a clock that all workers share.
 
     over: when the next action of this worker began; what its host did between them belongs to this one. whom: who had
@@ -63,10 +63,10 @@ class Deed(NamedTuple):
         return max(0.0, self.over - max(self.start, self.left + self.travel))
 
 
-Deeds = Mapping[WorkerId, Sequence[Deed]]  # what every worker did, in order
+History = Mapping[WorkerId, Sequence[TimedAction]]  # what every worker did, in order
 
 
-def look_back(spans: Iterable[Span]) -> Deeds:
+def analyse_spans(spans: Iterable[Span]) -> History:
     """The past of a job between two stops, as far as all workers of a pipeline have kept it.
 
     It is made of whole micro-batches, the last `MOST` of them; empty where there are none.
@@ -83,9 +83,9 @@ def look_back(spans: Iterable[Span]) -> Deeds:
         if span.action.op.traits.meets:
             met_at[collective_key(seat, span.action)].append((span.start, seat))
 
-    def deed(seat: WorkerId, span: Span) -> Deed:
+    def deed(seat: WorkerId, span: Span) -> TimedAction:
         _, _, action, start, end = span
-        traits, own = action.op.traits, Deed(action, start, end, over.get((seat, action), end), start, start)
+        traits, own = action.op.traits, TimedAction(action, start, end, over.get((seat, action), end), start, start)
         if (seat, action) in sent:
             whom, left, way = sent[seat, action]
             travel = max(0.0, end - left)
@@ -101,7 +101,7 @@ def look_back(spans: Iterable[Span]) -> Deeds:
     return {seat: [deed(seat, span) for span in spans] for seat, spans in kept.items()}
 
 
-def as_done(past: Deeds) -> list[Span]:
+def recorded_spans(past: History) -> list[Span]:
     """What was done, and when."""
     return [Span(*seat, deed.action, deed.start, deed.end) for seat, deeds in past.items() for deed in deeds]
 
@@ -230,7 +230,7 @@ class Cause(NamedTuple):
     what: str
 
 
-def causes_of_waiting(past: Deeds) -> Mapping[Cause, float]:
+def causes_of_waiting(past: History) -> Mapping[Cause, float]:
     """Seconds that all workers together waited, by their cause, the largest first."""
     starts = {seat: [deed.start for deed in deeds] for seat, deeds in past.items()}
 
@@ -242,7 +242,9 @@ def causes_of_waiting(past: Deeds) -> Mapping[Cause, float]:
                 return
             yield from of_deed(seat, deeds[place], begin, end, depth)
 
-    def of_deed(seat: WorkerId, deed: Deed, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
+    def of_deed(
+        seat: WorkerId, deed: TimedAction, begin: float, end: float, depth: int
+    ) -> Iterator[tuple[Cause, float]]:
         """Of one action, in that time: waiting for somebody, then for what is on its way, then its own work."""
         begin, end = max(begin, deed.start), min(end, deed.over)
         left, until = min(end, deed.left), min(end, deed.until)

@@ -17,16 +17,16 @@ from statistics import fmean, median, quantiles
 from pipeline.core.actions import Action, Op
 from pipeline.core.trace import Span, bubble_fraction
 from pipeline.schedules.validator import WorkerId, simulate
-from pipeline.timelines.wait_analysis import Deed, Deeds
+from pipeline.timelines.wait_analysis import History, TimedAction
 
-OF_REPLICAS = frozenset(
+REPLICA_OPS = frozenset(
     op for op in Op if op.traits.needs_others and not op.traits.receives and op.traits.meets != "pipeline"
 )
 SLOWER = 1.03  # than others; what is less is chance
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mend:
+class Scenario:
     """A part of a job that is mended.
 
     pace: worker -> how many times as long its forwards, backwards and updates usually last; a hiccup lasts as long as
@@ -38,14 +38,14 @@ class Mend:
     at_once: bool = False
 
 
-AS_IT_WAS = Mend()
-Decide = Callable[[Mend], float]  # the speed of a job whose replicas find their partners anew
+BASELINE = Scenario()
+Decide = Callable[[Scenario], float]  # the speed of a job whose replicas find their partners anew
 
 
-def replay(past: Deeds, mend: Mend = AS_IT_WAS) -> list[Span]:
+def replay(past: History, mend: Scenario = BASELINE) -> list[Span]:
     """The same actions in the same order, with what a mended part makes of their times; from 0 s on."""
     done = {(*seat, deed.action): deed for seat, deeds in past.items() for deed in deeds}
-    costs = {seat: mended_costs(deeds, mend.pace.get(seat, 1.0)) for seat, deeds in past.items()}
+    costs = {seat: scaled_costs(deeds, mend.pace.get(seat, 1.0)) for seat, deeds in past.items()}
 
     def cost(pipeline: int, worker: int, action: Action) -> float:
         return costs[pipeline, worker][action]
@@ -60,7 +60,7 @@ def replay(past: Deeds, mend: Mend = AS_IT_WAS) -> list[Span]:
     return simulate(programs, cost=cost, travel=travel, early=any(deed.early for deed in done.values()))
 
 
-def mended_costs(deeds: Sequence[Deed], pace: float) -> dict[Action, float]:
+def scaled_costs(deeds: Sequence[TimedAction], pace: float) -> dict[Action, float]:
     """Seconds of each action of a worker at that pace."""
     costs = {deed.action: deed.cost_s for deed in deeds}
     if pace == 1.0:
@@ -74,7 +74,7 @@ def mended_costs(deeds: Sequence[Deed], pace: float) -> dict[Action, float]:
     }
 
 
-def planned(past: Deeds) -> list[Span]:
+def planned(past: History) -> list[Span]:
     """What the schedule itself makes of it: all workers equally fast, and nothing takes time but computing."""
     times: defaultdict[Op, list[float]] = defaultdict(list)
     for deeds in past.values():
@@ -85,7 +85,7 @@ def planned(past: Deeds) -> list[Span]:
     return simulate(programs, cost=lambda pipeline, worker, action: mean_s.get(action.op, 0.0))
 
 
-def planned_bubble(past: Deeds) -> float:
+def planned_bubble(past: History) -> float:
     """The share of time in which that leaves a worker idle while its own pipeline is at work.
 
     Pipelines that go on by themselves may do more micro-batches than others; that is no gap of the schedule.
@@ -108,38 +108,38 @@ def speed(spans: Sequence[Span]) -> float:
     return total
 
 
-def gains(past: Deeds, hosts: Mapping[WorkerId, str], decide: Decide | None = None) -> dict[str, float]:
+def gains(past: History, hosts: Mapping[WorkerId, str], decide: Decide | None = None) -> dict[str, float]:
     """What could be mended, in words -> how much faster the job would be (0.09: by 9 %), the largest gain first.
 
     decide: of a job whose replicas mix weights.
     """
 
-    def replayed(mend: Mend) -> float:
+    def replayed(mend: Scenario) -> float:
         return speed(replay(past, mend))
 
     mends = [
         (words, mend, decide if decide is not None and mend.pace else replayed) for words, mend in _mends(past, hosts)
     ]
-    was = {judge: judge(AS_IT_WAS) for judge in {judge for _, _, judge in mends}}
+    was = {judge: judge(BASELINE) for judge in {judge for _, _, judge in mends}}
     found = {words: judge(mend) / was[judge] - 1 for words, mend, judge in mends}
     return dict(sorted(found.items(), key=lambda item: -item[1]))
 
 
-def _mends(past: Deeds, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Mend]]:
+def _mends(past: History, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Scenario]]:
     if any(worker for _, worker in past):
-        yield "stages cut evenly", Mend(pace=even_cut(past))
-        yield "messages between stages arrive at once", Mend(at_once=True)
+        yield "stages cut evenly", Scenario(pace=even_cut(past))
+        yield "messages between stages arrive at once", Scenario(at_once=True)
     several = len({hosts[seat] for seat in past}) > 1
     groups = {seat: f"host {hosts[seat]}" if several else f"pipeline {seat[0]}" for seat in past}
     for name in dict.fromkeys(groups.values()):
-        pace = as_the_others(past, [seat for seat in past if groups[seat] == name])
+        pace = factors_to_match_peers(past, [seat for seat in past if groups[seat] == name])
         if pace:
-            yield f"{name} as fast as the others", Mend(pace=pace)
-    if any(deed.action.op in OF_REPLICAS for deeds in past.values() for deed in deeds):
-        yield "no wait for averages", Mend(without=OF_REPLICAS)
+            yield f"{name} as fast as the others", Scenario(pace=pace)
+    if any(deed.action.op in REPLICA_OPS for deeds in past.values() for deed in deeds):
+        yield "no wait for averages", Scenario(without=REPLICA_OPS)
 
 
-def even_cut(past: Deeds) -> dict[WorkerId, float]:
+def even_cut(past: History) -> dict[WorkerId, float]:
     """The pace at which all workers of a pipeline compute for as long, and as long together as they did."""
     work = _work(past)
     pipelines = {pipeline for pipeline, _ in past}
@@ -147,7 +147,7 @@ def even_cut(past: Deeds) -> dict[WorkerId, float]:
     return {seat: mean[seat[0]] / work[seat] for seat in past if work[seat]}
 
 
-def as_the_others(past: Deeds, group: Collection[WorkerId]) -> dict[WorkerId, float]:
+def factors_to_match_peers(past: History, group: Collection[WorkerId]) -> dict[WorkerId, float]:
     """The pace at which these workers are as fast as others with the same stage; without those that are already."""
     work, found = _work(past), {}
     for seat in group:
@@ -157,17 +157,17 @@ def as_the_others(past: Deeds, group: Collection[WorkerId]) -> dict[WorkerId, fl
     return found
 
 
-def _work(past: Deeds) -> dict[WorkerId, float]:
+def _work(past: History) -> dict[WorkerId, float]:
     """Seconds that each worker computes for a micro-batch; by medians, for a single hiccup is not its pace."""
 
-    def of(deeds: Sequence[Deed]) -> float:
+    def of(deeds: Sequence[TimedAction]) -> float:
         numbers = {deed.action.microbatch for deed in deeds}
         return sum(median(each) * len(each) for each in _times(deeds).values()) / max(1, len(numbers))
 
     return {seat: of(deeds) for seat, deeds in past.items()}
 
 
-def _times(deeds: Sequence[Deed]) -> dict[tuple[Op, int | None], list[float]]:
+def _times(deeds: Sequence[TimedAction]) -> dict[tuple[Op, int | None], list[float]]:
     """What a worker's forwards, backwards and updates took, of each stage that it holds."""
     times: defaultdict[tuple[Op, int | None], list[float]] = defaultdict(list)
     for deed in deeds:

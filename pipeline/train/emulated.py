@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from pipeline.core.actions import Op
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key
-from pipeline.hetero.emulator.model import EmulatedBlock, SumOfShares, emulated_model, samples
-from pipeline.hetero.emulator.precise_sleep import SharpClock, Waiting
+from pipeline.hetero.emulator.model import EmulatedBlock, EmulatedCriterion, emulated_model, samples
+from pipeline.hetero.emulator.precise_sleep import SleepClock, Waiting
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
@@ -65,10 +65,10 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Wai
     pace = {Op.FORWARD: emulation.forward_ms / 1e3, Op.BACKWARD: emulation.backward_ms / 1e3}
     return Task(
         model=emulated_model(stages * settings.num_stages_per_worker, emulation),
-        criterion=SumOfShares(),
+        criterion=EmulatedCriterion(),
         train=NumberedSamples(inputs=RowSamples(rows), targets=RowSamples(rows[:, 0]), size=size),
         val=None,
-        pace=EmulatedTiming(pace, clock or SharpClock()),
+        pace=EmulatedTiming(pace, clock or SleepClock()),
     )
 
 

@@ -24,7 +24,7 @@ from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.stdout import print_line
 from pipeline.errors import Fenced, UserError, attempt
 from pipeline.hetero.load import read_profile
-from pipeline.hetero.preemption import Lease
+from pipeline.hetero.preemption import PreemptibleMachine
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.hetero.throttled_transport import throttled
 from pipeline.models.partition import choose_partition, needs_profile, partition_table
@@ -161,7 +161,7 @@ def train_rank(settings: Settings, task: Task, others: Collectives, transport: T
         gc.freeze()  # else Python looks through all that has been loaded during a step, for which the others wait
         others.barrier()
         began = perf_counter()
-        with lease.while_it_stays():
+        with lease.until_preempted():
             trainer.run()
         warn_if_slowdown_unused(hetero, world.places, perf_counter() - began, f"--hetero {settings.hetero}", say)
         try:
@@ -187,18 +187,18 @@ def warn_if_slowdown_unused(profile: Slowdowns, places: Sequence[Place], lasted_
         )
 
 
-def lease_of(profile: Slowdowns, world: World) -> Lease:
+def lease_of(profile: Slowdowns, world: World) -> PreemptibleMachine:
     """The machine under this worker; while one is away, its process hears if the others have trained to the end."""
     control, where, threads = world.control, world.row[world.stage], world.identity.threads
     if control is None:
-        return Lease(profile, where, os.environ, threads=threads)
+        return PreemptibleMachine(profile, where, os.environ, threads=threads)
 
     def wait(seconds: float) -> None:
         with suppress(TimeoutError):
             control.lookup("trained", timeout_s=seconds)
 
     tell = partial(control.publish, "trained", "to the end")
-    return Lease(profile, where, os.environ, threads=threads, wait=wait, trained=tell)
+    return PreemptibleMachine(profile, where, os.environ, threads=threads, wait=wait, trained=tell)
 
 
 def check_layout(settings: Settings, world: World) -> None:

@@ -32,11 +32,11 @@ from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.hetero.straggler import Straggler, make_straggler, slowed
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.loop import go_through
-from pipeline.report.live_stats import Pulse
+from pipeline.report.live_stats import LiveStats
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import RankReport, peak_memory_bytes
-from pipeline.report.training_log import InStep, TrainingLog
+from pipeline.report.training_log import SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
@@ -143,7 +143,7 @@ class Trainer:
         self.stretches: list[tuple[float, float]] = []  # of training, between two stops
         self._began = 0.0  # the stretch under way
         self.samples = 0
-        self.pulse = Pulse(self._spent, now=perf_counter)
+        self.pulse = LiveStats(self._spent, now=perf_counter)
         if self.world.control is not None:
             self.world.control.add_status_provider(self.seen)
         self._recall: Callable[[], bool] = lambda: False  # what a checkpoint has of this replica alone
@@ -237,7 +237,9 @@ class Trainer:
             self.calendar,
             self.task.criterion,
             is_logging_rank=others.is_logging_rank,
-            listeners=others.listeners() if self.calendar.syncs_at_epoch_end else InStep(others.sum_over_pipelines),
+            listeners=others.listeners()
+            if self.calendar.syncs_at_epoch_end
+            else SynchronousExchange(others.sum_over_pipelines),
             length=lambda batch_index: at_once * self.batch_indices.batch_length(batch_index),
             rate=self.rate,
             progress=self.progress,

@@ -10,10 +10,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import pipeline.train.emulated
 import train_resnet
-from pipeline.hetero.emulator.precise_sleep import SharpClock
+from pipeline.hetero.emulator.precise_sleep import SleepClock
 
 
-class HurriedClock(SharpClock):
+class HurriedClock(SleepClock):
     """Clock that stops sleeping once the file $HURRY exists."""
 
     def wait_until(self, moment: float) -> None:
@@ -22,5 +22,5 @@ class HurriedClock(SharpClock):
 
 
 if __name__ == "__main__":
-    pipeline.train.emulated.SharpClock = HurriedClock  # type: ignore[misc]
+    pipeline.train.emulated.SleepClock = HurriedClock  # type: ignore[misc]
     train_resnet.main()

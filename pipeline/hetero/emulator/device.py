@@ -17,8 +17,8 @@ from math import inf
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.hetero.emulator.precise_sleep import Waiting
 
-RUNS_AHEAD_S = 0.01  # a host of its device, which hides what the host does between two ops
-WAS_THERE_S = 1e-4  # what comes in less time had not to be waited for
+MAX_RUN_AHEAD_S = 0.01  # a host of its device, which hides what the host does between two ops
+NO_WAIT_S = 1e-4  # what comes in less time had not to be waited for
 
 
 class EmulatedDevice:
@@ -42,7 +42,7 @@ class EmulatedDevice:
     def now(self) -> float:
         """When the device was, or will be, through with everything so far: its own time, for a simulated straggler."""
         now = self._clock.now()
-        self._free_at = max(min(self._free_at, now), now - RUNS_AHEAD_S)
+        self._free_at = max(min(self._free_at, now), now - MAX_RUN_AHEAD_S)
         return self._free_at
 
     def wait(self, seconds: float) -> None:
@@ -63,7 +63,7 @@ class EmulatedDevice:
         def act(action: Action) -> None:
             began = self._clock.now()
             handler(action)
-            if self._clock.now() - began > WAS_THERE_S:
+            if self._clock.now() - began > NO_WAIT_S:
                 self._free_at = self._clock.now()
 
         return act

@@ -27,7 +27,7 @@ SPREAD = 0.5  # standard deviation of the samples
 MEASURED = 4096  # weights whose loss is shown
 
 
-class _Effort(torch.autograd.Function):
+class _EmulatedOp(torch.autograd.Function):
     """What a block does."""
 
     @staticmethod
@@ -59,11 +59,11 @@ class EmulatedBlock(nn.Module):
         self._memory = BufferPool()  # of gradients
 
     def forward(self, x: Tensor) -> Tensor:
-        y: Tensor = _Effort.apply(x, self.weight, self._memory)
+        y: Tensor = _EmulatedOp.apply(x, self.weight, self._memory)
         return y
 
 
-class SumOfShares:
+class EmulatedCriterion:
     """The mean over the samples of what all blocks together have added.
 
     outputs: ((batch, 2),) of the last block; targets: (anything (batch, ...),). There is nothing to be right about, so

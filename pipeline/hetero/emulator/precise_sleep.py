@@ -11,7 +11,7 @@ import sys
 import time
 from typing import Protocol
 
-MOST_EARLY_S = 2.5e-4
+MAX_SPIN_S = 2.5e-4
 _PR_SET_TIMERSLACK = 29
 
 
@@ -29,14 +29,14 @@ class Waiting(Protocol):
     def wait_until(self, moment: float) -> None: ...
 
 
-class SharpClock:
+class SleepClock:
     """Seconds since some moment, and waiting for one; may be used by several threads, and pickled.
 
     Every thread that waits must have been started after the first clock was made, or sleeps are a little less sharp.
     """
 
     def __init__(self) -> None:
-        sharpen_sleeps()
+        reduce_timer_slack()
 
     def now(self) -> float:
         return time.perf_counter()
@@ -51,7 +51,7 @@ class SharpClock:
             time.sleep(left)
 
 
-class ExactClock(SharpClock):
+class SpinClock(SleepClock):
     """Looks at the time until the moment has come, which costs a processor a fraction of a millisecond per wait."""
 
     def __init__(self) -> None:
@@ -64,12 +64,12 @@ class ExactClock(SharpClock):
         if left > 0:
             time.sleep(left)
             late = time.perf_counter() - (moment - self._early_s)
-            self._early_s = min(0.9 * self._early_s + 0.12 * late, MOST_EARLY_S)
+            self._early_s = min(0.9 * self._early_s + 0.12 * late, MAX_SPIN_S)
         while time.perf_counter() < moment:
             time.sleep(0)  # other threads of this process may run
 
 
-def sharpen_sleeps() -> None:
+def reduce_timer_slack() -> None:
     """Linux ends sleeps up to 50 us late to save power; asks it not to, for this thread and those it starts."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)

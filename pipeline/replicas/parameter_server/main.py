@@ -22,7 +22,7 @@ from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.core.peers import server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
-from pipeline.report.event_log import Diary
+from pipeline.report.event_log import EventLog
 
 TIMEOUT_S = 300.0
 
@@ -47,7 +47,7 @@ def main() -> None:
         address=options.address,
         timeout_s=timeout_s,
     )
-    store, event_log = ShardStore(), Diary.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
+    store, event_log = ShardStore(), EventLog.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
     serve(p2p, store)
     ended = threading.Event()
     _end_on_signals(p2p, ended)

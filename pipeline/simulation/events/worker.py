@@ -32,7 +32,7 @@ from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
 from pipeline.replicas.reducer import SynchroniserReducer
-from pipeline.report.event_log import Diary
+from pipeline.report.event_log import EventLog
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
@@ -139,7 +139,7 @@ class VirtualWorker:
             stage=place.stage,
             pipeline=place.pipeline,
             stages=job.stages,
-            diary=Diary(None),
+            diary=EventLog(None),
         )
         hello = Hello(place.stage, place.pipeline, self.incarnation, p2p.address, job.timeout_s, run.rules)
         self.client = run.client_class(

@@ -14,7 +14,7 @@ from pipeline.cluster.world import join_world
 from pipeline.core.actions import Action, Op
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import EmulatedDevice
-from pipeline.hetero.emulator.model import EmulatedBlock, SumOfShares, emulated_model, samples
+from pipeline.hetero.emulator.model import EmulatedBlock, EmulatedCriterion, emulated_model, samples
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
 from pipeline.hetero.parse import parse_profile
 from pipeline.hetero.straggler import make_straggler, slowed
@@ -61,7 +61,7 @@ def batch(microbatch: int) -> tuple[tuple[torch.Tensor, ...], tuple[torch.Tensor
 def emulated_job(stages: int, schedule: str, **options: Any) -> Job:
     model = emulated_model(stages, Emulation(0.5, 1.0, 0.01))
     return Job(
-        model=model, counts=(1,) * stages, schedule=schedule, criterion=SumOfShares(), batch=batch, **options
+        model=model, counts=(1,) * stages, schedule=schedule, criterion=EmulatedCriterion(), batch=batch, **options
     )  # fmt: skip
 
 

@@ -15,10 +15,10 @@ import torch
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.options.units import bytes_per_second
 from pipeline.errors import UserError
-from pipeline.hetero.emulator.precise_sleep import ExactClock
+from pipeline.hetero.emulator.precise_sleep import SpinClock
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.parse import parse_profile, parse_trace
-from pipeline.hetero.slowdowns import Slowdowns, Whom, check_places
+from pipeline.hetero.slowdowns import Selector, Slowdowns, check_places
 from pipeline.hetero.straggler import Straggler, make_straggler, slowed
 from pipeline.hetero.throttled_transport import ThrottledTransport, throttled
 from pipeline.placement import Place
@@ -210,7 +210,7 @@ def test_a_mistake_in_a_file_is_told_with_its_place(text: str, expected: str) ->
 )
 def test_a_mistake_in_a_trace_is_told_with_its_line(text: str, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
-        parse_trace(text, file="a.csv", whom=Whom(text="trace:a.csv"))
+        parse_trace(text, file="a.csv", whom=Selector(text="trace:a.csv"))
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
@@ -311,7 +311,7 @@ def test_a_worker_that_the_profile_leaves_alone_has_no_straggler() -> None:
 
 
 def test_an_exact_clock_is_never_early_and_hardly_late() -> None:
-    clock, late = ExactClock(), []
+    clock, late = SpinClock(), []
     for _ in range(20):
         moment = clock.now() + 0.002
         clock.wait_until(moment)

@@ -15,7 +15,7 @@ from pipeline.core.actions import Action, Op
 from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
-from pipeline.hetero.preemption import Lease
+from pipeline.hetero.preemption import PreemptibleMachine
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.placement import Place
 from pipeline.settings import Settings
@@ -138,18 +138,18 @@ def test_spot_instances_stay_for_hours_and_are_away_for_minutes_but_the_first_st
 
 def test_a_lease_ends_the_process_while_it_trains_and_makes_the_next_one_wait() -> None:
     profile, waits, ended = shipped("spot:scale=1000000"), list[float](), Event()
-    lease = Lease(profile, place(1), {"HETURUN_INCARNATION": "2"}, end=ended.set, wait=waits.append)
+    lease = PreemptibleMachine(profile, place(1), {"HETURUN_INCARNATION": "2"}, end=ended.set, wait=waits.append)
     lease.come_back()
     life = profile.life(place(1), 2)
     assert life is not None and waits == [life.away_s]
-    with lease.while_it_stays():
+    with lease.until_preempted():
         assert ended.wait(60)
     late, trained = Event(), Event()
-    with Lease(shipped("spot"), place(1), {}, end=late.set, trained=trained.set).while_it_stays():
+    with PreemptibleMachine(shipped("spot"), place(1), {}, end=late.set, trained=trained.set).until_preempted():
         assert not trained.is_set()
     assert trained.is_set() and not late.is_set()
     with pytest.raises(UserError, match="take another launcher"):
-        Lease(profile, place(0), {}, threads=True)
+        PreemptibleMachine(profile, place(0), {}, threads=True)
 
 
 def test_all_stands_for_every_synchroniser_and_every_profile() -> None:

@@ -35,7 +35,7 @@ from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
-from pipeline.report.live_stats import Pulse
+from pipeline.report.live_stats import LiveStats
 from pipeline.train.run import train
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, program
@@ -54,7 +54,7 @@ class Machine:
     def __init__(self) -> None:
         self.time = self.busy_s = self.waited_s = 0.0
         self.samples = 0
-        self.pulse = Pulse(lambda: (self.busy_s, self.waited_s), now=lambda: self.time)
+        self.pulse = LiveStats(lambda: (self.busy_s, self.waited_s), now=lambda: self.time)
 
     def train(self, updates: int, *, own_s: float, waits_s: float) -> None:
         for _ in range(updates):

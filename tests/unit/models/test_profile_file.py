@@ -21,7 +21,7 @@ from pipeline.train.profiling.measure import device_costs
 from tests.helpers.heturun_jobs import ROOT
 
 
-def by_hand():
+def regular_layouts():
     block = {"forward_s": 0.001, "backward_s": 0.002, "output_bytes": 4, "parameter_bytes": 8}
     conditions = {"model": "m", "batch": 8, "inputs": "3x8x8", "device": "cpu", "precision": "float32"}
     return {"conditions": conditions, "costs": [{"name": name, **block} for name in "ab"]}
@@ -39,7 +39,7 @@ def read(tmp_path, values, encoding="utf-8"):
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_profile_may_be_spelt_as_people_do(tmp_path, encoding):
-    values = by_hand() | {"_comment": "from the data sheet"}
+    values = regular_layouts() | {"_comment": "from the data sheet"}
     values["conditions"] |= {"batch": "8", "inputs": "3 x 8 X 8"}
     values["costs"][0] |= {"forward_s": "1e-3", "output_bytes": 4.0, "activation_bytes": None}
     assert read(tmp_path, values, encoding) == HAND_WRITTEN
@@ -58,7 +58,7 @@ def test_a_profile_may_be_spelt_as_people_do(tmp_path, encoding):
     ],
 )
 def test_a_mistake_in_a_block_names_the_block_and_the_key(tmp_path, change, expected):
-    values = by_hand()
+    values = regular_layouts()
     values["costs"][1] |= change
     with pytest.raises(UserError, match=f"block 1, 'b': {expected}") as told:
         read(tmp_path, values)
@@ -78,7 +78,7 @@ def test_a_mistake_in_a_block_names_the_block_and_the_key(tmp_path, change, expe
 )
 def test_other_mistakes_and_newer_formats_are_refused(tmp_path, old, new, expected):
     with pytest.raises(UserError, match=expected):
-        read(tmp_path, json.dumps(by_hand()).replace(old, new))
+        read(tmp_path, json.dumps(regular_layouts()).replace(old, new))
 
 
 def test_a_profile_is_saved_with_its_format(tmp_path):

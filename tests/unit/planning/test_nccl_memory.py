@@ -7,7 +7,7 @@ import pytest
 from pipeline.analysis.plan import simulate_proposal
 from pipeline.models.profile_file import TiedSize
 from pipeline.placement import cpu, gpu
-from pipeline.planning.cost_tables import WayTables
+from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.problem import Proposal
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -51,7 +51,8 @@ def test_a_simulation_counts_early_receives_where_a_run_does(devices, backend, o
 @pytest.mark.parametrize("stages", [2, 4, 8])
 def test_the_search_leaves_room_for_early_receives(stages, norm):
     plain, ordered = (
-        WayTables(replace(tied_problem(stages), ordered=each), FAIR).needs(stages, replicas=1) for each in (False, True)
+        CostTables(replace(tied_problem(stages), ordered=each), FAIR).needs(stages, replicas=1)
+        for each in (False, True)
     )
     before, after = (estimates_of_a_run(stages, norm=norm, ordered=each) for each in (False, True))
     for stage in range(stages):

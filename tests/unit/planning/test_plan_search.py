@@ -29,19 +29,19 @@ from pipeline.models.profile_file import (
     save_profile,
 )
 from pipeline.placement import AvailableDevice, load_placement, rcpu, rgpu
-from pipeline.planning.cost_tables import WayTables
+from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.device_types import kinds_of
-from pipeline.planning.problem import DeviceKind, Manner, Proposal, Question, Seats
-from pipeline.planning.search import best_cut, search
+from pipeline.planning.problem import Assignment, DeviceKind, Proposal, Question, Strategy
+from pipeline.planning.search import best_partition, search
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.stage.memory_estimate import estimate_memory
 from tests.conftest import ROOT
 
-FAIR = Manner("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
-FREE = Manner("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
-FLUSHED = Manner("1f1b", 4, "allreduce", True, Footprint(1, 1, 1))
+FAIR = Strategy("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
+FREE = Strategy("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
+FLUSHED = Strategy("1f1b", 4, "allreduce", True, Footprint(1, 1, 1))
 
 
 def blocks_of(seconds: Sequence[float], *, speed: float = 1.0, parts: int = 1) -> tuple[BlockCost, ...]:
@@ -57,7 +57,7 @@ def blocks_of(seconds: Sequence[float], *, speed: float = 1.0, parts: int = 1) -
 def question(
     seconds: Sequence[float],
     speeds: Sequence[float],
-    ways: Sequence[Manner],
+    ways: Sequence[Strategy],
     *,
     memory: Sequence[float] = (),
     hosts: int = 1,
@@ -86,7 +86,7 @@ def question(
 # --- the search
 
 
-def all_seats(devices: int) -> Iterator[Seats]:
+def all_seats(devices: int) -> Iterator[Assignment]:
     """Every layout of some of these devices; pipelines have no order."""
     for stages in range(1, devices + 1):
         for pipelines in range(1, devices // stages + 1):
@@ -99,7 +99,7 @@ def all_seats(devices: int) -> Iterator[Seats]:
 def by_trying_everything(asked: Question) -> float:
     """Batches a second of the fastest plan there is; a pipeline takes as long as its slowest stage, step by step."""
     fastest, blocks = 0.0, asked.num_blocks
-    tables = {way: WayTables(asked, way) for way in asked.ways}
+    tables = {way: CostTables(asked, way) for way in asked.ways}
     seen = set()
     for seats in all_seats(len(asked.devices)):
         kinds = tuple(sorted(zip(*([asked.devices[number][1] for number in row] for row in seats), strict=True)))
@@ -133,7 +133,7 @@ def by_trying_everything(asked: Question) -> float:
     st.sampled_from([inf, 900.0, 1500.0]),
 )
 def test_nobody_finds_a_faster_plan_by_trying_everything(
-    seconds: list[int], speeds: list[float], ways: tuple[Manner, ...], room: float
+    seconds: list[int], speeds: list[float], ways: tuple[Strategy, ...], room: float
 ) -> None:
     asked = question(seconds, speeds, ways, memory=[room * speed for speed in speeds])
     found = search(asked)
@@ -141,13 +141,13 @@ def test_nobody_finds_a_faster_plan_by_trying_everything(
 
 
 @pytest.mark.parametrize("way", [FAIR, FREE])
-def test_six_devices_and_eight_blocks_are_searched_exactly(way: Manner) -> None:
+def test_six_devices_and_eight_blocks_are_searched_exactly(way: Strategy) -> None:
     """Too small for the whole model, or for half of it: devices have to work together."""
     asked = question([5, 1, 4, 2, 2, 7, 3, 3], [1, 1, 1.5, 2, 2, 2], [way], memory=[1400] * 3 + [2100] * 3)
     assert search(asked)[0].batches_per_s == pytest.approx(by_trying_everything(asked))
 
 
-def hand_made(policy: str) -> Seats:
+def hand_made(policy: str) -> Assignment:
     """HetPipe's policies for four hosts A to D of four devices, A the fastest: what each pipeline is made of."""
     a, b, c, d = (range(first, first + 4) for first in (0, 4, 8, 12))
     pipelines = {
@@ -169,7 +169,7 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
     asked = question([3, 1, 2, 4, 2, 2, 1, 3, 2, 2, 4, 1], speeds, [FREE], memory=[4500] * 16, hosts=4)
     asked = replace(asked, message_s=message_s)
     best = search(asked)[0].batches_per_s
-    drawn = {policy: best_cut(asked, FREE, hand_made(policy)) for policy in ("node", "equal", "hybrid")}
+    drawn = {policy: best_partition(asked, FREE, hand_made(policy)) for policy in ("node", "equal", "hybrid")}
     assert all(cut is not None and 0 < cut.batches_per_s <= best * (1 + 1e-9) for cut in drawn.values()), (best, drawn)
 
 
@@ -178,10 +178,10 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
     [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
 )
 @pytest.mark.parametrize("recompute", [False, True])
-def test_memory_is_never_underrated_and_not_by_much_overrated(way: Manner, recompute: bool) -> None:
+def test_memory_is_never_underrated_and_not_by_much_overrated(way: Strategy, recompute: bool) -> None:
     asked = replace(question([3, 1, 2, 4, 2, 2], [1.0], [way]), recompute=recompute)
     counts, blocks = (2, 1, 3), asked.kinds[0].costs[way.microbatches]
-    needs = WayTables(asked, way).needs(3, replicas=2)
+    needs = CostTables(asked, way).needs(3, replicas=2)
     shape = PipelineSpec(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
     for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
         exact = estimate_memory(

@@ -9,19 +9,19 @@ from pathlib import Path
 import pytest
 
 from pipeline.errors import UserError
-from pipeline.report.divergence import IN_A_ROW, LossWatch
+from pipeline.report.divergence import MAX_NON_FINITE, DivergenceCheck
 from tests.helpers.tiny_task import run_here
 
 NAN, INF = math.nan, math.inf
 
 
 def warnings(policy: str, *losses: float) -> list[str]:
-    watch = LossWatch(policy)
+    watch = DivergenceCheck(policy)
     return [said for update, loss in enumerate(losses, 1) if (said := watch.see(update, loss)) is not None]
 
 
 def test_a_few_losses_in_a_row_end_the_run_and_the_first_of_them_is_named() -> None:
-    assert IN_A_ROW == 3
+    assert MAX_NON_FINITE == 3
     with pytest.raises(UserError, match=r"since update 4 \(3 in a row\).*--learning-rate.*--nan warn"):
         warnings("stop", 1.0, NAN, 2.0, INF, NAN, NAN)
 

@@ -13,10 +13,10 @@ import pytest
 import torch
 
 from pipeline.errors import UserError
-from pipeline.hetero.emulator.model import SumOfShares
+from pipeline.hetero.emulator.model import EmulatedCriterion
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.report.log_format import add_sums, io_line, speed_line, training_line
-from pipeline.report.metrics_logger import Losses, RunLog, Window, WindowValues, run_name
+from pipeline.report.metrics_logger import Losses, MetricsLogger, Window, WindowValues, run_name
 from pipeline.report.training_log import mixed_since
 from pipeline.report.writers import JsonLines, TensorBoard
 
@@ -62,7 +62,7 @@ def test_where_nothing_was_masked_words_cost_nothing() -> None:
     assert BertPretraining().means(sums)["loss"] == 0.75
 
 
-@pytest.mark.parametrize("criterion", [Classification(top_k=(1, 5)), BertPretraining(), SumOfShares()])
+@pytest.mark.parametrize("criterion", [Classification(top_k=(1, 5)), BertPretraining(), EmulatedCriterion()])
 def test_every_line_of_a_criterion_follows_from_its_means_also_of_nothing(criterion: Criterion) -> None:
     means = criterion.means({})
     assert "loss" in means and all(math.isnan(value) for value in means.values())
@@ -72,7 +72,7 @@ def test_every_line_of_a_criterion_follows_from_its_means_also_of_nothing(criter
 
 def test_an_emulated_run_says_no_accuracy() -> None:
     said: list[str] = []
-    log = RunLog(SumOfShares(), say=said.append)
+    log = MetricsLogger(EmulatedCriterion(), say=said.append)
     log.window(epoch=0, batch=4, update=4, sums={"loss": 3.0, "samples": 2.0}, samples=2, seconds=1.0, lr=0.1)
     log.epoch(epoch=0, update=4, sums={"loss": 3.0, "samples": 2.0}, lr=0.1, seconds=1.0)
     assert said[0].endswith("\tloss=1.500000")
@@ -82,7 +82,7 @@ def test_an_emulated_run_says_no_accuracy() -> None:
 def test_an_epoch_without_batches_has_a_line_and_no_error() -> None:
     said: list[str] = []
     kept = Kept()
-    log = RunLog(Classification(), say=said.append, writers=(kept,))
+    log = MetricsLogger(Classification(), say=said.append, writers=(kept,))
     log.epoch(epoch=2, update=30, sums={}, lr=0.1, seconds=0.5)
     log.window(epoch=2, batch=1, update=30, sums={}, samples=0, seconds=0.5, lr=0.1)
     assert said[0] == "2 TRAIN loss nan acc nan lr 1.00e-01, time 0.5000"
@@ -127,7 +127,7 @@ def test_the_loss_of_an_update_is_that_of_all_who_have_said_theirs_and_old_updat
 
 def test_a_very_long_curve_forgets_every_second_point_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
     """All of it goes into every checkpoint."""
-    monkeypatch.setattr("pipeline.report.metrics_logger.MOST_POINTS", 100)
+    monkeypatch.setattr("pipeline.report.metrics_logger.MAX_POINTS", 100)
     losses = Losses(Classification().means, open_updates=1)
     for update in range(1, 1001):
         losses.add(update, {"loss": 1.0 * update, "samples": 1.0, "correct": 0.0})
@@ -156,7 +156,7 @@ def rows_of(*losses: float) -> WindowValues:
 def test_a_run_says_each_event_once_and_keeps_the_curve() -> None:
     said: list[str] = []
     kept = Kept()
-    log = RunLog(Classification(), say=said.append, writers=(kept,))
+    log = MetricsLogger(Classification(), say=said.append, writers=(kept,))
     log.go_on(10)
     log.start(1, 4)
     log.window(
@@ -181,7 +181,7 @@ def test_a_run_says_each_event_once_and_keeps_the_curve() -> None:
 
 def test_a_bert_run_has_its_own_lines() -> None:
     said: list[str] = []
-    log = RunLog(BertPretraining(), say=said.append)
+    log = MetricsLogger(BertPretraining(), say=said.append)
     sums = {"lm": 40.0, "masked": 10.0, "ns": 2.0, "samples": 4.0, "correct": 1.0, "ns_correct": 1.0}
     log.window(epoch=0, batch=1, update=1, sums=sums, samples=4, seconds=1.0, lr=1e-4)
     log.epoch(epoch=0, update=1, sums=sums, lr=1e-4, seconds=1.0)
@@ -212,7 +212,7 @@ def test_tensorboard_has_the_references_tags(tmp_path: Path) -> None:
 
     directory = tmp_path / run_name("mine", now=datetime(2024, 1, 2))
     board = TensorBoard(directory, means=Classification().means({}))
-    log = RunLog(Classification(), say=lambda line: None, writers=(board,))
+    log = MetricsLogger(Classification(), say=lambda line: None, writers=(board,))
     said = {"sums": rows_of(4, 2).sums(), "samples": 4.0}
     log.window(epoch=7, batch=2, update=30, seconds=1.0, lr=0.1, bubble=0.1, memory_bytes=5, **said)
     log.epoch(epoch=7, update=30, sums=rows_of(4, 2).sums(), lr=0.1, seconds=1.0)
@@ -231,7 +231,7 @@ def test_tensorboard_has_everything_that_is_said_of_a_bert_and_the_settings(tmp_
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     criterion = BertPretraining()
-    log = RunLog(criterion, say=lambda line: None, writers=(TensorBoard(tmp_path, means=criterion.means({})),))
+    log = MetricsLogger(criterion, say=lambda line: None, writers=(TensorBoard(tmp_path, means=criterion.means({})),))
     sums = {"lm": 40.0, "masked": 10.0, "ns": 2.0, "samples": 4.0, "correct": 1.0, "ns_correct": 1.0}
     log.settings({"adam_eps": 1e-7, "model": "bert-base"}, batches=0)
     log.epoch(epoch=1, update=30, sums=sums, lr=0.1, seconds=1.0)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from pipeline.data.epochs import StepSchedule
 from pipeline.models.criterion import Classification
-from pipeline.report.training_log import AtWill, InStep, TrainingLog, line_due
+from pipeline.report.training_log import AsynchronousExchange, SynchronousExchange, TrainingLog, line_due
 from tests.helpers.tiny_task import tiny_settings
 
 BATCH = 8
@@ -52,7 +52,7 @@ class Desk:
             "progress": lambda *_: None, "busy_s": lambda: 0.0, "device": "cpu", "run_name": "run",
             "say": self.said.append, "clock": self.watch, "own_writer": own_writer,
         }  # fmt: skip
-        listeners = AtWill(self, lambda: is_logging_rank) if elastic else InStep(add)
+        listeners = AsynchronousExchange(self, lambda: is_logging_rank) if elastic else SynchronousExchange(add)
         length = BATCH if elastic else 2 * BATCH  # of a ticket: of one pipeline, or of both
         self.journal = TrainingLog(
             settings, self.calendar, Classification(), listeners=listeners, length=lambda batch_index: length, **options

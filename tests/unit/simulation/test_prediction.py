@@ -23,7 +23,7 @@ from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, SharedCores, TiedSize, save_profile
 from pipeline.placement import Placement, grid, rcpu
-from pipeline.report.plots import draw_growth
+from pipeline.report.plots import draw_scaling
 from pipeline.settings import Settings
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.perf.job import TimedJob
@@ -375,7 +375,7 @@ def test_more_machines_like_these_are_faster_as_far_as_their_links_allow(tmp_pat
     for curve in found.values():
         assert all(1.5 * slow < quick <= 4.01 * slow for (_, slow), (_, quick) in pairwise(curve))
     assert len(said) == 1 and said[0].startswith("without gossip: --sync gossip")
-    draw_growth(tmp_path / "growth.png", found, title="")
+    draw_scaling(tmp_path / "growth.png", found, title="")
     assert (tmp_path / "growth.png").read_bytes().startswith(b"\x89PNG")
 
 

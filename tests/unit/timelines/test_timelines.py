@@ -35,17 +35,17 @@ from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.timelines.recording import (
     Recording,
-    longest_stretch,
+    align_clocks,
+    longest_segment,
     of_last_run,
-    on_one_clock,
     read_recordings,
     write_recording,
 )
-from pipeline.timelines.wait_analysis import Cause, Deeds, as_done, causes_of_waiting, look_back
+from pipeline.timelines.wait_analysis import Cause, History, analyse_spans, causes_of_waiting, recorded_spans
 from pipeline.timelines.what_if import (
-    AS_IT_WAS,
-    Mend,
-    as_the_others,
+    BASELINE,
+    Scenario,
+    factors_to_match_peers,
     gains,
     planned,
     planned_bubble,
@@ -96,13 +96,13 @@ JOBS = {
 def test_a_replay_with_a_worker_mended_is_the_job_in_which_it_was(which: str, factor: float) -> None:
     name, shape, count = JOBS[which]
     slow = (shape.replicas - 1, shape.workers - 1)
-    past = look_back(job(name, shape, count, {slow: factor}))
+    past = analyse_spans(job(name, shape, count, {slow: factor}))
     assert length_s(replay(past)) == pytest.approx(length_s(job(name, shape, count, {slow: factor})))
-    mended = replay(past, Mend(pace={slow: 1 / factor}))
+    mended = replay(past, Scenario(pace={slow: 1 / factor}))
     assert length_s(mended) == pytest.approx(length_s(job(name, shape, count)), rel=1e-3)
 
 
-def timed(words: str, layout: str) -> Deeds:
+def timed(words: str, layout: str) -> History:
     """What the workers of an emulated run would do, with hiccups and all; sums travel while they compute."""
     stages, pipelines = map(int, layout.split("x"))
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 60 {words}".split())
@@ -116,7 +116,7 @@ def timed(words: str, layout: str) -> Deeds:
 
     run.watched = watched
     run.run()
-    return look_back([span for recorder in recorders for span in recorder.spans()])
+    return analyse_spans([span for recorder in recorders for span in recorder.spans()])
 
 
 @pytest.mark.parametrize("chance", ["random:probability=0.15,seconds=0.03", "lengths:spread=0.3"])
@@ -125,9 +125,9 @@ def test_a_replay_keeps_the_hiccups_and_the_slack_between_replicas(layout: str, 
     """A replica waits for sums that others have opened, and not for their backwards; what chance does stays."""
     words = "--emulate 20,40,0.1 --pipeline pipedream --hetero"
     past, mended = timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout), timed(f"{words} {chance}", layout)
-    assert speed(replay(past)) == pytest.approx(speed(as_done(past)), rel=1e-3)
-    mend = Mend(pace=as_the_others(past, [seat for seat in past if seat[0] == 1]))
-    assert speed(replay(past, mend)) == pytest.approx(speed(as_done(mended)), rel=0.02)
+    assert speed(replay(past)) == pytest.approx(speed(recorded_spans(past)), rel=1e-3)
+    mend = Scenario(pace=factors_to_match_peers(past, [seat for seat in past if seat[0] == 1]))
+    assert speed(replay(past, mend)) == pytest.approx(speed(recorded_spans(mended)), rel=0.02)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(
 
 
 def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
-    past = look_back(job("1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
+    past = analyse_spans(job("1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
     walls = [deeds[-1].over - deeds[0].start for deeds in past.values()]
     assert max(walls) < 1.1 * min(walls)
     own = {seat: sum(deed.own_s for deed in deeds) for seat, deeds in past.items()}
@@ -166,7 +166,7 @@ def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
 
 def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None:
     """Stage 0 waits for stage 1, which waits for stage 2: that is what both have waited for."""
-    past = look_back(job("pipedream", PipelineSpec(stages=3), 40, {(0, 2): 3.0}))
+    past = analyse_spans(job("pipedream", PipelineSpec(stages=3), 40, {(0, 2): 3.0}))
     found = causes_of_waiting(past)
     waited_s = sum(deed.waited_s for deeds in past.values() for deed in deeds)
     assert next(iter(found)) == Cause((0, 2), "computes") and found[Cause((0, 2), "computes")] > 0.75 * waited_s
@@ -174,7 +174,7 @@ def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None
 
 
 def test_all_who_average_wait_for_the_slow_replica() -> None:
-    found = causes_of_waiting(look_back(job("dp", PipelineSpec(stages=1, replicas=3), 10, {(2, 0): 2.0})))
+    found = causes_of_waiting(analyse_spans(job("dp", PipelineSpec(stages=1, replicas=3), 10, {(2, 0): 2.0})))
     assert list(found) == [Cause((2, 0), "computes"), Cause(None, "gradients are summed over the replicas")]
     assert found[Cause((2, 0), "computes")] == pytest.approx(2 * (10 * 0.030 + 9 * 0.001)), "not for its last update"
 
@@ -192,7 +192,7 @@ def test_an_average_waits_for_the_replica_that_pauses() -> None:
 
 def test_what_would_help_is_said_in_words_and_as_much_as_it_helps() -> None:
     name, shape = "1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2)
-    past = look_back(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
+    past = analyse_spans(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
     hosts = {(pipeline, stage): f"w{pipeline}" for pipeline in range(2) for stage in range(2)}
     found = gains(past, hosts)
     faster = length_s(replay(past)) / length_s(job(name, shape, 32)) - 1
@@ -204,7 +204,7 @@ def test_what_would_help_is_said_in_words_and_as_much_as_it_helps() -> None:
 
 
 def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> None:
-    past = look_back(job("gpipe", PipelineSpec(stages=4, microbatches=8), 8, {(0, 1): 2.0}))
+    past = analyse_spans(job("gpipe", PipelineSpec(stages=4, microbatches=8), 8, {(0, 1): 2.0}))
     times = planned(past)
     busy_s = sum(span.end - span.start for span in times)
     updates = 4 * 0.001 * 1.25
@@ -214,11 +214,11 @@ def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> 
 def test_rings_that_begin_at_different_places_are_cut_to_what_all_have() -> None:
     spans = job("pipedream", PipelineSpec(stages=3), 30)
     torn = [span for span in spans if span.start > 0.2 + 0.1 * span.stage]
-    past = look_back(torn)
+    past = analyse_spans(torn)
     numbers = [{deed.action.microbatch for deed in deeds} for deeds in past.values()]
     assert numbers[0] == numbers[1] == numbers[2] and 10 < len(numbers[0]) < 30
-    assert speed(replay(past, AS_IT_WAS)) == pytest.approx(speed(replay(look_back(spans))), rel=0.1)
-    assert look_back(spans[:4]) == {}
+    assert speed(replay(past, BASELINE)) == pytest.approx(speed(replay(analyse_spans(spans))), rel=0.1)
+    assert analyse_spans(spans[:4]) == {}
 
 
 # --- files and clocks
@@ -254,7 +254,7 @@ def test_the_middle_of_the_quickest_question_tells_the_others_clock() -> None:
 def test_ranks_of_a_host_share_its_clock_and_the_surest_reading_counts() -> None:
     spans = [Span(0, 0, "F0", 5.0, 6.0)]
     readings = [("w0", HostClock(0.0, 0.1)), ("w1", HostClock(2.0, 0.5)), ("w1", HostClock(1.0, 0.01)), ("w2", None)]
-    found = on_one_clock([Recording(report(0, host, spans), clock or HostClock()) for host, clock in readings])
+    found = align_clocks([Recording(report(0, host, spans), clock or HostClock()) for host, clock in readings])
     assert [each.report.spans[0].start for each in found] == [5.0, 6.0, 6.0, 5.0]
 
 
@@ -275,7 +275,7 @@ def test_between_the_same_two_stops_means_for_all_the_same() -> None:
         [Span(0, 0, "F9", 10 + n, 11 + n) for n in range(5)],
     )
     ranks = [report(p, "w", [*early, *late], stretches=((0, 4), (10, 16))) for p in range(2)]
-    assert longest_stretch(ranks) == [*late, *late]
+    assert longest_segment(ranks) == [*late, *late]
 
 
 def test_a_folder_without_a_trace_is_told_in_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -137,7 +137,12 @@ def test_a_run_with_lbsgd_is_one_with_sgd_over_as_many_batches_at_the_rates_by_h
     large: dict[str, Any] = {"optimizer": "lbsgd", "macrobatch_size": 44, "lr_schedule": "constant", "warmup_epochs": 2}
     run_here(tmp_path / "large", learning_rate=0.02, **large, **common)
     assert "lbsgd: 6 batch(es) an update, linear warm-up over 2 updates" in capsys.readouterr().out
-    by_hand: dict[str, Any] = {"lr_schedule": "step", "lr_milestones": (1,), "lr_factor": 6 / 3.5, "warmup_epochs": 0}
-    run_here(tmp_path / "plain", learning_rate=0.02 * 3.5, accumulate=6, **by_hand, **common)
+    regular_layouts: dict[str, Any] = {
+        "lr_schedule": "step",
+        "lr_milestones": (1,),
+        "lr_factor": 6 / 3.5,
+        "warmup_epochs": 0,
+    }
+    run_here(tmp_path / "plain", learning_rate=0.02 * 3.5, accumulate=6, **regular_layouts, **common)
     assert losses(tmp_path / "large") == pytest.approx(losses(tmp_path / "plain"), rel=1e-6)
     assert len(set(losses(tmp_path / "large"))) == 5

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
-from pipeline.report.training_log import WhoeverSpeaks
+from pipeline.report.training_log import LoggingRankWriter
 from pipeline.train.checkpointing import dcp
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
 from pipeline.train.profiling.profile_cache import ProfileCache
@@ -172,7 +172,7 @@ def test_a_log_that_cannot_be_written_any_more_is_said_once_and_ends_nothing(
             return None
 
     kept = Kept()
-    writers = WhoeverSpeaks(lambda: True, lambda first: (Full(), kept))
+    writers = LoggingRankWriter(lambda: True, lambda first: (Full(), kept))
     for event in ("window", "train"):
         writers.write(event, {})
     writers.close()
