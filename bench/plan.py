@@ -26,7 +26,7 @@ from pipeline.analysis.simulate import settings_of  # noqa: E402
 from pipeline.models.profile_file import BlockCost  # noqa: E402
 from pipeline.placement import rcpu  # noqa: E402
 from pipeline.planning.formatting import SimulatedPlan, table  # noqa: E402
-from pipeline.planning.problem import DeviceKind, Proposal, Question, Strategy  # noqa: E402
+from pipeline.planning.problem import DeviceKind, Problem, Proposal, Strategy  # noqa: E402
 from pipeline.planning.search import search  # noqa: E402
 from pipeline.simulation.perf.network import LinkSpeed  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
@@ -54,7 +54,7 @@ CLUSTERS = {
 }
 
 
-def build_problem(cluster: Cluster) -> Question:
+def build_problem(cluster: Cluster) -> Problem:
     """The cluster as the search is asked."""
 
     def blocks(speed: float, parts: int) -> tuple[BlockCost, ...]:
@@ -66,35 +66,35 @@ def build_problem(cluster: Cluster) -> Question:
         )
 
     speeds = sorted(set(cluster.speeds))
-    return Question(
+    return Problem(
         kinds=tuple(
             DeviceKind(
                 name=f"{speed:g}",
-                costs={parts: blocks(speed, parts) for parts in {way.microbatches for way in WAYS}},
+                costs={parts: blocks(speed, parts) for parts in {strategy.microbatches for strategy in WAYS}},
                 memory_bytes=cluster.blocks_that_fit * (1 << 20),
             )
             for speed in speeds
         ),
         devices=tuple((rcpu("localhost", at), speeds.index(speed)) for at, speed in enumerate(cluster.speeds)),
-        ways=WAYS,
+        strategies=WAYS,
         moments=0,
     )
 
 
-def words_of(question: Question, proposal: Proposal) -> list[str]:
+def words_of(problem: Problem, proposal: Proposal) -> list[str]:
     """A training script, and the options with which its stages wait as long as the plan's would compute."""
-    way, start, forward_s = proposal.way, 0, {}
-    for stage, (row, count) in enumerate(zip(proposal.seats, proposal.counts, strict=True)):
+    strategy, start, forward_s = proposal.strategy, 0, {}
+    for stage, (row, count) in enumerate(zip(proposal.assignment, proposal.counts, strict=True)):
         for pipeline, number in enumerate(row):
-            blocks = question.kind_of(number).costs[way.microbatches][start : start + count]
+            blocks = problem.kind_of(number).costs[strategy.microbatches][start : start + count]
             forward_s[pipeline, stage] = sum(block.forward_s for block in blocks)
         start += count
     least = min(forward_s.values())
     slow = [f"slow:pipeline={p},stage={s},factor={each / least:.6f}" for (p, s), each in forward_s.items()]
     return [
         "train_resnet.py",
-        *("--placement", f"{proposal.num_stages}x{proposal.num_pipelines}", "--pipeline", way.schedule),
-        *("--sync", way.synchroniser, "--microbatches", str(way.microbatches), "--hetero", "+".join(slow)),
+        *("--placement", f"{proposal.num_stages}x{proposal.num_pipelines}", "--pipeline", strategy.schedule),
+        *("--sync", strategy.synchroniser, "--microbatches", str(strategy.microbatches), "--hetero", "+".join(slow)),
         *("--emulate", f"{least * 1e3:.4f},{least * 2e3:.4f}", "--batch-size", str(BATCH), "--epochs", "1"),
         *("--max-steps", str(UPDATES), "--momentum", "0", "--weight-decay", "0"),
         *("--lr-schedule", "constant", "--trace-steps", "1"),
@@ -114,7 +114,7 @@ def mistakes(speeds: Sequence[tuple[float, float]]) -> list[str]:
     return found
 
 
-def best_three(question: Question) -> list[SimulatedPlan]:
+def best_three(problem: Problem) -> list[SimulatedPlan]:
     """As heturun plan finds them."""
     settings = settings_of(
         ROOT / "train_resnet.py", ["--emulate", "1,2", "--batch-size", str(BATCH), "--momentum", "0"]
@@ -124,9 +124,9 @@ def best_three(question: Question) -> list[SimulatedPlan]:
         return LinkSpeed(1e-4, 2e9)
 
     def simulate(proposal: Proposal) -> SimulatedPlan:
-        return simulate_proposal(settings, question, pace, proposal, updates=UPDATES)
+        return simulate_proposal(settings, problem, pace, proposal, updates=UPDATES)
 
-    return rank_proposals(simulate, search(question), clock=lambda: 0.0, say=lambda done, of: None)[:3]
+    return rank_proposals(simulate, search(problem), clock=lambda: 0.0, say=lambda done, of: None)[:3]
 
 
 def main() -> None:
@@ -135,10 +135,10 @@ def main() -> None:
     wrong = []
     for name, cluster in CLUSTERS.items():
         if parser.parse_args().only in name:
-            question = build_problem(cluster)
-            plans = best_three(question)
+            problem = build_problem(cluster)
+            plans = best_three(problem)
             print(f"{name}: devices of speed {', '.join(map(str, cluster.speeds))}\n{table(plans)}", flush=True)
-            speeds = [(plan.samples_per_s, measured(words_of(question, plan.proposal))) for plan in plans]
+            speeds = [(plan.samples_per_s, measured(words_of(problem, plan.proposal))) for plan in plans]
             for number, (predicted, real) in enumerate(speeds, 1):
                 print(f"{number:>2} predicted {predicted:.2f}, measured {real:.2f}: {predicted / real - 1:+.1%}")
             wrong += [f"{name}: {each}" for each in mistakes(speeds)]

@@ -24,7 +24,7 @@ sys.path.insert(0, str(ROOT))
 from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
 from pipeline.models.profile_file import BlockCost  # noqa: E402
 from pipeline.placement import grid, rgpu  # noqa: E402
-from pipeline.planning.problem import DeviceKind, Question, Strategy  # noqa: E402
+from pipeline.planning.problem import DeviceKind, Problem, Strategy  # noqa: E402
 from pipeline.planning.search import search  # noqa: E402
 from pipeline.report.summary import peak_memory_bytes  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
@@ -58,18 +58,18 @@ def searched(room_gb: float) -> float:
                     )
                     for n in range(BLOCKS)
                 )
-                for parts in {way.microbatches for way in WAYS}
+                for parts in {strategy.microbatches for strategy in WAYS}
             },
             memory_bytes=room_gb * 1e9,
         )
         for speed in SPEEDS
     )  # fmt: skip
     devices = tuple((rgpu(f"w{host}", number), host) for host in range(len(SPEEDS)) for number in range(PER_HOST))
-    question = Question(
-        kinds=kinds, devices=devices, ways=WAYS, moments=1, input_bytes=1 << 20,
+    problem = Problem(
+        kinds=kinds, devices=devices, strategies=WAYS, moments=1, input_bytes=1 << 20,
         message_s=lambda source, to, nbytes: 1e-4 + nbytes / (2e9 if source == to else 1.25e9),
     )  # fmt: skip
-    return timed(lambda: search(question))
+    return timed(lambda: search(problem))
 
 
 def timed(act: Callable[[], object]) -> float:
@@ -93,7 +93,10 @@ def main() -> None:
         (f"simulate {options.pipelines} x {STAGES}, {UPDATES} updates, {sync}", simulated, (sync, options.pipelines))
         for sync in ("allreduce", "preduce")
     ]
-    jobs += [(f"search, {len(SPEEDS) * PER_HOST} devices of {room:g} GB", searched, (room,)) for room in (inf, 4.0)]
+    jobs += [
+        (f"search, {len(SPEEDS) * PER_HOST} devices of {memory_limit:g} GB", searched, (memory_limit,))
+        for memory_limit in (inf, 4.0)
+    ]
     for name, measure, given in (job for job in jobs if options.only in job[0]):
         with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as alone:
             seconds, memory = alone.submit(and_memory, measure, given).result()

@@ -22,7 +22,7 @@ from pipeline.models.profiler import tied_size
 from pipeline.placement import AvailableDevice, Placement
 from pipeline.planning.device_types import kinds_of
 from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
-from pipeline.planning.problem import Proposal, Question, Strategy
+from pipeline.planning.problem import Problem, Proposal, Strategy
 from pipeline.planning.search import search
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import schedule_of
@@ -58,24 +58,24 @@ def propose(
     measured = [read_profile_file(path) for path in paths]
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
     pace = partial(link_speed, settings, links)
-    question = build_problem(settings, words, offers, measured, pace=pace)
-    found = search(question)
+    problem = build_problem(settings, words, offers, measured, pace=pace)
+    found = search(problem)
     if not found:
         raise UserError(
             "the model does not fit into these devices' memory, however it is cut; give a smaller --batch-size"
         )
     plans = rank_proposals(
-        partial(simulate_proposal, settings, question, pace), found, clock=perf_counter, say=_progress
+        partial(simulate_proposal, settings, problem, pace), found, clock=perf_counter, say=_progress
     )[:SHOWN]
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        out.write_text(device_list(question, plans), encoding="utf-8")
+        out.write_text(device_list(problem, plans), encoding="utf-8")
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror}; give another --out") from error
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
     kept = without(words, REPLACED)
     memory = f"memory per stage of 1, above that of an idle process:\n{plans[0].memory}"
-    said = [table(plans), reason(question, plans), left_out(question, plans[0]), memory, f"layouts: {out}"]
+    said = [table(plans), reason(problem, plans), left_out(problem, plans[0]), memory, f"layouts: {out}"]
     return "\n".join(filter(None, said)), [*(word for word in kept if word not in _switches(settings)), *chosen]
 
 
@@ -91,23 +91,25 @@ def build_problem(
     profiles: Sequence[Profile],
     *,
     pace: LinkModel,
-) -> Question:
+) -> Problem:
     """What the search is asked."""
     first, measured = profiles[0], [each for profile in profiles for each in profile.all_devices]
     if any([cost.name for cost in each.costs] != [cost.name for cost in first.costs] for each in measured):
         raise UserError("the profiles are of different models; measure one model with several --batch-size")
     model = check_model(settings, first)
-    ways = _ways(settings, words, {each.conditions.batch for each in measured}, devices=len(offers))
-    kinds, devices = kinds_of(offers, measured, batch=settings.batch_size, parts={way.microbatches for way in ways})
+    strategies = _ways(settings, words, {each.conditions.batch for each in measured}, devices=len(offers))
+    kinds, devices = kinds_of(
+        offers, measured, batch=settings.batch_size, parts={strategy.microbatches for strategy in strategies}
+    )
 
     def message_s(source: str, to: str, num_bytes: float) -> float:
         latency_s, bytes_per_s = pace(source, to)
         return latency_s + num_bytes / bytes_per_s
 
-    return Question(
+    return Problem(
         kinds=kinds,
         devices=devices,
-        ways=ways,
+        strategies=strategies,
         moments=num_moments(settings),
         input_bytes=input_bytes(settings, first.conditions.inputs, first.data),
         tied=tied_size(model),
@@ -132,33 +134,33 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devic
     parts = (
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )
-    ways = tuple(
+    strategies = tuple(
         Strategy(schedule, number, sync, sync not in ASYNCHRONOUS_SYNCS)
         for schedule in schedules
         for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
         for sync in syncs
     )
     going = tuple(
-        replace(way, footprint=sync_footprint(_as(settings, way), devices, moments=num_moments(settings)))
-        for way in ways
-        if _goes(settings, way)
+        replace(strategy, footprint=sync_footprint(_as(settings, strategy), devices, moments=num_moments(settings)))
+        for strategy in strategies
+        if _goes(settings, strategy)
     )
-    return going or ways  # which one is then refused with its reason
+    return going or strategies  # which one is then refused with its reason
 
 
-def _goes(settings: Settings, way: Strategy) -> bool:
+def _goes(settings: Settings, strategy: Strategy) -> bool:
     """Whether it goes together with what the command says: float16, for one, with gradients that all share."""
     try:
-        _as(settings, way)
+        _as(settings, strategy)
     except UserError:
         return False
     return True
 
 
-def _as(settings: Settings, way: Strategy) -> Settings:
+def _as(settings: Settings, strategy: Strategy) -> Settings:
     """The settings of a run that does it this way."""
     return replace(
-        settings, pipeline=way.schedule, microbatches=way.parts, sync=way.synchroniser, preduce=False, adpsgd=False,
+        settings, pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser, preduce=False, adpsgd=False,
         local_sgd=False,
     )  # fmt: skip
 
@@ -182,26 +184,26 @@ def rank_proposals(
 
 
 def simulate_proposal(
-    settings: Settings, question: Question, pace: LinkModel, proposal: Proposal, *, updates: int = UPDATES
+    settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal, *, updates: int = UPDATES
 ) -> SimulatedPlan:
     """One of them: its own programs, synchroniser and coordinator, with every device as fast as it is."""
-    way, seats = proposal.way, proposal.seats
-    settings = replace(_as(settings, way), partition=None, hetero=None, epochs=1, max_steps=updates)
-    placement = Placement("plan", tuple(tuple(question.devices[number][0] for number in row) for row in seats))
-    kinds = {question.devices[number][0].host: question.kind_of(number) for row in seats for number in row}
+    strategy, assignment = proposal.strategy, proposal.assignment
+    settings = replace(_as(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
+    placement = Placement("plan", tuple(tuple(problem.devices[number][0] for number in row) for row in assignment))
+    kinds = {problem.devices[number][0].host: problem.kind_of(number) for row in assignment for number in row}
     costs = StageCosts(
-        blocks=question.kinds[0].costs[way.microbatches],
+        blocks=problem.kinds[0].costs[strategy.microbatches],
         counts=proposal.counts,
         seconds={},
         cores={host: kind.cores for host, kind in kinds.items() if kind.cores is not None},
-        tied=question.tied,
+        tied=problem.tied,
         recompute=settings.recompute,
-        input_bytes=question.input_bytes // way.microbatches,
+        input_bytes=problem.input_bytes // strategy.microbatches,
     )
     job = build_job(settings, placement, costs, pace=pace)
     memories = worker_memories(settings, job, costs, placement)
     memory_bytes = tuple(each.total for each in memories)
-    timed = replace(job, seconds_by_worker=_seconds(question, proposal))
+    timed = replace(job, seconds_by_worker=_seconds(problem, proposal))
     seen = predict_job(timed, placement, memory_bytes=memory_bytes)
     return SimulatedPlan(
         proposal=proposal,
@@ -212,12 +214,12 @@ def simulate_proposal(
     )
 
 
-def _seconds(question: Question, proposal: Proposal) -> dict[tuple[int, int], tuple[Seconds, ...]]:
+def _seconds(problem: Problem, proposal: Proposal) -> dict[tuple[int, int], tuple[Seconds, ...]]:
     """(pipeline, stage) -> by stage, of a micro-batch on the device that holds it; of other stages the same."""
     found = {}
-    for stage, (row, (first, end)) in enumerate(zip(proposal.seats, stage_ranges(proposal.counts), strict=True)):
+    for stage, (row, (first, end)) in enumerate(zip(proposal.assignment, stage_ranges(proposal.counts), strict=True)):
         for pipeline, number in enumerate(row):
-            blocks = question.kind_of(number).costs[proposal.way.microbatches][first:end]
+            blocks = problem.kind_of(number).costs[proposal.strategy.microbatches][first:end]
             found[pipeline, stage] = (stage_seconds(blocks),) * proposal.num_stages
     return found
 

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT
-from pipeline.planning.problem import Assignment, Question, Strategy, at_once
+from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import peak_versions, updates_of
@@ -34,21 +34,21 @@ class CostTables:
         entering: (i,) bytes that a micro-batch brings to block i; 0 behind the last. room: (kind,) bytes of memory.
     """
 
-    def __init__(self, question: Question, way: Strategy) -> None:
-        parts = way.microbatches
-        self.question, self.way = question, way
-        blocks = question.kinds[0].costs[parts]
+    def __init__(self, problem: Problem, strategy: Strategy) -> None:
+        parts = strategy.microbatches
+        self.problem, self.strategy = problem, strategy
+        blocks = problem.kinds[0].costs[parts]
         self.seconds = np.stack(
-            [_spans([b.forward_s + b.backward_s for b in kind.costs[parts]], np.inf) for kind in question.kinds]
+            [_spans([b.forward_s + b.backward_s for b in kind.costs[parts]], np.inf) for kind in problem.kinds]
         )
         self.weights = _spans([block.parameter_bytes for block in blocks])
         self.kept = _spans([b.output_bytes if b.activation_bytes is None else b.activation_bytes for b in blocks])
-        self.entering = np.array([question.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
+        self.entering = np.array([problem.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
         self._workspace = _largest([block.workspace_bytes or 0 for block in blocks])
-        lent = [each for each in question.tied if not each.frozen]
+        lent = [each for each in problem.tied if not each.frozen]
         self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
         self._borrowed = _spans([sum(each.nbytes for each in lent if each.borrower == block.name) for block in blocks])
-        self.room = np.array([kind.memory_bytes for kind in question.kinds])
+        self.memory_limit = np.array([kind.memory_bytes for kind in problem.kinds])
         self._lines: dict[tuple[str, str], tuple[float, float]] = {}
         self._needs: dict[tuple[int, bool], Floats] = {}
 
@@ -56,42 +56,42 @@ class CostTables:
         """(stage, i, j) -> bytes on a device at its worst moment, at most; `stage.memory` knows more of a given cut."""
         key = stages, replicas > 1
         if key not in self._needs:
-            versions, flying = np.array(self.held(stages), np.float64).T[:, :, None, None]
-            sync, weights = self.way.footprint if replicas > 1 else NO_FOOTPRINT, self.weights
+            versions, in_flight = np.array(self.held(stages), np.float64).T[:, :, None, None]
+            sync, weights = self.strategy.footprint if replicas > 1 else NO_FOOTPRINT, self.weights
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
             messages = messages + (stages > 1) * (versions + 1) * self._lent
-            if self.question.ordered:  # at most this many tied gradients or weights are received ahead of their use
+            if self.problem.ordered:  # at most this many tied gradients or weights are received ahead of their use
                 messages = messages + max(0, versions.max() - 2) * (self._lent + self._borrowed)
-            waiting = (flying - 1) * (entering if self.question.recompute else entering + self.kept)
+            waiting = (in_flight - 1) * (entering if self.problem.recompute else entering + self.kept)
             backward = (1 + sync.kept) * weights + waiting + entering + self.kept + self._workspace
             update = (1 + sync.exchange) * weights + waiting
             worst = np.maximum(np.maximum(backward, update), sync.stop * weights)
-            self._needs[key] = (versions + self.question.moments) * weights + worst + messages
+            self._needs[key] = (versions + self.problem.moments) * weights + worst + messages
         return self._needs[key]
 
     def held(self, stages: int) -> list[tuple[int, int]]:
         """By stage: versions of the weights, and micro-batches between forward and backward, as programs have them."""
-        shape = PipelineSpec(stages=stages, microbatches=self.way.microbatches)
-        return [_held_by(self.way, shape, worker) for worker in range(stages)]
+        shape = PipelineSpec(stages=stages, microbatches=self.strategy.microbatches)
+        return [_held_by(self.strategy, shape, worker) for worker in range(stages)]
 
-    def seated(self, seats: Assignment) -> Floats:
+    def stage_times(self, assignment: Assignment) -> Floats:
         """(stage, i, j, pipeline) -> seconds of a batch, on these devices and with the links between them."""
-        stages, devices = len(seats), self.question.devices
-        hosts = [[devices[number][0].host for number in row] for row in seats]
-        kinds = np.array([[devices[number][1] for number in row] for row in seats])
+        stages, devices = len(assignment), self.problem.devices
+        hosts = [[devices[number][0].host for number in row] for row in assignment]
+        kinds = np.array([[devices[number][1] for number in row] for row in assignment])
         times = self.seconds[kinds]  # (stage, pipeline, i, j)
-        if self.question.message_s is not at_once:
+        if self.problem.message_s is not free_links:
             messages = self._message_times(hosts)  # (boundary, pipeline, block behind it)
             times = np.maximum(times, messages[:-1, :, :, None])
             times = np.maximum(times, messages[1:, :, None, :])
-        times = times * self.way.steps(stages)
-        if self.question.message_s is not at_once:
+        times = times * self.strategy.steps(stages)
+        if self.problem.message_s is not free_links:
             times = np.maximum(times, self._exchange_times(hosts)[:, None])
-        room = self.room[kinds]
-        if np.isfinite(room).any():
-            needs = self.needs(stages, replicas=len(seats[0]))[:, None]
-            times = np.where(needs <= room[:, :, None, None], times, np.inf)
+        memory_limit = self.memory_limit[kinds]
+        if np.isfinite(memory_limit).any():
+            needs = self.needs(stages, replicas=len(assignment[0]))[:, None]
+            times = np.where(needs <= memory_limit[:, :, None, None], times, np.inf)
         by_cut: Floats = np.moveaxis(times, 1, 3)
         return by_cut
 
@@ -100,11 +100,15 @@ class CostTables:
 
         Pipelines that cross between the same two hosts share the link; there is nothing before the first stage.
         """
-        ways = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
-        sharing = Counter(way for row in ways for way in row if way[0] != way[1])
-        times = {way: self._sent(*way, self.entering * max(1, sharing[way])) for row in ways for way in row}
+        strategies = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
+        sharing = Counter(strategy for row in strategies for strategy in row if strategy[0] != strategy[1])
+        times = {
+            strategy: self._sent(*strategy, self.entering * max(1, sharing[strategy]))
+            for row in strategies
+            for strategy in row
+        }
         nothing = [np.zeros_like(self.entering)] * len(hosts[0])
-        return np.array([nothing, *([times[way] for way in row] for row in ways), nothing])
+        return np.array([nothing, *([times[strategy] for strategy in row] for row in strategies), nothing])
 
     def _exchange_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
         """(stage, i, j) -> seconds in which replicas in a ring send 2 (P - 1) / P of their weights each."""
@@ -112,15 +116,17 @@ class CostTables:
         if replicas == 1:
             return np.zeros((len(hosts), *self.weights.shape))
         rings = [{(row[at - 1], row[at]) for at in range(replicas)} for row in hosts]
-        sharing = Counter(way for ring in rings for way in ring if way[0] != way[1])
+        sharing = Counter(strategy for ring in rings for strategy in ring if strategy[0] != strategy[1])
         share = self.weights * (2 * (replicas - 1) / replicas)
-        times = {way: self._sent(*way, share * max(1, sharing[way])) for ring in rings for way in ring}
-        return np.stack([np.max([times[way] for way in ring], axis=0) for ring in rings])
+        times = {
+            strategy: self._sent(*strategy, share * max(1, sharing[strategy])) for ring in rings for strategy in ring
+        }
+        return np.stack([np.max([times[strategy] for strategy in ring], axis=0) for ring in rings])
 
     def _sent(self, source: str, to: str, num_bytes: Floats) -> Floats:
         """Seconds of messages of so many bytes; links are straight lines, so two points are enough."""
         if (source, to) not in self._lines:
-            first, large = self.question.message_s(source, to, 1), self.question.message_s(source, to, LARGE_BYTES)
+            first, large = self.problem.message_s(source, to, 1), self.problem.message_s(source, to, LARGE_BYTES)
             self._lines[source, to] = first, max(0.0, large - first) / LARGE_BYTES
         first, per_byte = self._lines[source, to]
         found: Floats = np.where(num_bytes > 0, first + per_byte * num_bytes, 0.0)
@@ -146,11 +152,11 @@ def _before(size: int) -> NDArray[np.bool_]:
     return np.arange(size)[:, None] < np.arange(size)[None, :]
 
 
-def _held_by(way: Strategy, shape: PipelineSpec, worker: int) -> tuple[int, int]:
+def _held_by(strategy: Strategy, shape: PipelineSpec, worker: int) -> tuple[int, int]:
     batches = -(-2 * shape.stages // shape.microbatches)  # until the pipe is full
-    order = list(updates_of(SCHEDULES[way.schedule], shape, worker, range(batches * shape.microbatches)))
-    flying = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
-    return peak_versions(order), max(flying)
+    order = list(updates_of(SCHEDULES[strategy.schedule], shape, worker, range(batches * shape.microbatches)))
+    in_flight = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
+    return peak_versions(order), max(in_flight)
 
 
 def remaining_seconds(tables: CostTables) -> Floats:
@@ -159,7 +165,7 @@ def remaining_seconds(tables: CostTables) -> Floats:
     return np.append(np.cumsum(blocks[::-1])[::-1], 0.0)
 
 
-def paces(tables: CostTables) -> Floats:
+def relative_speeds(tables: CostTables) -> Floats:
     """(kind,) -> at most so many times as fast as the best device at each block; no one is above 1."""
     blocks = _of_blocks(tables)
     found: Floats = np.max(blocks.min(0) / np.maximum(blocks, 1e-300), axis=1)

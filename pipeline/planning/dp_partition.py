@@ -118,7 +118,7 @@ def _different(order: Indices, ends: Indices, used: Indices, times: Floats) -> I
     return order[np.sort(by[new])]
 
 
-def even_cut(times: Floats) -> tuple[int, ...] | None:
+def balanced_partition(times: Floats) -> tuple[int, ...] | None:
     """Where each stage ends, if the slowest is to be as fast as it can: times (stage, i, j); None if none is finite."""
     best, came = np.full(times.shape[1], np.inf), []
     best[0] = 0.0

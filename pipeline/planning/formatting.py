@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pipeline.core.io.formatting import human_bytes
-from pipeline.planning.problem import Proposal, Question
+from pipeline.planning.problem import Problem, Proposal
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,9 +27,9 @@ class SimulatedPlan:
 
 def options_of(proposal: Proposal, *, placement: str) -> list[str]:
     """What makes a training script do it."""
-    way = proposal.way
-    words = ["--placement", placement, "--pipeline", way.schedule, "--sync", way.synchroniser]
-    words += ["--microbatches", str(way.parts)] if way.parts else []
+    strategy = proposal.strategy
+    words = ["--placement", placement, "--pipeline", strategy.schedule, "--sync", strategy.synchroniser]
+    words += ["--microbatches", str(strategy.parts)] if strategy.parts else []
     return words + (["--partition", ",".join(map(str, proposal.counts))] if proposal.num_stages > 1 else [])
 
 
@@ -53,47 +53,47 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
         f"{'':>2} {'samples/s':>10} {'busy':>5} {'memory':>9}  stages x pipelines, blocks per stage, schedule, sync"
     ]
     for number, plan in enumerate(plans, 1):
-        proposal, way = plan.proposal, plan.proposal.way
-        split = f" of {way.microbatches} micro-batches" if way.microbatches > 1 else ""
+        proposal, strategy = plan.proposal, plan.proposal.strategy
+        split = f" of {strategy.microbatches} micro-batches" if strategy.microbatches > 1 else ""
         memory = human_bytes(max(plan.memory_bytes), binary=True)
         what = f"{proposal.num_stages} x {proposal.num_pipelines}, {','.join(map(str, proposal.counts))}"
         lines.append(
             f"{number:>2} {plan.samples_per_s:>10.4g} {plan.busy:>5.0%} {memory:>9}  "
-            f"{what}, {way.schedule}{split}, {way.synchroniser}"
+            f"{what}, {strategy.schedule}{split}, {strategy.synchroniser}"
         )
     return "\n".join(lines)
 
 
-def reason(question: Question, plans: Sequence[SimulatedPlan]) -> str:
+def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     """Why the first is better than the second: how much of all devices' speed each uses, and how busy it keeps them."""
-    used = f"1 uses {_used(question, plans[0]):.0%} of the speed there is"
+    used = f"1 uses {_used(problem, plans[0]):.0%} of the speed there is"
     first = f"{used}, and its devices compute {plans[0].busy:.0%} of the time"
     if len(plans) == 1:
         return f"{first}; nothing else fits into memory"
     ahead = plans[0].samples_per_s / plans[1].samples_per_s - 1
-    return f"{first}; of 2 it is {_used(question, plans[1]):.0%} and {plans[1].busy:.0%}: 1 is {ahead:.1%} faster"
+    return f"{first}; of 2 it is {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%}: 1 is {ahead:.1%} faster"
 
 
-def left_out(question: Question, plan: SimulatedPlan) -> str:
+def left_out(problem: Problem, plan: SimulatedPlan) -> str:
     """Which devices have nothing to do, or "" where there are none."""
-    used = {number for row in plan.proposal.seats for number in row}
-    names = [str(device) for number, (device, _) in enumerate(question.devices) if number not in used]
+    used = {number for row in plan.proposal.assignment for number in row}
+    names = [str(device) for number, (device, _) in enumerate(problem.devices) if number not in used]
     return f"left out, since it is faster without: {', '.join(names)}" if names else ""
 
 
-def _used(question: Question, plan: SimulatedPlan) -> float:
-    speeds = [1 / question.kind_of(number).batch_s for number in range(len(question.devices))]
-    return sum(speeds[number] for row in plan.proposal.seats for number in row) / sum(speeds)
+def _used(problem: Problem, plan: SimulatedPlan) -> float:
+    speeds = [1 / problem.kind_of(number).batch_s for number in range(len(problem.devices))]
+    return sum(speeds[number] for row in plan.proposal.assignment for number in row) / sum(speeds)
 
 
-def device_list(question: Question, plans: Sequence[SimulatedPlan]) -> str:
+def device_list(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     """The layouts as a file of Python that --placement reads."""
     lines = ['"""Layouts that heturun plan has made, the fastest first: a row is a stage, a column a pipeline."""', ""]
     lines += ["from pipeline.placement import rcpu, rgpu", ""]
     for number, plan in enumerate(plans, 1):
         lines.append(f"plan_{number} = [  # {plan.samples_per_s:.4g} samples/s predicted")
-        for row in plan.proposal.seats:
-            devices = [question.devices[each][0] for each in row]
+        for row in plan.proposal.assignment:
+            devices = [problem.devices[each][0] for each in row]
             lines.append(f"    [{', '.join(f'r{each.kind}({each.host!r}, {each.index})' for each in devices)}],")
         lines.append("]")
     return "\n".join([*lines, "my_device = plan_1", ""])

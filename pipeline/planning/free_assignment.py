@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pipeline.planning.cost_tables import CostTables, Floats, Indices, paces, remaining_seconds, speeds_of
+from pipeline.planning.cost_tables import CostTables, Floats, Indices, relative_speeds, remaining_seconds, speeds_of
 from pipeline.planning.dp_partition import Options, StageChain, best_chain
 from pipeline.planning.layouts import groups_of, multisets
 from pipeline.planning.problem import Assignment
@@ -24,26 +24,26 @@ class FreeAssignment:
     def __init__(self, tables: CostTables, stages: int, pipelines: int, *, shared: bool) -> None:
         self._tables, self._stages, self._pipelines, self._shared = tables, stages, pipelines, shared
         self._speed = speeds_of(pipelines, shared=shared)
-        question = self._question = tables.question
-        self._groups = groups_of(question, pipelines, most=MAX_CHOICES)
-        kinds = Counter(kind for _, kind in question.devices)
+        problem = self._problem = tables.problem
+        self._groups = groups_of(problem, pipelines, most=MAX_CHOICES)
+        kinds = Counter(kind for _, kind in problem.devices)
         self._there = np.array([sum(kinds[kind] for kind in group) for group in self._groups])
         self._choices = np.array(list(multisets(pipelines, self._there.tolist())), np.int64)
         seconds = np.stack([tables.seconds[group].max(0) for group in self._groups])
-        self._times = seconds * tables.way.steps(stages)  # (group, i, j)
+        self._times = seconds * tables.strategy.steps(stages)  # (group, i, j)
 
     def best(self, *, above: float, max_pairs: int) -> StageChain | None:
         """The fastest choice for every stage, if it is faster than `above`."""
         every = self._options(above)
-        pace = np.array([paces(self._tables)[group].max() for group in self._groups])
-        least = remaining_seconds(self._tables) * self._tables.way.steps(self._stages)
+        pace = np.array([relative_speeds(self._tables)[group].max() for group in self._groups])
+        least = remaining_seconds(self._tables) * self._tables.strategy.steps(self._stages)
 
         def at_most(used: Indices, ends: Indices) -> Floats:
             left: Floats = (self._there - used) @ pace / least[ends]
             return left
 
         return best_chain(
-            self._that_fit(every), self._question.num_blocks, self._there, speed=self._speed, at_most=at_most,
+            self._that_fit(every), self._problem.num_blocks, self._there, speed=self._speed, at_most=at_most,
             above=above, max_pairs=max_pairs,
         )  # fmt: skip
 
@@ -63,18 +63,18 @@ class FreeAssignment:
 
     def _that_fit(self, every: Options) -> list[Options]:
         """Those that each stage can be."""
-        room = np.array([self._tables.room[group].min() for group in self._groups])
-        if not np.isfinite(room).any():
+        memory_limit = np.array([self._tables.memory_limit[group].min() for group in self._groups])
+        if not np.isfinite(memory_limit).any():
             return [every] * self._stages
         needs = self._tables.needs(self._stages, replicas=self._pipelines)[:, every.starts, every.ends]
-        room_of_choice = np.where(self._choices > 0, room, np.inf).min(1)
+        room_of_choice = np.where(self._choices > 0, memory_limit, np.inf).min(1)
         fits = needs <= room_of_choice[every.choices]
         return [Options(*(column[mine] for column in every)) for mine in fits]
 
-    def seats(self, chain: StageChain) -> Assignment:
+    def assignment(self, chain: StageChain) -> Assignment:
         """Devices for a chain: the fastest pipeline has the fastest of each stage, on one host if possible."""
         pools = [
-            [number for number, (_, kind) in enumerate(self._question.devices) if kind in group]
+            [number for number, (_, kind) in enumerate(self._problem.devices) if kind in group]
             for group in self._groups
         ]
         rows: list[tuple[int, ...]] = []
@@ -96,4 +96,4 @@ class FreeAssignment:
         return tuple(row)
 
     def _host(self, number: int) -> str:
-        return self._question.devices[number][0].host
+        return self._problem.devices[number][0].host

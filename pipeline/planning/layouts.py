@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from math import comb
 
-from pipeline.planning.problem import Assignment, Question
+from pipeline.planning.problem import Assignment, Problem
 
 
 def multisets(number: int, there: Sequence[int]) -> Iterator[tuple[int, ...]]:
@@ -33,13 +33,13 @@ def multisets(number: int, there: Sequence[int]) -> Iterator[tuple[int, ...]]:
             yield from ((first, *others) for others in multisets(number - first, there[1:]))
 
 
-def groups_of(question: Question, pipelines: int, *, most: int) -> list[list[int]]:
+def groups_of(problem: Problem, pipelines: int, *, most: int) -> list[list[int]]:
     """The numbers of the kinds, in groups that are taken for alike: as many as have at most `most` choices of devices.
 
     Neighbours by speed go together, those first that have the fewest devices.
     """
-    groups = [[number] for number in sorted(range(len(question.kinds)), key=lambda each: question.kinds[each].batch_s)]
-    sizes = [sum(kind == group[0] for _, kind in question.devices) for group in groups]
+    groups = [[number] for number in sorted(range(len(problem.kinds)), key=lambda each: problem.kinds[each].batch_s)]
+    sizes = [sum(kind == group[0] for _, kind in problem.devices) for group in groups]
     while comb(pipelines + len(groups) - 1, pipelines) > most:
         at = min(range(len(groups) - 1), key=lambda each: sizes[each] + sizes[each + 1])
         groups[at : at + 2] = [groups[at] + groups[at + 1]]
@@ -47,13 +47,13 @@ def groups_of(question: Question, pipelines: int, *, most: int) -> list[list[int
     return groups
 
 
-def regular_layouts(question: Question, stages: int, pipelines: int) -> Iterator[Assignment]:
+def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[Assignment]:
     """Regular layouts of the fastest devices: by node, equal, hybrid."""
-    fastest = sorted(range(len(question.devices)), key=lambda number: question.kind_of(number).batch_s)
+    fastest = sorted(range(len(problem.devices)), key=lambda number: problem.kind_of(number).batch_s)
     by_host = defaultdict[str, list[int]](list)
     for number in fastest[: stages * pipelines]:
-        by_host[question.devices[number][0].host].append(number)
-    hosts = sorted(by_host.values(), key=lambda there: sum(1 / question.kind_of(each).batch_s for each in there))
+        by_host[problem.devices[number][0].host].append(number)
+    hosts = sorted(by_host.values(), key=lambda there: sum(1 / problem.kind_of(each).batch_s for each in there))
     interleaved_order = [number for host in hosts[::-1] for number in host]
     yield in_pipelines(interleaved_order, stages)
     yield in_stages(interleaved_order, pipelines)

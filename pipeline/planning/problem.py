@@ -14,7 +14,7 @@ from pipeline.schedules.orders import SCHEDULES
 MessageTime = Callable[[str, str, float], float]  # (from this host, to that one, bytes) -> seconds
 
 
-def at_once(source: str, to: str, num_bytes: float) -> float:
+def free_links(source: str, to: str, num_bytes: float) -> float:
     """Links that cost nothing."""
     return 0.0
 
@@ -69,7 +69,7 @@ class Strategy:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Question:
+class Problem:
     """Everything that a search is told.
 
     kinds: of devices; devices: each with the number of its kind. moments: that the optimiser keeps of every weight.
@@ -78,12 +78,12 @@ class Question:
 
     kinds: tuple[DeviceKind, ...]
     devices: tuple[tuple[Device, int], ...]
-    ways: tuple[Strategy, ...]
+    strategies: tuple[Strategy, ...]
     moments: int = 1
     input_bytes: int = 0
     tied: tuple[TiedSize, ...] = ()
     recompute: bool = False
-    message_s: MessageTime = at_once
+    message_s: MessageTime = free_links
     ordered: bool = False  # stages may send over NCCL, whose launch order receives messages ahead of their use
 
     @property
@@ -102,8 +102,8 @@ Assignment = tuple[tuple[int, ...], ...]  # [stage][pipeline] -> number of a dev
 class Proposal:
     """Who does what: `counts` blocks to each stage; and how many batches a second that is, by the slowest stages."""
 
-    way: Strategy
-    seats: Assignment
+    strategy: Strategy
+    assignment: Assignment
     counts: tuple[int, ...]
     batches_per_s: float
 
@@ -113,4 +113,4 @@ class Proposal:
 
     @property
     def num_pipelines(self) -> int:
-        return len(self.seats[0])
+        return len(self.assignment[0])

@@ -17,11 +17,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from pipeline.planning.cost_tables import CostTables, Floats, paces, remaining_seconds, speeds_of
-from pipeline.planning.dp_partition import Options, best_chain, even_cut
+from pipeline.planning.cost_tables import CostTables, Floats, relative_speeds, remaining_seconds, speeds_of
+from pipeline.planning.dp_partition import Options, balanced_partition, best_chain
 from pipeline.planning.free_assignment import FreeAssignment
 from pipeline.planning.layouts import regular_layouts
-from pipeline.planning.problem import Assignment, Proposal, Question, Strategy
+from pipeline.planning.problem import Assignment, Problem, Proposal, Strategy
 
 KEPT = 8  # proposals
 FEW = 8  # devices of which nothing is left out
@@ -40,7 +40,7 @@ class _LayoutSize(NamedTuple):
     @property
     def group(self) -> tuple[Strategy, int]:
         """Of which one proposal is made."""
-        return self.tables.way, self.stages
+        return self.tables.strategy, self.stages
 
 
 class _Best:
@@ -51,8 +51,8 @@ class _Best:
         self._kept = kept
 
     def take(self, proposal: Proposal | None) -> None:
-        if proposal is not None and proposal.batches_per_s > self._speed_of((proposal.way, proposal.num_stages)):
-            self._found[proposal.way, proposal.num_stages] = proposal
+        if proposal is not None and proposal.batches_per_s > self._speed_of((proposal.strategy, proposal.num_stages)):
+            self._found[proposal.strategy, proposal.num_stages] = proposal
 
     def to_beat(self, task: _LayoutSize) -> float:
         """What is slower than this changes nothing."""
@@ -67,44 +67,49 @@ class _Best:
         return self._found[group].batches_per_s if group in self._found else 0.0
 
 
-def search(question: Question, *, kept: int = KEPT) -> list[Proposal]:
+def search(problem: Problem, *, kept: int = KEPT) -> list[Proposal]:
     """The best proposals, the fastest first: at most one for every way to train and number of stages.
 
     None at all: the model does not fit into these devices' memory.
     """
     best, promising = _Best(kept), list[tuple[float, _LayoutSize]]()
-    for task in _tasks(question):
+    for task in _tasks(problem):
         if task.limit > best.to_beat(task):
-            found = [even(task.tables, seats) for seats in set(regular_layouts(question, task.stages, task.pipelines))]
+            found = [
+                even(task.tables, assignment)
+                for assignment in set(regular_layouts(problem, task.stages, task.pipelines))
+            ]
             for proposal in found:
                 best.take(proposal)
             promising.append((max((each.batches_per_s for each in found if each), default=0.0), task))
     promising.sort(key=lambda each: (-each[0], -each[1].limit))
-    few = len(question.devices) <= FEW
+    few = len(problem.devices) <= FEW
     for _, task in promising if few else promising[:MAX_TASKS]:
-        for seats in _freely(task, best, max_pairs=1 << 20 if few else MAX_PAIRS):
-            best.take(even(task.tables, seats))
-            best.take(_best_cut(task.tables, seats, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
+        for assignment in _freely(task, best, max_pairs=1 << 20 if few else MAX_PAIRS):
+            best.take(even(task.tables, assignment))
+            best.take(_best_cut(task.tables, assignment, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
     return best.sorted()
 
 
-def best_partition(question: Question, way: Strategy, seats: Assignment) -> Proposal | None:
+def best_partition(problem: Problem, strategy: Strategy, assignment: Assignment) -> Proposal | None:
     """The fastest cut for devices that already have their places; None if the model does not fit into them."""
-    return _best_cut(CostTables(question, way), seats, above=0.0, max_pairs=1 << 20)
+    return _best_cut(CostTables(problem, strategy), assignment, above=0.0, max_pairs=1 << 20)
 
 
-def _tasks(question: Question) -> list[_LayoutSize]:
+def _tasks(problem: Problem) -> list[_LayoutSize]:
     """All there are, the highest limits and the fewest stages first."""
-    number, tasks = len(question.devices), []
-    alone = {(way.schedule, way.microbatches): way for way in reversed(question.ways)}.values()  # others do the same
-    for way in question.ways:
-        tables = CostTables(question, way)
-        pace = sorted(paces(tables)[[kind for _, kind in question.devices]], reverse=True)
+    number, tasks = len(problem.devices), []
+    alone = {
+        (strategy.schedule, strategy.microbatches): strategy for strategy in reversed(problem.strategies)
+    }.values()  # others do the same
+    for strategy in problem.strategies:
+        tables = CostTables(problem, strategy)
+        pace = sorted(relative_speeds(tables)[[kind for _, kind in problem.devices]], reverse=True)
         whole_s = float(remaining_seconds(tables)[0])
-        most = 1 if way.schedule == "dp" else min(number, question.num_blocks)
+        most = 1 if strategy.schedule == "dp" else min(number, problem.num_blocks)
         for stages in range(1, most + 1):
-            for pipelines in range(number // stages, 0 if way in alone else 1, -1):
-                limit = float(sum(pace[: stages * pipelines])) / (way.steps(stages) * whole_s)
+            for pipelines in range(number // stages, 0 if strategy in alone else 1, -1):
+                limit = float(sum(pace[: stages * pipelines])) / (strategy.steps(stages) * whole_s)
                 tasks.append(_LayoutSize(limit, tables, stages, pipelines))
     return sorted(tasks, key=lambda task: (-task.limit, task.stages))
 
@@ -114,32 +119,32 @@ def _freely(task: _LayoutSize, best: _Best, *, max_pairs: int) -> Iterator[Assig
 
     Pipelines of even speed are sooner found, and good for those too that need not be even.
     """
-    for shared in dict.fromkeys([True, task.tables.way.shared]):
+    for shared in dict.fromkeys([True, task.tables.strategy.shared]):
         above = best.to_beat(task)
         if task.limit > above:
             free = FreeAssignment(task.tables, task.stages, task.pipelines, shared=shared)
             chain = free.best(above=above, max_pairs=max_pairs)
             if chain is not None:
-                yield free.seats(chain)
+                yield free.assignment(chain)
 
 
-def even(tables: CostTables, seats: Assignment) -> Proposal | None:
+def even(tables: CostTables, assignment: Assignment) -> Proposal | None:
     """The cut whose slowest stage, of all pipelines, is the fastest; None if the model does not fit."""
-    times = tables.seated(seats)
-    ends = even_cut(times.max(3))
-    return None if ends is None else _proposal(tables.way, seats, ends, times)
+    times = tables.stage_times(assignment)
+    ends = balanced_partition(times.max(3))
+    return None if ends is None else _proposal(tables.strategy, assignment, ends, times)
 
 
-def _best_cut(tables: CostTables, seats: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
+def _best_cut(tables: CostTables, assignment: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
     """The fastest cut, if it is faster than `above`: another than the even one where pipelines need not be even."""
-    times, speed = tables.seated(seats), speeds_of(len(seats[0]), shared=tables.way.shared)
-    compared = times.max(3, keepdims=True) if tables.way.shared else times
+    times, speed = tables.stage_times(assignment), speeds_of(len(assignment[0]), shared=tables.strategy.shared)
+    compared = times.max(3, keepdims=True) if tables.strategy.shared else times
     found = best_chain(
-        [_rows_of(stage, speed(stage) > above) for stage in compared], tables.question.num_blocks,
+        [_rows_of(stage, speed(stage) > above) for stage in compared], tables.problem.num_blocks,
         np.zeros(0, np.int64), speed=speed, at_most=lambda used, ends: np.full(len(ends), np.inf), above=above,
         max_pairs=max_pairs,
     )  # fmt: skip
-    return None if found is None else _proposal(tables.way, seats, found.ends, times)
+    return None if found is None else _proposal(tables.strategy, assignment, found.ends, times)
 
 
 def _rows_of(times: Floats, wanted: NDArray[np.bool_]) -> Options:
@@ -149,9 +154,11 @@ def _rows_of(times: Floats, wanted: NDArray[np.bool_]) -> Options:
     return Options(starts, ends, nothing, np.zeros((len(starts), 0), np.int64), times[starts, ends])
 
 
-def _proposal(way: Strategy, seats: Assignment, ends: tuple[int, ...], times: Floats) -> Proposal:
+def _proposal(strategy: Strategy, assignment: Assignment, ends: tuple[int, ...], times: Floats) -> Proposal:
     """What this cut comes to: times (stage, i, j, pipeline)."""
     starts = (0, *ends[:-1])
     slowest = times[np.arange(len(ends)), starts, ends].max(0)
-    speed = len(slowest) / slowest.max() if way.shared else (1 / slowest).sum()
-    return Proposal(way, seats, tuple(end - start for start, end in zip(starts, ends, strict=True)), float(speed))
+    speed = len(slowest) / slowest.max() if strategy.shared else (1 / slowest).sum()
+    return Proposal(
+        strategy, assignment, tuple(end - start for start, end in zip(starts, ends, strict=True)), float(speed)
+    )

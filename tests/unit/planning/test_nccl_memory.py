@@ -15,11 +15,11 @@ from pipeline.settings import Settings
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.train.profiling.sync_memory import sync_footprint
-from tests.unit.planning.test_plan_search import FAIR, question
+from tests.unit.planning.test_plan_search import FAIR, problem
 
 
 def tied_problem(stages):
-    return replace(question([1e-3] * stages, [1.0] * stages, [FAIR]), tied=(TiedSize("b0", f"b{stages - 1}", 40),))
+    return replace(problem([1e-3] * stages, [1.0] * stages, [FAIR]), tied=(TiedSize("b0", f"b{stages - 1}", 40),))
 
 
 def estimates_of_a_run(stages, **options):

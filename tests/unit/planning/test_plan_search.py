@@ -31,7 +31,7 @@ from pipeline.models.profile_file import (
 from pipeline.placement import AvailableDevice, load_placement, rcpu, rgpu
 from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.device_types import kinds_of
-from pipeline.planning.problem import Assignment, DeviceKind, Proposal, Question, Strategy
+from pipeline.planning.problem import Assignment, DeviceKind, Problem, Proposal, Strategy
 from pipeline.planning.search import best_partition, search
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -54,19 +54,19 @@ def blocks_of(seconds: Sequence[float], *, speed: float = 1.0, parts: int = 1) -
     )
 
 
-def question(
+def problem(
     seconds: Sequence[float],
     speeds: Sequence[float],
-    ways: Sequence[Strategy],
+    strategies: Sequence[Strategy],
     *,
     memory: Sequence[float] = (),
     hosts: int = 1,
-) -> Question:
+) -> Problem:
     """A device for every speed, in turn on so many hosts; devices of equal speed and memory are of one kind."""
-    room = memory or [inf] * len(speeds)
-    kinds = list(dict.fromkeys(zip(speeds, room, strict=True)))
-    parts = {way.microbatches for way in ways}
-    return Question(
+    memory_limit = memory or [inf] * len(speeds)
+    kinds = list(dict.fromkeys(zip(speeds, memory_limit, strict=True)))
+    parts = {strategy.microbatches for strategy in strategies}
+    return Problem(
         kinds=tuple(
             DeviceKind(
                 name=f"{speed:g}",
@@ -77,9 +77,9 @@ def question(
         ),
         devices=tuple(
             (rgpu(f"w{number * hosts // len(speeds)}", number), kinds.index(kind))
-            for number, kind in enumerate(zip(speeds, room, strict=True))
+            for number, kind in enumerate(zip(speeds, memory_limit, strict=True))
         ),
-        ways=tuple(ways),
+        strategies=tuple(strategies),
     )
 
 
@@ -96,31 +96,31 @@ def all_seats(devices: int) -> Iterator[Assignment]:
                     yield tuple(zip(*columns, strict=True))
 
 
-def by_trying_everything(asked: Question) -> float:
+def by_trying_everything(asked: Problem) -> float:
     """Batches a second of the fastest plan there is; a pipeline takes as long as its slowest stage, step by step."""
     fastest, blocks = 0.0, asked.num_blocks
-    tables = {way: CostTables(asked, way) for way in asked.ways}
+    tables = {strategy: CostTables(asked, strategy) for strategy in asked.strategies}
     seen = set()
-    for seats in all_seats(len(asked.devices)):
-        kinds = tuple(sorted(zip(*([asked.devices[number][1] for number in row] for row in seats), strict=True)))
+    for assignment in all_seats(len(asked.devices)):
+        kinds = tuple(sorted(zip(*([asked.devices[number][1] for number in row] for row in assignment), strict=True)))
         if kinds in seen:
             continue
         seen.add(kinds)
-        stages = len(seats)
-        for way in asked.ways:
-            needs = tables[way].needs(stages, replicas=len(kinds)).tolist()
-            seconds, room = tables[way].seconds.tolist(), tables[way].room.tolist()
+        stages = len(assignment)
+        for strategy in asked.strategies:
+            needs = tables[strategy].needs(stages, replicas=len(kinds)).tolist()
+            seconds, memory_limit = tables[strategy].seconds.tolist(), tables[strategy].memory_limit.tolist()
             for inner in combinations(range(1, blocks), stages - 1):
                 cut = list(zip((0, *inner), (*inner, blocks), strict=True))
                 slowest = [
                     max(
-                        seconds[kind][i][j] if needs[stage][i][j] <= room[kind] else inf
+                        seconds[kind][i][j] if needs[stage][i][j] <= memory_limit[kind] else inf
                         for stage, (kind, (i, j)) in enumerate(zip(column, cut, strict=True))
                     )
-                    * (way.microbatches + (stages - 1 if way.schedule == "1f1b" else 0))
+                    * (strategy.microbatches + (stages - 1 if strategy.schedule == "1f1b" else 0))
                     for column in kinds
                 ]
-                speed = len(slowest) / max(slowest) if way.shared else sum(1 / each for each in slowest)
+                speed = len(slowest) / max(slowest) if strategy.shared else sum(1 / each for each in slowest)
                 fastest = max(fastest, speed)
     return fastest
 
@@ -133,17 +133,17 @@ def by_trying_everything(asked: Question) -> float:
     st.sampled_from([inf, 900.0, 1500.0]),
 )
 def test_nobody_finds_a_faster_plan_by_trying_everything(
-    seconds: list[int], speeds: list[float], ways: tuple[Strategy, ...], room: float
+    seconds: list[int], speeds: list[float], strategies: tuple[Strategy, ...], memory_limit: float
 ) -> None:
-    asked = question(seconds, speeds, ways, memory=[room * speed for speed in speeds])
+    asked = problem(seconds, speeds, strategies, memory=[memory_limit * speed for speed in speeds])
     found = search(asked)
     assert (found[0].batches_per_s if found else 0.0) == pytest.approx(by_trying_everything(asked))
 
 
 @pytest.mark.parametrize("way", [FAIR, FREE])
-def test_six_devices_and_eight_blocks_are_searched_exactly(way: Strategy) -> None:
+def test_six_devices_and_eight_blocks_are_searched_exactly(strategy: Strategy) -> None:
     """Too small for the whole model, or for half of it: devices have to work together."""
-    asked = question([5, 1, 4, 2, 2, 7, 3, 3], [1, 1, 1.5, 2, 2, 2], [way], memory=[1400] * 3 + [2100] * 3)
+    asked = problem([5, 1, 4, 2, 2, 7, 3, 3], [1, 1, 1.5, 2, 2, 2], [strategy], memory=[1400] * 3 + [2100] * 3)
     assert search(asked)[0].batches_per_s == pytest.approx(by_trying_everything(asked))
 
 
@@ -166,7 +166,7 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
         return between_hosts_s * (source != to) + 1e-9 * num_bytes
 
     speeds = [speed for speed in (4.0, 3.0, 2.0, 1.0) for _ in range(4)]
-    asked = question([3, 1, 2, 4, 2, 2, 1, 3, 2, 2, 4, 1], speeds, [FREE], memory=[4500] * 16, hosts=4)
+    asked = problem([3, 1, 2, 4, 2, 2, 1, 3, 2, 2, 4, 1], speeds, [FREE], memory=[4500] * 16, hosts=4)
     asked = replace(asked, message_s=message_s)
     best = search(asked)[0].batches_per_s
     drawn = {policy: best_partition(asked, FREE, hand_made(policy)) for policy in ("node", "equal", "hybrid")}
@@ -178,21 +178,29 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
     [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
 )
 @pytest.mark.parametrize("recompute", [False, True])
-def test_memory_is_never_underrated_and_not_by_much_overrated(way: Strategy, recompute: bool) -> None:
-    asked = replace(question([3, 1, 2, 4, 2, 2], [1.0], [way]), recompute=recompute)
-    counts, blocks = (2, 1, 3), asked.kinds[0].costs[way.microbatches]
-    needs = CostTables(asked, way).needs(3, replicas=2)
-    shape = PipelineSpec(stages=3, microbatches=way.microbatches, replicas=1 + way.shared, mixing=1 - way.shared)
+def test_memory_is_never_underrated_and_not_by_much_overrated(strategy: Strategy, recompute: bool) -> None:
+    asked = replace(problem([3, 1, 2, 4, 2, 2], [1.0], [strategy]), recompute=recompute)
+    counts, blocks = (2, 1, 3), asked.kinds[0].costs[strategy.microbatches]
+    needs = CostTables(asked, strategy).needs(3, replicas=2)
+    shape = PipelineSpec(
+        stages=3, microbatches=strategy.microbatches, replicas=1 + strategy.shared, mixing=1 - strategy.shared
+    )
     for worker, (start, end) in enumerate([(0, 2), (2, 3), (3, 6)]):
         exact = estimate_memory(
-            blocks, counts, SCHEDULES[way.schedule], shape, worker, footprint=way.footprint, recompute=recompute
+            blocks,
+            counts,
+            SCHEDULES[strategy.schedule],
+            shape,
+            worker,
+            footprint=strategy.footprint,
+            recompute=recompute,
         ).total
         assert exact <= needs[worker, start, end] <= 1.3 * exact
 
 
 def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_update() -> None:
     """Its gradient one way, its new value the other: `simulate` knew that, and `plan` did not."""
-    asked = question([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
+    asked = problem([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
     two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
     slow = LinkSpeed(0.0, 1e6)
     found = simulate_proposal(
@@ -208,7 +216,7 @@ def test_a_plan_knows_what_cores_lose_side_by_side_and_takes_no_card_for_them() 
 
     def batch_s(offers: list[AvailableDevice]) -> float:
         kinds, devices = kinds_of(offers, measured, batch=32, parts=[FLUSHED.microbatches])
-        asked = Question(kinds=kinds, devices=devices, ways=(FLUSHED,), moments=1)
+        asked = Problem(kinds=kinds, devices=devices, strategies=(FLUSHED,), moments=1)
         both = Proposal(FLUSHED, ((0, 1),), (1,), 0.0)
         return 64 / simulate_proposal(given, asked, lambda *hosts: LinkSpeed(0.0, 1e12), both).samples_per_s
 
