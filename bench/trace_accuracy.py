@@ -33,12 +33,12 @@ from time import perf_counter
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from pipeline.analysis.trace_replay import deciding  # noqa: E402
+from pipeline.analysis.trace_replay import resimulator  # noqa: E402
 from pipeline.core.actions import Action, Op  # noqa: E402
 from pipeline.core.trace import Recorder, Span, kind  # noqa: E402
 from pipeline.timelines.report import RecordedRun, read_run  # noqa: E402
 from pipeline.timelines.wait_analysis import recorded_spans  # noqa: E402
-from pipeline.timelines.what_if import Scenario, even_cut, factors_to_match_peers, gains, replay, speed  # noqa: E402
+from pipeline.timelines.what_if import Scenario, balanced_factors, factors_to_match_peers, gains, replay, speed  # noqa: E402
 
 FORWARD_MS, BACKWARD_MS = 20.0, 40.0
 PLACES = ("a pipeline", "a stage", "one of four")
@@ -76,22 +76,24 @@ def foretold(where: str, factor: float, steps: int) -> tuple[float, float, float
     """Milliseconds of an update: slow, mended by replaying, and really mended."""
     with tempfile.TemporaryDirectory() as one, tempfile.TemporaryDirectory() as other:
         if where == "one of four":
-            account = run(Path(one), "1x4", "--preduce", slow=f"slow:pipeline=1,factor={factor}", steps=steps)
-            gain = gains(account.past, account.hosts, deciding(account))["pipeline 1 as fast as the others"]
-            mixed = run(Path(other), "1x4", "--preduce", steps=steps).past
-            slow_ms, mended_ms = (4e3 / speed(recorded_spans(past)) for past in (account.past, mixed))
+            run = run(Path(one), "1x4", "--preduce", slow=f"slow:pipeline=1,factor={factor}", steps=steps)
+            gain = gains(run.history, run.hosts, resimulator(run))["pipeline 1 as fast as the others"]
+            mixed = run(Path(other), "1x4", "--preduce", steps=steps).history
+            slow_ms, mended_ms = (4e3 / speed(recorded_spans(history)) for history in (run.history, mixed))
             return slow_ms, slow_ms / (1 + gain), mended_ms
         if where == "a pipeline":
-            slow = run(Path(one), "1x2", slow=f"slow:pipeline=1,factor={factor}", steps=steps).past
-            mend = Scenario(pace=factors_to_match_peers(slow, [seat for seat in slow if seat[0] == 1]))
-            mended = run(Path(other), "1x2", steps=steps).past
+            slow = run(Path(one), "1x2", slow=f"slow:pipeline=1,factor={factor}", steps=steps).history
+            scenario = Scenario(
+                pace=factors_to_match_peers(slow, [worker_id for worker_id in slow if worker_id[0] == 1])
+            )
+            mended = run(Path(other), "1x2", steps=steps).history
         else:
-            slow = run(Path(one), "2x1", slow=f"slow:stage=1,factor={factor}", steps=steps).past
-            mend = Scenario(pace=even_cut(slow))
-            mended = run(Path(other), "2x1", scale=(1 + factor) / 2, steps=steps).past
+            slow = run(Path(one), "2x1", slow=f"slow:stage=1,factor={factor}", steps=steps).history
+            scenario = Scenario(pace=balanced_factors(slow))
+            mended = run(Path(other), "2x1", scale=(1 + factor) / 2, steps=steps).history
         return (
             1e3 * step_s(recorded_spans(slow)),
-            1e3 * step_s(replay(slow, mend)),
+            1e3 * step_s(replay(slow, scenario)),
             1e3 * step_s(recorded_spans(mended)),
         )
 

@@ -29,7 +29,7 @@ from pipeline.simulation.perf.prediction import predict_job
 from pipeline.timelines import report as telling
 from pipeline.timelines.report import RecordedRun
 from pipeline.timelines.wait_analysis import History, TimedAction
-from pipeline.timelines.what_if import Decide, Scenario, scaled_costs
+from pipeline.timelines.what_if import Resimulate, Scenario, scaled_costs
 from pipeline.train.checkpointing.migrations import restore_settings
 
 MOST_UPDATES, LEAST_UPDATES, BATCHES = 200, 20, 4000  # that are simulated for a speed
@@ -39,52 +39,57 @@ Costs = dict[Op, list[float]]
 
 def tell(folders: Sequence[Path]) -> str:
     """`timelines.tell.tell`, with replicas that decide anew."""
-    return telling.tell(folders, deciding=deciding)
+    return telling.tell(folders, resimulator=resimulator)
 
 
-def deciding(account: RecordedRun) -> Decide | None:
+def resimulator(run: RecordedRun) -> Resimulate | None:
     """The speed of this run at any pace; None where replicas do not mix weights, or its settings are not known."""
-    past = _whole(account.past)
-    if account.settings is None or len({pipeline for pipeline, _ in past}) < 2:
+    history = _whole(run.history)
+    if run.settings is None or len({pipeline for pipeline, _ in history}) < 2:
         return None
     try:
-        settings = restore_settings(account.settings)
+        settings = restore_settings(run.settings)
         if not settings.elastic:
             return None
-        again = partial(replay_throughput, settings, past, account.hosts)
+        again = partial(replay_throughput, settings, history, run.hosts)
         again(Scenario(), updates=1)
     except UserError:  # settings of another version, or a file of the user's that is not here
         return None
     return again
 
 
-def _whole(past: History) -> History:
+def _whole(history: History) -> History:
     """Without pipelines of which a worker has left nothing."""
-    there = Counter(pipeline for pipeline, _ in past)
-    return {seat: deeds for seat, deeds in past.items() if there[seat[0]] == max(there.values())}
+    there = Counter(pipeline for pipeline, _ in history)
+    return {worker_id: entries for worker_id, entries in history.items() if there[worker_id[0]] == max(there.values())}
 
 
 def replay_throughput(
-    settings: Settings, past: History, hosts: Mapping[WorkerId, str], mend: Scenario, *, updates: int | None = None
+    settings: Settings,
+    history: History,
+    hosts: Mapping[WorkerId, str],
+    scenario: Scenario,
+    *,
+    updates: int | None = None,
 ) -> float:
     """Samples per second of so many updates (by default as many as are soon done)."""
-    pipelines, workers = sorted({pipeline for pipeline, _ in past}), 1 + max(worker for _, worker in past)
+    pipelines, workers = sorted({pipeline for pipeline, _ in history}), 1 + max(worker for _, worker in history)
     rows = [
         tuple(Device(hosts[pipeline, worker], "cpu", number) for number, pipeline in enumerate(pipelines, start=first))
         for worker, first in zip(range(workers), range(0, workers * len(pipelines), len(pipelines)), strict=True)
     ]
     placement = Placement("recorded", tuple(rows))
-    updates = updates or max(LEAST_UPDATES, min(MOST_UPDATES, BATCHES // len(past)))
+    updates = updates or max(LEAST_UPDATES, min(MOST_UPDATES, BATCHES // len(history)))
     settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
     stages, pace = workers * settings.num_stages_per_worker, partial(link_speed, settings, None)
-    leaving, mixed = _messages(past, hosts, settings, stages), _averages(past, hosts, settings)
+    leaving, mixed = _messages(history, hosts, settings, stages), _averages(history, hosts, settings)
     blocks = [
         BlockCost(f"stage {stage}", 0.0, 0.0, leaving[stage], mixed[stage % workers] if stage < workers else 0)
         for stage in range(stages)
     ]
     costs = StageCosts(blocks=blocks, counts=(1,) * stages, seconds={}, input_bytes=0)
     places = {
-        (number, worker): _costs(past[pipeline, worker], worker, stages, mend.pace.get((pipeline, worker), 1.0))
+        (number, worker): _costs(history[pipeline, worker], worker, stages, scenario.pace.get((pipeline, worker), 1.0))
         for number, pipeline in enumerate(pipelines)
         for worker in range(workers)
     }
@@ -92,36 +97,38 @@ def replay_throughput(
     return predict_job(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 
-def _costs(deeds: Sequence[TimedAction], worker: int, stages: int, pace: float) -> list[Costs]:
+def _costs(entries: Sequence[TimedAction], worker: int, stages: int, pace: float) -> list[Costs]:
     """Of each stage, what one micro-batch after another took, an update with the backward before it."""
-    seconds, last = scaled_costs(deeds, pace), list[float]()
+    seconds, last = scaled_costs(entries, pace), list[float]()
     found = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
-    for deed in deeds:
-        if deed.action.op in SLOWED:
-            last = found[deed.action.stage_on(worker)][deed.action.op]
-            last.append(seconds[deed.action])
-        elif deed.action.op is Op.UPDATE and last:
-            last[-1] += seconds[deed.action]
+    for entry in entries:
+        if entry.action.op in SLOWED:
+            last = found[entry.action.stage_on(worker)][entry.action.op]
+            last.append(seconds[entry.action])
+        elif entry.action.op is Op.UPDATE and last:
+            last[-1] += seconds[entry.action]
     return [{op: times or [0.0] for op, times in stage.items()} for stage in found]
 
 
-def _messages(past: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int) -> list[int]:
+def _messages(history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int) -> list[int]:
     """The bytes that each stage would have to give the next one for a message to last as long as it usually did."""
     found = defaultdict[int, list[float]](list)
-    for (pipeline, worker), deeds in past.items():
-        for deed in deeds:
-            if deed.action.op is Op.RECV_ACTIVATION and deed.whom is not None:
-                latency_s, rate = link_speed(settings, None, hosts[deed.whom], hosts[pipeline, worker])
-                found[deed.action.stage_on(worker) - 1].append(max(0.0, deed.travel - latency_s) * rate)
+    for (pipeline, worker), entries in history.items():
+        for entry in entries:
+            if entry.action.op is Op.RECV_ACTIVATION and entry.peer is not None:
+                latency_s, rate = link_speed(settings, None, hosts[entry.peer], hosts[pipeline, worker])
+                found[entry.action.stage_on(worker) - 1].append(max(0.0, entry.travel - latency_s) * rate)
     return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
 
 
-def _averages(past: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
+def _averages(history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
     """The same of the weights that each worker mixes: of the shortest times, in which nobody was waited for."""
     found = defaultdict[int, list[float]](list)
-    for (pipeline, worker), deeds in past.items():
+    for (pipeline, worker), entries in history.items():
         host = hosts[pipeline, worker]
-        other = next((hosts[seat] for seat in past if seat[1] == worker and hosts[seat] != host), host)
+        other = next(
+            (hosts[worker_id] for worker_id in history if worker_id[1] == worker and hosts[worker_id] != host), host
+        )
         rate = link_speed(settings, None, host, other).bytes_per_s
-        found[worker] += [(deed.end - deed.start) * rate for deed in deeds if deed.action.op is Op.MIX]
+        found[worker] += [(entry.end - entry.start) * rate for entry in entries if entry.action.op is Op.MIX]
     return [round(sorted(found[worker])[len(found[worker]) // 10]) if found[worker] else 0 for worker in sorted(found)]

@@ -21,7 +21,7 @@ from pipeline.timelines.wait_analysis import (
     causes_of_waiting,
     recorded_spans,
 )
-from pipeline.timelines.what_if import Decide, gains, planned_bubble, speed
+from pipeline.timelines.what_if import Resimulate, gains, planned_bubble, speed
 
 BOXES = 20  # of computing that a row of the picture has; more could not be read
 CAUSES = 3
@@ -35,7 +35,7 @@ class RecordedRun:
     reports: Sequence[RankReport]
     within_s: float  # clocks of its hosts agree
     spans: Sequence[Span]  # between two stops
-    past: History
+    history: History
     settings: Mapping[str, Any] | None = None  # as values, if the run has left them
 
     @property
@@ -45,37 +45,39 @@ class RecordedRun:
     @property
     def microbatches(self) -> int:
         """That every worker has done, on average over the pipelines."""
-        done = {(seat[0], deed.action.microbatch) for seat, deeds in self.past.items() for deed in deeds}
-        return len(done) // len({pipeline for pipeline, _ in self.past})
+        done = {
+            (worker_id[0], entry.action.microbatch) for worker_id, entries in self.history.items() for entry in entries
+        }
+        return len(done) // len({pipeline for pipeline, _ in self.history})
 
-    def name_of(self, seat: WorkerId) -> str:
-        return f"pipeline {seat[0]} stage {seat[1]} on {self.hosts[seat]}"
+    def name_of(self, worker_id: WorkerId) -> str:
+        return f"pipeline {worker_id[0]} stage {worker_id[1]} on {self.hosts[worker_id]}"
 
 
-Deciding = Callable[[RecordedRun], Decide | None]
+Resimulator = Callable[[RecordedRun], Resimulate | None]
 
 
-def tell(folders: Sequence[Path], *, deciding: Deciding = lambda account: None) -> str:
+def tell(folders: Sequence[Path], *, resimulator: Resimulator = lambda run: None) -> str:
     """Reads what --trace left in each folder, writes trace.json and timeline.png there, and says what was found.
 
-    deciding: what judges a change of pace in runs whose replicas mix weights (`gains`).
+    resimulator: what judges a change of pace in runs whose replicas mix weights (`gains`).
 
     Raises:
         UserError: a folder has no trace, or cannot be written.
     """
-    accounts = [read_run(folder) for folder in folders]
-    pictures = {folder / "timeline.png": [account] for folder, account in zip(folders, accounts, strict=True)}
-    if len(accounts) > 1:
-        pictures[folders[-1] / "beside.png"] = accounts
+    runs = [read_run(folder) for folder in folders]
+    pictures = {folder / "timeline.png": [run] for folder, run in zip(folders, runs, strict=True)}
+    if len(runs) > 1:
+        pictures[folders[-1] / "beside.png"] = runs
     try:
-        for folder, account in zip(folders, accounts, strict=True):
-            write_chrome_trace(folder / "trace.json", [span for report in account.reports for span in report.spans])
+        for folder, run in zip(folders, runs, strict=True):
+            write_chrome_trace(folder / "trace.json", [span for report in run.reports for span in report.spans])
         for path, shown in pictures.items():
             draw_timelines(path, {each.name: last_part(each.spans) for each in shown})
     except OSError as error:
         raise UserError(f"{error.filename}: cannot be written ({error.strerror or error})") from None
     written = [*(folder / "trace.json" for folder in folders), *pictures]
-    lines = [*_table(accounts), *(line for account in accounts for line in _explained(account, deciding))]
+    lines = [*_table(runs), *(line for run in runs for line in _explained(run, resimulator))]
     return "\n".join([*lines, "", f"written: {', '.join(map(str, written))} (trace.json is for ui.perfetto.dev)"])
 
 
@@ -88,12 +90,17 @@ def read_run(folder: Path) -> RecordedRun:
     recordings = read_recordings(folder)
     reports = [recording.report for recording in recordings]
     spans = longest_segment(reports)
-    past = analyse_spans(spans)
-    if not past:
+    history = analyse_spans(spans)
+    if not history:
         raise UserError(f"{folder}: there is no micro-batch that all stages have kept; train for some more steps")
     within_s = max(recording.clock.within_s for recording in recordings)
     return RecordedRun(
-        name=str(folder), reports=reports, within_s=within_s, spans=spans, past=past, settings=recordings[0].settings
+        name=str(folder),
+        reports=reports,
+        within_s=within_s,
+        spans=spans,
+        history=history,
+        settings=recordings[0].settings,
     )
 
 
@@ -107,21 +114,21 @@ def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:
     return [span for span in spans if span.start >= begin]
 
 
-def _table(accounts: Sequence[RecordedRun]) -> Iterator[str]:
+def _table(runs: Sequence[RecordedRun]) -> Iterator[str]:
     """A line for everything that is a number, a column for every run; of two also how they compare."""
     rows: list[tuple[str, Callable[[RecordedRun], float | None], Callable[[float], str]]] = [
-        ("micro-batches per second", lambda each: speed(recorded_spans(each.past)), "{:.1f}".format),
-        ("bubble", lambda each: bubble_fraction(recorded_spans(each.past)), "{:.1%}".format),
-        ("bubble of the schedule itself", lambda each: planned_bubble(each.past), "{:.1%}".format),
+        ("micro-batches per second", lambda each: speed(recorded_spans(each.history)), "{:.1f}".format),
+        ("bubble", lambda each: bubble_fraction(recorded_spans(each.history)), "{:.1%}".format),
+        ("bubble of the schedule itself", lambda each: planned_bubble(each.history), "{:.1%}".format),
     ]
-    for seat in sorted({seat for account in accounts for seat in account.past}):
-        name = f"pipeline {seat[0]} stage {seat[1]}"
-        rows.append((f"{name}: own ms per micro-batch", _of(seat, _own_ms), "{:.2f}".format))
-        rows.append((f"{name}: waits", _of(seat, _waiting), "{:.1%}".format))
-    width = max(12, *(len(account.name) + 2 for account in accounts))
-    yield " " * 48 + "".join(f"{account.name:>{width}}" for account in accounts)
+    for worker_id in sorted({worker_id for run in runs for worker_id in run.history}):
+        name = f"pipeline {worker_id[0]} stage {worker_id[1]}"
+        rows.append((f"{name}: own ms per micro-batch", _of(worker_id, _own_ms), "{:.2f}".format))
+        rows.append((f"{name}: waits", _of(worker_id, _waiting), "{:.1%}".format))
+    width = max(12, *(len(run.name) + 2 for run in runs))
+    yield " " * 48 + "".join(f"{run.name:>{width}}" for run in runs)
     for label, value, shown in rows:
-        found = [value(account) for account in accounts]
+        found = [value(run) for run in runs]
         cells = "".join(f"{'' if each is None else shown(each):>{width}}" for each in found)
         yield f"{label:48}{cells}{_compared(found)}"
 
@@ -133,34 +140,32 @@ def _compared(found: Sequence[float | None]) -> str:
     return f"{found[1] / found[0]:>9.2f}x"
 
 
-def _of(seat: WorkerId, value: Callable[[Sequence[TimedAction]], float]) -> Callable[[RecordedRun], float | None]:
-    return lambda account: value(account.past[seat]) if seat in account.past else None
+def _of(worker_id: WorkerId, value: Callable[[Sequence[TimedAction]], float]) -> Callable[[RecordedRun], float | None]:
+    return lambda run: value(run.history[worker_id]) if worker_id in run.history else None
 
 
-def _own_ms(deeds: Sequence[TimedAction]) -> float:
-    return 1e3 * sum(deed.own_s for deed in deeds) / len({deed.action.microbatch for deed in deeds})
+def _own_ms(entries: Sequence[TimedAction]) -> float:
+    return 1e3 * sum(entry.compute_s for entry in entries) / len({entry.action.microbatch for entry in entries})
 
 
-def _waiting(deeds: Sequence[TimedAction]) -> float:
+def _waiting(entries: Sequence[TimedAction]) -> float:
     """Of its time."""
-    return sum(deed.waited_s for deed in deeds) / max(1e-9, deeds[-1].over - deeds[0].start)
+    return sum(entry.waited_s for entry in entries) / max(1e-9, entries[-1].over - entries[0].start)
 
 
-def _explained(account: RecordedRun, deciding: Deciding) -> Iterator[str]:
+def _explained(run: RecordedRun, resimulator: Resimulator) -> Iterator[str]:
     """What was waited for and what would help, in words."""
-    all_s = sum(deeds[-1].over - deeds[0].start for deeds in account.past.values())
-    agree = (
-        f"clocks agree to {1e3 * account.within_s:.2g} ms" if account.within_s < 1e3 else "clocks as hosts have them"
-    )
+    all_s = sum(entries[-1].over - entries[0].start for entries in run.history.values())
+    agree = f"clocks agree to {1e3 * run.within_s:.2g} ms" if run.within_s < 1e3 else "clocks as hosts have them"
     yield ""
-    yield f"{account.name}: {account.microbatches} micro-batches of each pipeline; {agree}"
+    yield f"{run.name}: {run.microbatches} micro-batches of each pipeline; {agree}"
     yield "of everybody's time was spent waiting while"
-    for cause, seconds in list(causes_of_waiting(account.past).items())[:CAUSES]:
-        yield f"  {seconds / all_s:6.1%}  {_in_words(cause, account)}"
+    for cause, seconds in list(causes_of_waiting(run.history).items())[:CAUSES]:
+        yield f"  {seconds / all_s:6.1%}  {_in_words(cause, run)}"
     yield "faster it would be with"
-    for words, gain in gains(account.past, account.hosts, deciding(account)).items():
+    for words, gain in gains(run.history, run.hosts, resimulator(run)).items():
         yield f"  {gain:+6.1%}  {words}"
 
 
-def _in_words(cause: Cause, account: RecordedRun) -> str:
-    return cause.what if cause.whom is None else f"{account.name_of(cause.whom)} {cause.what}"
+def _in_words(cause: Cause, run: RecordedRun) -> str:
+    return cause.what if cause.peer is None else f"{run.name_of(cause.peer)} {cause.what}"

@@ -46,7 +46,7 @@ class TimedAction(NamedTuple):
     left: float
     until: float
     travel: float = 0.0
-    whom: WorkerId | None = None
+    peer: WorkerId | None = None
     early: bool = False  # a sum that needed no more of the others than that they had opened it
 
     @property
@@ -54,7 +54,7 @@ class TimedAction(NamedTuple):
         return max(0.0, self.until - self.start)
 
     @property
-    def own_s(self) -> float:
+    def compute_s(self) -> float:
         return self.over - self.start - self.waited_s
 
     @property
@@ -74,42 +74,49 @@ def analyse_spans(spans: Iterable[Span]) -> History:
     done: defaultdict[WorkerId, list[Span]] = defaultdict(list)
     for span in spans:
         done[span[:2]].append(span._replace(action=parse(str(span.action))[0]))
-    over = {(seat, one.action): other.start for seat, spans in done.items() for one, other in pairwise(spans)}
+    over = {(worker_id, one.action): other.start for worker_id, spans in done.items() for one, other in pairwise(spans)}
     kept = _with_both_ends(_whole(done))
     sent = _sent(kept)
     typical = _typical_travel(kept, sent)
     met_at: defaultdict[object, list[tuple[float, WorkerId]]] = defaultdict(list)
-    for seat, span in _all(kept):
+    for worker_id, span in _all(kept):
         if span.action.op.traits.meets:
-            met_at[collective_key(seat, span.action)].append((span.start, seat))
+            met_at[collective_key(worker_id, span.action)].append((span.start, worker_id))
 
-    def deed(seat: WorkerId, span: Span) -> TimedAction:
+    def entry(worker_id: WorkerId, span: Span) -> TimedAction:
         _, _, action, start, end = span
-        traits, own = action.op.traits, TimedAction(action, start, end, over.get((seat, action), end), start, start)
-        if (seat, action) in sent:
-            whom, left, way = sent[seat, action]
+        traits, own = (
+            action.op.traits,
+            TimedAction(action, start, end, over.get((worker_id, action), end), start, start),
+        )
+        if (worker_id, action) in sent:
+            peer, left, way = sent[worker_id, action]
             travel = max(0.0, end - left)
             if start >= left:  # it may have been there long before
                 travel = min(travel, typical[way])
             early = action.op is Op.REDUCE
-            return own._replace(whom=whom, left=left, travel=travel, until=min(end, left + travel), early=early)
+            return own._replace(peer=peer, left=left, travel=travel, until=min(end, left + travel), early=early)
         if traits.meets:
-            last, whom = max(met_at[collective_key(seat, action)])
-            return own._replace(whom=whom, left=last, until=end)
+            last, peer = max(met_at[collective_key(worker_id, action)])
+            return own._replace(peer=peer, left=last, until=end)
         return own._replace(until=end) if traits.needs_others else own
 
-    return {seat: [deed(seat, span) for span in spans] for seat, spans in kept.items()}
+    return {worker_id: [entry(worker_id, span) for span in spans] for worker_id, spans in kept.items()}
 
 
-def recorded_spans(past: History) -> list[Span]:
+def recorded_spans(history: History) -> list[Span]:
     """What was done, and when."""
-    return [Span(*seat, deed.action, deed.start, deed.end) for seat, deeds in past.items() for deed in deeds]
+    return [
+        Span(*worker_id, entry.action, entry.start, entry.end)
+        for worker_id, entries in history.items()
+        for entry in entries
+    ]
 
 
 class _Awaited(NamedTuple):
     """What an action waits for that comes by itself: who has sent it last, when, and which way it comes."""
 
-    whom: WorkerId
+    peer: WorkerId
     left: float
     way: object
 
@@ -117,29 +124,29 @@ class _Awaited(NamedTuple):
 def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Action], _Awaited]:
     """By who receives it: messages, and sums that are under way since all have opened them."""
     messages, opened = {}, defaultdict[object, list[tuple[float, WorkerId]]](list)
-    for seat, span in _all(done):
+    for worker_id, span in _all(done):
         if span.action.op.traits.sends:
-            messages[_message(seat, span.action)] = (seat, span.end)
+            messages[_message(worker_id, span.action)] = (worker_id, span.end)
         elif span.action.op is Op.OPEN_REDUCE:
-            opened[_sum_of(seat, span.action)].append((span.start, seat))
+            opened[_sum_of(worker_id, span.action)].append((span.start, worker_id))
     found, early = {}, _are_early(done)
-    for seat, span in _all(done):
+    for worker_id, span in _all(done):
         action = span.action
         if action.op.traits.receives:
-            found[seat, action] = _Awaited(*messages[_message(seat, action)], message_key(seat, action))
+            found[worker_id, action] = _Awaited(*messages[_message(worker_id, action)], message_key(worker_id, action))
         elif early and action.op is Op.REDUCE:
-            left, whom = max(opened[_sum_of(seat, action)])
-            found[seat, action] = _Awaited(whom, left, "sums")
+            left, peer = max(opened[_sum_of(worker_id, action)])
+            found[worker_id, action] = _Awaited(peer, left, "sums")
     return found
 
 
 def _all(done: Mapping[WorkerId, Sequence[Span]]) -> Iterable[tuple[WorkerId, Span]]:
-    return ((seat, span) for seat, spans in done.items() for span in spans)
+    return ((worker_id, span) for worker_id, spans in done.items() for span in spans)
 
 
-def _sum_of(seat: WorkerId, action: Action) -> object:
+def _sum_of(worker_id: WorkerId, action: Action) -> object:
     """The meeting in which the gradients of an action's micro-batch are added up."""
-    return collective_key(seat, action._replace(op=Op.REDUCE, stage=None))
+    return collective_key(worker_id, action._replace(op=Op.REDUCE, stage=None))
 
 
 def _are_early(done: Mapping[WorkerId, Sequence[Span]]) -> bool:
@@ -149,21 +156,21 @@ def _are_early(done: Mapping[WorkerId, Sequence[Span]]) -> bool:
     """
     computed, there = defaultdict[object, float](lambda: -inf), defaultdict[object, float](lambda: inf)
     opened = False
-    for seat, span in _all(done):
+    for worker_id, span in _all(done):
         opened = opened or span.action.op is Op.OPEN_REDUCE
         if span.action.op.traits.ends_graph:
-            computed[_sum_of(seat, span.action)] = max(computed[_sum_of(seat, span.action)], span.end)
+            computed[_sum_of(worker_id, span.action)] = max(computed[_sum_of(worker_id, span.action)], span.end)
         elif span.action.op is Op.REDUCE:
-            there[_sum_of(seat, span.action)] = min(there[_sum_of(seat, span.action)], span.end)
+            there[_sum_of(worker_id, span.action)] = min(there[_sum_of(worker_id, span.action)], span.end)
     if not opened or not there:
         return False
     spared_s = sum(max(0.0, computed[each] - end) for each, end in there.items())
     return spared_s > CHANCE * (max(there.values()) - min(there.values()))
 
 
-def _message(seat: WorkerId, action: Action) -> tuple[MessageKey, int]:
+def _message(worker_id: WorkerId, action: Action) -> tuple[MessageKey, int]:
     """The same for a send and the receive that answers it."""
-    return message_key(seat, action), action.microbatch
+    return message_key(worker_id, action), action.microbatch
 
 
 def _whole(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]]:
@@ -180,9 +187,9 @@ def _whole(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]
         common[group] = common.get(group, begun) & begun & ended
     last = {group: set(sorted(numbers)[-MOST:]) for group, numbers in common.items()}
     return {
-        seat: [span for span in spans if span.action.microbatch in last[0 if meeting else seat[0]]]
-        for seat, spans in done.items()
-        if last[0 if meeting else seat[0]]
+        worker_id: [span for span in spans if span.action.microbatch in last[0 if meeting else worker_id[0]]]
+        for worker_id, spans in done.items()
+        if last[0 if meeting else worker_id[0]]
     }
 
 
@@ -190,20 +197,22 @@ def _with_both_ends(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, l
     """Without messages of which one end is missing, and meetings to which somebody did not come."""
     ends: dict[str, set[object]] = {"sends": set(), "receives": set()}
     came: defaultdict[object, set[WorkerId]] = defaultdict(set)
-    for seat, span in _all(done):
+    for worker_id, span in _all(done):
         traits = span.action.op.traits
         if traits.sends or traits.receives:
-            ends["sends" if traits.sends else "receives"].add(_message(seat, span.action))
+            ends["sends" if traits.sends else "receives"].add(_message(worker_id, span.action))
         elif traits.meets:
-            came[collective_key(seat, span.action)].add(seat)
+            came[collective_key(worker_id, span.action)].add(worker_id)
     both = ends["sends"] & ends["receives"]
 
-    def is_whole(seat: WorkerId, action: Action) -> bool:
+    def is_whole(worker_id: WorkerId, action: Action) -> bool:
         if action.op.traits.meets:
-            return came[collective_key(seat, action)] == set(met(seat, action, done))
-        return not (action.op.traits.sends or action.op.traits.receives) or _message(seat, action) in both
+            return came[collective_key(worker_id, action)] == set(met(worker_id, action, done))
+        return not (action.op.traits.sends or action.op.traits.receives) or _message(worker_id, action) in both
 
-    return {seat: [span for span in spans if is_whole(seat, span.action)] for seat, spans in done.items()}
+    return {
+        worker_id: [span for span in spans if is_whole(worker_id, span.action)] for worker_id, spans in done.items()
+    }
 
 
 def _typical_travel(
@@ -214,9 +223,9 @@ def _typical_travel(
     Where nobody ever was, as on the other ways.
     """
     found: defaultdict[object, list[float]] = defaultdict(list)
-    for seat, span in _all(done):
-        if (seat, span.action) in sent:
-            _, left, way = sent[seat, span.action]
+    for worker_id, span in _all(done):
+        if (worker_id, span.action) in sent:
+            _, left, way = sent[worker_id, span.action]
             if span.start < left:
                 found[way].append(max(0.0, span.end - left))
     anywhere = median([time for times in found.values() for time in times] or [0.0])
@@ -224,42 +233,42 @@ def _typical_travel(
 
 
 class Cause(NamedTuple):
-    """What was waited for: what somebody did, or what is nobody's doing (`whom` is None)."""
+    """What was waited for: what somebody did, or what is nobody's doing (`peer` is None)."""
 
-    whom: WorkerId | None
+    peer: WorkerId | None
     what: str
 
 
-def causes_of_waiting(past: History) -> Mapping[Cause, float]:
+def causes_of_waiting(history: History) -> Mapping[Cause, float]:
     """Seconds that all workers together waited, by their cause, the largest first."""
-    starts = {seat: [deed.start for deed in deeds] for seat, deeds in past.items()}
+    starts = {worker_id: [entry.start for entry in entries] for worker_id, entries in history.items()}
 
-    def of_worker(seat: WorkerId, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
+    def of_worker(worker_id: WorkerId, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
         """What it did in that time."""
-        deeds = past[seat]
-        for place in range(max(0, bisect_right(starts[seat], begin) - 1), len(deeds)):
-            if deeds[place].start >= end:
+        entries = history[worker_id]
+        for place in range(max(0, bisect_right(starts[worker_id], begin) - 1), len(entries)):
+            if entries[place].start >= end:
                 return
-            yield from of_deed(seat, deeds[place], begin, end, depth)
+            yield from of_deed(worker_id, entries[place], begin, end, depth)
 
     def of_deed(
-        seat: WorkerId, deed: TimedAction, begin: float, end: float, depth: int
+        worker_id: WorkerId, entry: TimedAction, begin: float, end: float, depth: int
     ) -> Iterator[tuple[Cause, float]]:
         """Of one action, in that time: waiting for somebody, then for what is on its way, then its own work."""
-        begin, end = max(begin, deed.start), min(end, deed.over)
-        left, until = min(end, deed.left), min(end, deed.until)
-        if deed.whom is not None and begin < left and depth:
-            yield from of_worker(deed.whom, begin, left, depth - 1)
+        begin, end = max(begin, entry.start), min(end, entry.over)
+        left, until = min(end, entry.left), min(end, entry.until)
+        if entry.peer is not None and begin < left and depth:
+            yield from of_worker(entry.peer, begin, left, depth - 1)
         if max(begin, left) < until:
-            yield Cause(None, _on_the_way(deed.action)), until - max(begin, left)
+            yield Cause(None, _on_the_way(entry.action)), until - max(begin, left)
         if max(begin, until) < end:
-            yield Cause(seat, _doing(deed.action)), end - max(begin, until)
+            yield Cause(worker_id, _doing(entry.action)), end - max(begin, until)
 
     found: Counter[Cause] = Counter()
-    for seat, deeds in past.items():
-        for deed in deeds:
-            if deed.waited_s:
-                for cause, seconds in of_deed(seat, deed, deed.start, deed.until, len(past)):
+    for worker_id, entries in history.items():
+        for entry in entries:
+            if entry.waited_s:
+                for cause, seconds in of_deed(worker_id, entry, entry.start, entry.until, len(history)):
                     found[cause] += seconds  # type: ignore[assignment]  # a Counter of seconds
     return dict(found.most_common())
 

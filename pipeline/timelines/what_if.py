@@ -4,7 +4,7 @@ The method of Lin et al., "Understanding Stragglers in Large Model Training Usin
 programs of a pipeline: what an action depends on is known, and so is what it took when all that was there.
 
 Replicas that mix weights meet other partners, and do other shares of the work, when one of them is mended. A replay
-keeps to what was; so what a pace would change there is asked of whoever can let them `decide` anew.
+keeps to what was; so what a pace would change there is asked of whoever can let them `resimulate` anew.
 """
 
 from __future__ import annotations
@@ -39,33 +39,35 @@ class Scenario:
 
 
 BASELINE = Scenario()
-Decide = Callable[[Scenario], float]  # the speed of a job whose replicas find their partners anew
+Resimulate = Callable[[Scenario], float]  # the speed of a job whose replicas find their partners anew
 
 
-def replay(past: History, mend: Scenario = BASELINE) -> list[Span]:
+def replay(history: History, scenario: Scenario = BASELINE) -> list[Span]:
     """The same actions in the same order, with what a mended part makes of their times; from 0 s on."""
-    done = {(*seat, deed.action): deed for seat, deeds in past.items() for deed in deeds}
-    costs = {seat: scaled_costs(deeds, mend.pace.get(seat, 1.0)) for seat, deeds in past.items()}
+    done = {(*worker_id, entry.action): entry for worker_id, entries in history.items() for entry in entries}
+    costs = {
+        worker_id: scaled_costs(entries, scenario.pace.get(worker_id, 1.0)) for worker_id, entries in history.items()
+    }
 
     def cost(pipeline: int, worker: int, action: Action) -> float:
         return costs[pipeline, worker][action]
 
     def travel(pipeline: int, worker: int, action: Action) -> float:
-        return 0.0 if mend.at_once else done[pipeline, worker, action].travel
+        return 0.0 if scenario.at_once else done[pipeline, worker, action].travel
 
     programs = {
-        seat: iter([deed.action for deed in deeds if deed.action.op not in mend.without])
-        for seat, deeds in past.items()
+        worker_id: iter([entry.action for entry in entries if entry.action.op not in scenario.without])
+        for worker_id, entries in history.items()
     }
-    return simulate(programs, cost=cost, travel=travel, early=any(deed.early for deed in done.values()))
+    return simulate(programs, cost=cost, travel=travel, early=any(entry.early for entry in done.values()))
 
 
-def scaled_costs(deeds: Sequence[TimedAction], pace: float) -> dict[Action, float]:
+def scaled_costs(entries: Sequence[TimedAction], pace: float) -> dict[Action, float]:
     """Seconds of each action of a worker at that pace."""
-    costs = {deed.action: deed.cost_s for deed in deeds}
+    costs = {entry.action: entry.cost_s for entry in entries}
     if pace == 1.0:
         return costs
-    regular_s = {kind: _regular_s(each) for kind, each in _times(deeds).items()}
+    regular_s = {kind: _regular_s(each) for kind, each in _times(entries).items()}
     return {
         action: was_s - (1 - pace) * min(was_s, regular_s[action.op, action.stage])
         if action.op.traits.computes
@@ -74,24 +76,24 @@ def scaled_costs(deeds: Sequence[TimedAction], pace: float) -> dict[Action, floa
     }
 
 
-def planned(past: History) -> list[Span]:
+def planned(history: History) -> list[Span]:
     """What the schedule itself makes of it: all workers equally fast, and nothing takes time but computing."""
     times: defaultdict[Op, list[float]] = defaultdict(list)
-    for deeds in past.values():
-        for deed in deeds:
-            times[deed.action.op].append(deed.cost_s)
+    for entries in history.values():
+        for entry in entries:
+            times[entry.action.op].append(entry.cost_s)
     mean_s = {op: fmean(each) for op, each in times.items() if op.traits.computes}
-    programs = {seat: iter([deed.action for deed in deeds]) for seat, deeds in past.items()}
+    programs = {worker_id: iter([entry.action for entry in entries]) for worker_id, entries in history.items()}
     return simulate(programs, cost=lambda pipeline, worker, action: mean_s.get(action.op, 0.0))
 
 
-def planned_bubble(past: History) -> float:
+def planned_bubble(history: History) -> float:
     """The share of time in which that leaves a worker idle while its own pipeline is at work.
 
     Pipelines that go on by themselves may do more micro-batches than others; that is no gap of the schedule.
     """
     by_pipeline = defaultdict[int, list[Span]](list)
-    for span in planned(past):
+    for span in planned(history):
         by_pipeline[span.pipeline].append(span)
     return fmean(map(bubble_fraction, by_pipeline.values()))
 
@@ -108,71 +110,74 @@ def speed(spans: Sequence[Span]) -> float:
     return total
 
 
-def gains(past: History, hosts: Mapping[WorkerId, str], decide: Decide | None = None) -> dict[str, float]:
+def gains(history: History, hosts: Mapping[WorkerId, str], resimulate: Resimulate | None = None) -> dict[str, float]:
     """What could be mended, in words -> how much faster the job would be (0.09: by 9 %), the largest gain first.
 
-    decide: of a job whose replicas mix weights.
+    resimulate: of a job whose replicas mix weights.
     """
 
-    def replayed(mend: Scenario) -> float:
-        return speed(replay(past, mend))
+    def replayed(scenario: Scenario) -> float:
+        return speed(replay(history, scenario))
 
-    mends = [
-        (words, mend, decide if decide is not None and mend.pace else replayed) for words, mend in _mends(past, hosts)
+    scenarios = [
+        (words, scenario, resimulate if resimulate is not None and scenario.pace else replayed)
+        for words, scenario in _scenarios(history, hosts)
     ]
-    was = {judge: judge(BASELINE) for judge in {judge for _, _, judge in mends}}
-    found = {words: judge(mend) / was[judge] - 1 for words, mend, judge in mends}
+    was = {judge: judge(BASELINE) for judge in {judge for _, _, judge in scenarios}}
+    found = {words: judge(scenario) / was[judge] - 1 for words, scenario, judge in scenarios}
     return dict(sorted(found.items(), key=lambda item: -item[1]))
 
 
-def _mends(past: History, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Scenario]]:
-    if any(worker for _, worker in past):
-        yield "stages cut evenly", Scenario(pace=even_cut(past))
+def _scenarios(history: History, hosts: Mapping[WorkerId, str]) -> Iterator[tuple[str, Scenario]]:
+    if any(worker for _, worker in history):
+        yield "stages cut evenly", Scenario(pace=balanced_factors(history))
         yield "messages between stages arrive at once", Scenario(at_once=True)
-    several = len({hosts[seat] for seat in past}) > 1
-    groups = {seat: f"host {hosts[seat]}" if several else f"pipeline {seat[0]}" for seat in past}
+    several = len({hosts[worker_id] for worker_id in history}) > 1
+    groups = {worker_id: f"host {hosts[worker_id]}" if several else f"pipeline {worker_id[0]}" for worker_id in history}
     for name in dict.fromkeys(groups.values()):
-        pace = factors_to_match_peers(past, [seat for seat in past if groups[seat] == name])
+        pace = factors_to_match_peers(history, [worker_id for worker_id in history if groups[worker_id] == name])
         if pace:
             yield f"{name} as fast as the others", Scenario(pace=pace)
-    if any(deed.action.op in REPLICA_OPS for deeds in past.values() for deed in deeds):
+    if any(entry.action.op in REPLICA_OPS for entries in history.values() for entry in entries):
         yield "no wait for averages", Scenario(without=REPLICA_OPS)
 
 
-def even_cut(past: History) -> dict[WorkerId, float]:
+def balanced_factors(history: History) -> dict[WorkerId, float]:
     """The pace at which all workers of a pipeline compute for as long, and as long together as they did."""
-    work = _work(past)
-    pipelines = {pipeline for pipeline, _ in past}
-    mean = {pipeline: fmean(work[seat] for seat in past if seat[0] == pipeline) for pipeline in pipelines}
-    return {seat: mean[seat[0]] / work[seat] for seat in past if work[seat]}
+    work = _work(history)
+    pipelines = {pipeline for pipeline, _ in history}
+    mean = {
+        pipeline: fmean(work[worker_id] for worker_id in history if worker_id[0] == pipeline) for pipeline in pipelines
+    }
+    return {worker_id: mean[worker_id[0]] / work[worker_id] for worker_id in history if work[worker_id]}
 
 
-def factors_to_match_peers(past: History, group: Collection[WorkerId]) -> dict[WorkerId, float]:
+def factors_to_match_peers(history: History, group: Collection[WorkerId]) -> dict[WorkerId, float]:
     """The pace at which these workers are as fast as others with the same stage; without those that are already."""
-    work, found = _work(past), {}
-    for seat in group:
-        others = [work[other] for other in past if other not in group and other[1] == seat[1]]
-        if others and work[seat] > SLOWER * median(others):
-            found[seat] = median(others) / work[seat]
+    work, found = _work(history), {}
+    for worker_id in group:
+        others = [work[other] for other in history if other not in group and other[1] == worker_id[1]]
+        if others and work[worker_id] > SLOWER * median(others):
+            found[worker_id] = median(others) / work[worker_id]
     return found
 
 
-def _work(past: History) -> dict[WorkerId, float]:
+def _work(history: History) -> dict[WorkerId, float]:
     """Seconds that each worker computes for a micro-batch; by medians, for a single hiccup is not its pace."""
 
-    def of(deeds: Sequence[TimedAction]) -> float:
-        numbers = {deed.action.microbatch for deed in deeds}
-        return sum(median(each) * len(each) for each in _times(deeds).values()) / max(1, len(numbers))
+    def of(entries: Sequence[TimedAction]) -> float:
+        numbers = {entry.action.microbatch for entry in entries}
+        return sum(median(each) * len(each) for each in _times(entries).values()) / max(1, len(numbers))
 
-    return {seat: of(deeds) for seat, deeds in past.items()}
+    return {worker_id: of(entries) for worker_id, entries in history.items()}
 
 
-def _times(deeds: Sequence[TimedAction]) -> dict[tuple[Op, int | None], list[float]]:
+def _times(entries: Sequence[TimedAction]) -> dict[tuple[Op, int | None], list[float]]:
     """What a worker's forwards, backwards and updates took, of each stage that it holds."""
     times: defaultdict[tuple[Op, int | None], list[float]] = defaultdict(list)
-    for deed in deeds:
-        if deed.action.op.traits.computes:
-            times[deed.action.op, deed.action.stage].append(deed.cost_s)
+    for entry in entries:
+        if entry.action.op.traits.computes:
+            times[entry.action.op, entry.action.stage].append(entry.cost_s)
     return times
 
 

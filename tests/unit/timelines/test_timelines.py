@@ -96,9 +96,9 @@ JOBS = {
 def test_a_replay_with_a_worker_mended_is_the_job_in_which_it_was(which: str, factor: float) -> None:
     name, shape, count = JOBS[which]
     slow = (shape.replicas - 1, shape.workers - 1)
-    past = analyse_spans(job(name, shape, count, {slow: factor}))
-    assert length_s(replay(past)) == pytest.approx(length_s(job(name, shape, count, {slow: factor})))
-    mended = replay(past, Scenario(pace={slow: 1 / factor}))
+    history = analyse_spans(job(name, shape, count, {slow: factor}))
+    assert length_s(replay(history)) == pytest.approx(length_s(job(name, shape, count, {slow: factor})))
+    mended = replay(history, Scenario(pace={slow: 1 / factor}))
     assert length_s(mended) == pytest.approx(length_s(job(name, shape, count)), rel=1e-3)
 
 
@@ -124,10 +124,10 @@ def timed(words: str, layout: str) -> History:
 def test_a_replay_keeps_the_hiccups_and_the_slack_between_replicas(layout: str, chance: str) -> None:
     """A replica waits for sums that others have opened, and not for their backwards; what chance does stays."""
     words = "--emulate 20,40,0.1 --pipeline pipedream --hetero"
-    past, mended = timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout), timed(f"{words} {chance}", layout)
-    assert speed(replay(past)) == pytest.approx(speed(recorded_spans(past)), rel=1e-3)
-    mend = Scenario(pace=factors_to_match_peers(past, [seat for seat in past if seat[0] == 1]))
-    assert speed(replay(past, mend)) == pytest.approx(speed(recorded_spans(mended)), rel=0.02)
+    history, mended = timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout), timed(f"{words} {chance}", layout)
+    assert speed(replay(history)) == pytest.approx(speed(recorded_spans(history)), rel=1e-3)
+    scenario = Scenario(pace=factors_to_match_peers(history, [worker_id for worker_id in history if worker_id[0] == 1]))
+    assert speed(replay(history, scenario)) == pytest.approx(speed(recorded_spans(mended)), rel=0.02)
 
 
 @pytest.mark.parametrize(
@@ -143,32 +143,32 @@ def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(
     """A replay of what they did knows of a third of what HetPipe gains."""
     words = f"--emulate 100,200,0.1 {way}"
     stages, pipelines = map(int, layout.split("x"))
-    past = timed(f"{words} --hetero slow:pipeline=1,factor=3", layout)
+    history = timed(f"{words} --hetero slow:pipeline=1,factor=3", layout)
 
     def simulated(hetero: str) -> float:
         settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 200 {words}".split())
         return predict(replace(settings, hetero=hetero), grid(stages, pipelines), profile=None).samples_per_s
 
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 {words}".split())
-    again = partial(replay_throughput, settings, past, dict.fromkeys(past, "localhost"))
-    found = gains(past, dict.fromkeys(past, "localhost"), again)["pipeline 1 as fast as the others"]
+    again = partial(replay_throughput, settings, history, dict.fromkeys(history, "localhost"))
+    found = gains(history, dict.fromkeys(history, "localhost"), again)["pipeline 1 as fast as the others"]
     assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
 
 
 def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
-    past = analyse_spans(job("1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
-    walls = [deeds[-1].over - deeds[0].start for deeds in past.values()]
+    history = analyse_spans(job("1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
+    walls = [entries[-1].over - entries[0].start for entries in history.values()]
     assert max(walls) < 1.1 * min(walls)
-    own = {seat: sum(deed.own_s for deed in deeds) for seat, deeds in past.items()}
+    own = {worker_id: sum(entry.compute_s for entry in entries) for worker_id, entries in history.items()}
     assert own[1, 0] == pytest.approx(1.5 * own[0, 0])
     assert own[0, 0] == pytest.approx(32 * 0.030 + 8 * 0.001)
 
 
 def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None:
     """Stage 0 waits for stage 1, which waits for stage 2: that is what both have waited for."""
-    past = analyse_spans(job("pipedream", PipelineSpec(stages=3), 40, {(0, 2): 3.0}))
-    found = causes_of_waiting(past)
-    waited_s = sum(deed.waited_s for deeds in past.values() for deed in deeds)
+    history = analyse_spans(job("pipedream", PipelineSpec(stages=3), 40, {(0, 2): 3.0}))
+    found = causes_of_waiting(history)
+    waited_s = sum(entry.waited_s for entries in history.values() for entry in entries)
     assert next(iter(found)) == Cause((0, 2), "computes") and found[Cause((0, 2), "computes")] > 0.75 * waited_s
     assert sum(found.values()) == pytest.approx(waited_s)
 
@@ -181,31 +181,31 @@ def test_all_who_average_wait_for_the_slow_replica() -> None:
 
 def test_an_average_waits_for_the_replica_that_pauses() -> None:
     """Weights are mixed when the last of the group has come: that is no work of the others'."""
-    past = timed("--pipeline dp --preduce --hetero random:probability=0.1,seconds=0.5 --emulate 100,200", "1x8")
-    whole_s = sum(deeds[-1].over - deeds[0].start for deeds in past.values())
-    (cause, waited_s), *_ = causes_of_waiting(past).items()
+    history = timed("--pipeline dp --preduce --hetero random:probability=0.1,seconds=0.5 --emulate 100,200", "1x8")
+    whole_s = sum(entries[-1].over - entries[0].start for entries in history.values())
+    (cause, waited_s), *_ = causes_of_waiting(history).items()
     assert cause == Cause(None, "replicas look for partners, or average weights")
     assert 0.02 < waited_s / whole_s < 0.1, "they ask when they are through, and wait for nobody who still computes"
-    assert gains(past, dict.fromkeys(past, "w0"))["no wait for averages"] > 0.02
-    assert planned_bubble(past) == pytest.approx(0, abs=1e-9), "those who paused have had fewer batches"
+    assert gains(history, dict.fromkeys(history, "w0"))["no wait for averages"] > 0.02
+    assert planned_bubble(history) == pytest.approx(0, abs=1e-9), "those who paused have had fewer batches"
 
 
 def test_what_would_help_is_said_in_words_and_as_much_as_it_helps() -> None:
     name, shape = "1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2)
-    past = analyse_spans(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
+    history = analyse_spans(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
     hosts = {(pipeline, stage): f"w{pipeline}" for pipeline in range(2) for stage in range(2)}
-    found = gains(past, hosts)
-    faster = length_s(replay(past)) / length_s(job(name, shape, 32)) - 1
+    found = gains(history, hosts)
+    faster = length_s(replay(history)) / length_s(job(name, shape, 32)) - 1
     assert next(iter(found)) == "host w1 as fast as the others"
     assert found["host w1 as fast as the others"] == pytest.approx(faster, rel=0.01)
     assert "host w0 as fast as the others" not in found
     assert found["stages cut evenly"] == pytest.approx(0.0, abs=1e-6) and found["no wait for averages"] > 0
-    assert "pipeline 1 as fast as the others" in gains(past, dict.fromkeys(past, "here"))
+    assert "pipeline 1 as fast as the others" in gains(history, dict.fromkeys(history, "here"))
 
 
 def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> None:
-    past = analyse_spans(job("gpipe", PipelineSpec(stages=4, microbatches=8), 8, {(0, 1): 2.0}))
-    times = planned(past)
+    history = analyse_spans(job("gpipe", PipelineSpec(stages=4, microbatches=8), 8, {(0, 1): 2.0}))
+    times = planned(history)
     busy_s = sum(span.end - span.start for span in times)
     updates = 4 * 0.001 * 1.25
     assert (busy_s - updates) / 4 / (length_s(times) - updates / 4) == pytest.approx(8 / (8 + 4 - 1))
@@ -214,10 +214,10 @@ def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> 
 def test_rings_that_begin_at_different_places_are_cut_to_what_all_have() -> None:
     spans = job("pipedream", PipelineSpec(stages=3), 30)
     torn = [span for span in spans if span.start > 0.2 + 0.1 * span.stage]
-    past = analyse_spans(torn)
-    numbers = [{deed.action.microbatch for deed in deeds} for deeds in past.values()]
+    history = analyse_spans(torn)
+    numbers = [{entry.action.microbatch for entry in entries} for entries in history.values()]
     assert numbers[0] == numbers[1] == numbers[2] and 10 < len(numbers[0]) < 30
-    assert speed(replay(past, BASELINE)) == pytest.approx(speed(replay(analyse_spans(spans))), rel=0.1)
+    assert speed(replay(history, BASELINE)) == pytest.approx(speed(replay(analyse_spans(spans))), rel=0.1)
     assert analyse_spans(spans[:4]) == {}
 
 
@@ -316,8 +316,8 @@ def test_a_job_is_recorded_and_explained(tmp_path: Path, capsys: pytest.CaptureF
     text = capsys.readouterr().out
     assert "clocks agree to " in text and "no wait for averages" in text
     assert from_values(Settings, read_recordings(tmp_path / "trace")[0].settings or {}).epochs == 4
-    for seat in ("pipeline 0 stage 0", "pipeline 1 stage 1"):
-        assert f"{seat}: own ms per micro-batch" in text
+    for worker_id in ("pipeline 0 stage 0", "pipeline 1 stage 1"):
+        assert f"{worker_id}: own ms per micro-batch" in text
 
 
 # --- colours
