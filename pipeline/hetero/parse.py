@@ -41,8 +41,8 @@ from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import (
     LAST,
-    Between,
-    Collection,
+    GcPause,
+    Interval,
     Lengths,
     Link,
     Pause,
@@ -73,7 +73,7 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
     """
     rules = [rule for part in _PLUS.split(text) for rule in _rules_of(part.strip(), read)]
     return Slowdowns(
-        pauses=tuple(rule for rule in rules if isinstance(rule, Pause | Collection)),
+        pauses=tuple(rule for rule in rules if isinstance(rule, Pause | GcPause)),
         slowdowns=tuple(rule for rule in rules if isinstance(rule, Slow | Trace)),
         spells=tuple(rule for rule in rules if isinstance(rule, SlowPeriods)),
         lengths=tuple(rule for rule in rules if isinstance(rule, Lengths)),
@@ -201,7 +201,7 @@ def _rules_of_entry(entry: _Entry, read: Read | None, *, folder: PurePath) -> tu
     if entry.name != "trace":
         return (kind.make(arguments),)
     file = str(folder / arguments.given["file"])
-    return () if read is None else parse_trace(read(file), file=file, whom=arguments.whom())
+    return () if read is None else parse_trace(read(file), file=file, selector=arguments.selector())
 
 
 class _Arguments:
@@ -211,15 +211,15 @@ class _Arguments:
         self.given, self._text, self._example = entry.arguments, entry.text, kind.example
         for key in kind.needs:
             if key not in self.given:
-                raise self.complaint(f"{key} is missing")
+                raise self.error(f"{key} is missing")
         for key in self.given:
             if key not in (*kind.needs, *kind.may, *_SELECTORS):
-                raise self.complaint(f"{_shown(key)} means nothing to it")
+                raise self.error(f"{_shown(key)} means nothing to it")
 
-    def complaint(self, what: str) -> UserError:
+    def error(self, what: str) -> UserError:
         return UserError(f"--hetero {self._text}: {what}; expected something like {self._example}")
 
-    def whom(self) -> Selector:
+    def selector(self) -> Selector:
         given = self.given
         return Selector(
             text=self._text, pipeline=self._whole("pipeline"), stage=self._whole("stage"), host=given.get("host")
@@ -231,27 +231,27 @@ class _Arguments:
         if self.given[key] == "last":
             return LAST
         if not _is_index(self.given[key]):
-            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a whole number from 0")
+            raise self.error(f"{key} is {quoted(self.given[key])}, not a whole number from 0")
         return int(self.given[key])
 
     def number(self, key: str, *, least: float = 0.0, most: float = math.inf) -> float:
         try:
             value = float(self.given[key])
         except ValueError:
-            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a number") from None
+            raise self.error(f"{key} is {quoted(self.given[key])}, not a number") from None
         if not (math.isfinite(value) and least <= value <= most):
             limits = f"{least:g} or more" if most == math.inf else f"a number from {least:g} to {most:g}"
-            raise self.complaint(f"{key} is {value:g}, not {limits}")
+            raise self.error(f"{key} is {value:g}, not {limits}")
         return value
 
-    def between(self, key: str, *, least: float = 0.0) -> Between:
+    def between(self, key: str, *, least: float = 0.0) -> Interval:
         """Two numbers, or one that is both."""
         words = _DASH.split(self.given[key])
         if len(words) > 2 or not all(map(_is_number, words)):
-            raise self.complaint(f"{key} is {quoted(self.given[key])}, not a number, or two as in 3-5")
-        found = Between(float(words[0]), float(words[-1]))
+            raise self.error(f"{key} is {quoted(self.given[key])}, not a number, or two as in 3-5")
+        found = Interval(float(words[0]), float(words[-1]))
         if not (least <= found.least <= found.most < math.inf):
-            raise self.complaint(f"{key} is {_shown(self.given[key])}, not {least:g} or more, the smaller number first")
+            raise self.error(f"{key} is {_shown(self.given[key])}, not {least:g} or more, the smaller number first")
         return found
 
     def rate(self) -> float:
@@ -262,52 +262,52 @@ class _Arguments:
         except ValueError:
             rate = 0.0
         if not 0 < rate < math.inf:
-            raise self.complaint(f"bandwidth is {quoted(self.given['bandwidth'])}, not a rate above 0")
+            raise self.error(f"bandwidth is {quoted(self.given['bandwidth'])}, not a rate above 0")
         return rate
 
 
 def _pause(a: _Arguments) -> Pause:
-    return Pause(a.whom(), a.number("probability", most=1.0), a.number("seconds"))
+    return Pause(a.selector(), a.number("probability", most=1.0), a.number("seconds"))
 
 
 def _slow(a: _Arguments) -> Slow:
     start_s = a.number("start") if "start" in a.given else 0.0
-    return Slow(a.whom(), a.number("factor", least=1.0), start_s)
+    return Slow(a.selector(), a.number("factor", least=1.0), start_s)
 
 
 def _window(a: _Arguments) -> Slow:
     start_s, stop_s = a.number("start"), a.number("stop")
     if stop_s <= start_s:
-        raise a.complaint(f"it stops at {stop_s:g} and starts at {start_s:g}")
-    return Slow(a.whom(), a.number("factor", least=1.0), start_s, stop_s)
+        raise a.error(f"it stops at {stop_s:g} and starts at {start_s:g}")
+    return Slow(a.selector(), a.number("factor", least=1.0), start_s, stop_s)
 
 
 def _link(a: _Arguments) -> Link:
-    return Link(a.whom(), a.rate())
+    return Link(a.selector(), a.rate())
 
 
-def _collect(a: _Arguments) -> Collection:
-    return Collection(a.whom(), int(a.number("every", least=1.0)), a.between("seconds"))
+def _collect(a: _Arguments) -> GcPause:
+    return GcPause(a.selector(), int(a.number("every", least=1.0)), a.between("seconds"))
 
 
 def _lengths(a: _Arguments) -> Lengths:
-    return Lengths(a.whom(), a.number("spread", most=2.0))
+    return Lengths(a.selector(), a.number("spread", most=2.0))
 
 
 def _spells(a: _Arguments) -> SlowPeriods:
     every_s = a.number("every")
     if every_s == 0:
-        raise a.complaint("every is 0, not seconds above it")
+        raise a.error("every is 0, not seconds above it")
     probability = a.number("probability", most=1.0)
-    return SlowPeriods(a.whom(), every_s, probability, a.between("lasts"), a.between("factor", least=1.0))
+    return SlowPeriods(a.selector(), every_s, probability, a.between("lasts"), a.between("factor", least=1.0))
 
 
 def _flap(a: _Arguments) -> Link:
-    return Link(a.whom(), a.rate(), _spells(a))
+    return Link(a.selector(), a.rate(), _spells(a))
 
 
 def _away(a: _Arguments) -> Preemption:
-    return Preemption(a.whom(), a.number("stays"), a.between("lasts"))
+    return Preemption(a.selector(), a.number("stays"), a.between("lasts"))
 
 
 def _no_rule(a: _Arguments) -> Rule:
@@ -347,7 +347,7 @@ def _example(name: str) -> str:
     return f"expected something like {_KINDS[name].example if name in _KINDS else 'slow:pipeline=3,factor=5'}"
 
 
-def parse_trace(text: str, *, file: str, whom: Selector) -> tuple[Trace, ...]:
+def parse_trace(text: str, *, file: str, selector: Selector) -> tuple[Trace, ...]:
     """The speeds of a CSV file, one trace per column after the first.
 
         time_s,pipeline=0,host=w1      or time_s,speed for everybody, or for those that the profile names
@@ -380,19 +380,19 @@ def parse_trace(text: str, *, file: str, whom: Selector) -> tuple[Trace, ...]:
     for (_, before), (number, after) in pairwise(zip(table.rows, times, strict=True)):
         if after <= before:
             raise UserError(f"--hetero {file}, line {number}: time {after:g} after {before:g}; sort the lines by time")
-    return tuple(Trace(_column(name, whom, file), times, column) for name, column in columns.items())
+    return tuple(Trace(_column(name, selector, file), times, column) for name, column in columns.items())
 
 
-def _column(name: str, whom: Selector, file: str) -> Selector:
+def _column(name: str, selector: Selector, file: str) -> Selector:
     """Whom a column concerns: those of the profile, and of them those that its name selects."""
     if name == "speed":
-        return whom
+        return selector
     key, _, value = name.partition("=")
-    text = f"{whom.text}, column {name}"
+    text = f"{selector.text}, column {name}"
     if key == "host" and value:
-        return Selector(text=text, pipeline=whom.pipeline, stage=whom.stage, host=value)
+        return Selector(text=text, pipeline=selector.pipeline, stage=selector.stage, host=value)
     if key == "pipeline" and _is_index(value):
-        return Selector(text=text, pipeline=int(value), stage=whom.stage, host=whom.host)
+        return Selector(text=text, pipeline=int(value), stage=selector.stage, host=selector.host)
     if key == "stage" and _is_index(value):
-        return Selector(text=text, pipeline=whom.pipeline, stage=int(value), host=whom.host)
+        return Selector(text=text, pipeline=selector.pipeline, stage=int(value), host=selector.host)
     raise UserError(f"--hetero {file}: column {quoted(name)}; call it speed, pipeline=0, stage=0 or host=w1")

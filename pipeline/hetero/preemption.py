@@ -50,7 +50,7 @@ class PreemptibleMachine:
         self._trained = trained if profile.leaving else lambda: None
         if threads and profile.leaving:
             raise UserError(
-                f"--hetero {profile.leaving[0].whom.text}: ends processes, and --launcher threads has one for all "
+                f"--hetero {profile.leaving[0].selector.text}: ends processes, and --launcher threads has one for all "
                 "pipelines; take another launcher"
             )
 

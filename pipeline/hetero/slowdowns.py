@@ -36,7 +36,7 @@ def _drawn(*numbers: int) -> float:
     return draw(*numbers) / _ONE
 
 
-class Between(NamedTuple):
+class Interval(NamedTuple):
     """A number between two others, by chance."""
 
     least: float
@@ -45,8 +45,8 @@ class Between(NamedTuple):
     def at(self, share: float) -> float:
         return self.least + share * (self.most - self.least)
 
-    def over(self, divisor: float) -> Between:
-        return Between(self.least / divisor, self.most / divisor)
+    def over(self, divisor: float) -> Interval:
+        return Interval(self.least / divisor, self.most / divisor)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +83,7 @@ class Selector:
 class Pause:
     """Before a forward or a backward, with this probability, wait that many seconds."""
 
-    whom: Selector
+    selector: Selector
     probability: float
     seconds: float
 
@@ -94,15 +94,15 @@ class Pause:
 
 
 @dataclass(frozen=True)
-class Collection:
+class GcPause:
     """A pause before a forward once in about `every` micro-batches, each worker by itself, as of a garbage collector.
 
     every = 6    ..#... | ....#. | ...#..        between two of them lie 2/3 to 4/3 as many
     """
 
-    whom: Selector
+    selector: Selector
     every: int
-    seconds: Between
+    seconds: Interval
 
     def before(self, where: Place, action: Action, *key: int) -> float:
         """As of `Pause`."""
@@ -116,7 +116,7 @@ class Collection:
 class Slow:
     """From `start_s` to `stop_s` of training an op lasts `factor` times as long."""
 
-    whom: Selector
+    selector: Selector
     slowdown: float
     start_s: float = 0.0
     stop_s: float = math.inf
@@ -133,7 +133,7 @@ class Slow:
 class Trace:
     """From each time (in seconds of training) to the next one this speed, of a full speed of 1; full speed before."""
 
-    whom: Selector
+    selector: Selector
     times: tuple[float, ...]
     speeds: tuple[float, ...]
 
@@ -153,11 +153,11 @@ class SlowPeriods:
     |    #####      |               |        ###### |        a pipeline has its own
     """
 
-    whom: Selector
+    selector: Selector
     every_s: float
     probability: float
-    lasts_s: Between
-    slowdown: Between
+    lasts_s: Interval
+    slowdown: Interval
 
     def factor(self, at_s: float, pipeline: int, *key: int) -> float:
         """How many times as long an op lasts that begins at this time."""
@@ -175,7 +175,7 @@ class SlowPeriods:
             return None
         lasts_s = min(self.every_s, self.lasts_s.at(_drawn(*own, 1)))
         start_s = stretch * self.every_s + _drawn(*own, 2) * (self.every_s - lasts_s)
-        return Slow(self.whom, self.slowdown.at(_drawn(*own, 3)), start_s, start_s + lasts_s)
+        return Slow(self.selector, self.slowdown.at(_drawn(*own, 3)), start_s, start_s + lasts_s)
 
 
 @dataclass(frozen=True)
@@ -185,7 +185,7 @@ class Lengths:
     The shortest run at full speed: exp(spread (z + 2)), z normal, and 1 or more.
     """
 
-    whom: Selector
+    selector: Selector
     spread: float
 
     def factor(self, pipeline: int, microbatch: int, *key: int) -> float:
@@ -202,7 +202,7 @@ class Link:
     spells: in which it carries less.
     """
 
-    whom: Selector
+    selector: Selector
     bandwidth: float
     spells: SlowPeriods | None = None
 
@@ -211,7 +211,7 @@ class Link:
         return self.bandwidth / (1.0 if self.spells is None else self.spells.factor(at_s, pipeline, *key))
 
 
-class Life(NamedTuple):
+class Lifetime(NamedTuple):
     """Of a pipeline: how long its machine is away before it begins, and how long it then stays."""
 
     away_s: float
@@ -225,21 +225,21 @@ class Preemption:
     Pipeline 0 stays, unless it is named.
     """
 
-    whom: Selector
+    selector: Selector
     stays_s: float
-    away_s: Between
+    away_s: Interval
 
     def includes(self, where: Place) -> bool:
-        return self.whom.includes(where) and (where.pipeline > 0 or self.whom.pipeline is not None)
+        return self.selector.includes(where) and (where.pipeline > 0 or self.selector.pipeline is not None)
 
-    def life(self, pipeline: int, number: int, *key: int) -> Life:
+    def life(self, pipeline: int, number: int, *key: int) -> Lifetime:
         """The life of this number; before the first one nobody is away."""
         own = (*key, pipeline, number)
         away_s = self.away_s.at(_drawn(*own, 1)) if number else 0.0
-        return Life(away_s, -self.stays_s * math.log(1.0 - _drawn(*own)))
+        return Lifetime(away_s, -self.stays_s * math.log(1.0 - _drawn(*own)))
 
 
-Rule = Pause | Collection | Slow | Trace | SlowPeriods | Lengths | Link | Preemption
+Rule = Pause | GcPause | Slow | Trace | SlowPeriods | Lengths | Link | Preemption
 
 
 def time_scaled(rule: Rule, by: float) -> Rule:
@@ -265,7 +265,7 @@ def time_scaled(rule: Rule, by: float) -> Rule:
 class Slowdowns:
     """Everything that slows a job down; without rules, nothing. `seed`: of all that comes by chance, but pauses."""
 
-    pauses: tuple[Pause | Collection, ...] = ()
+    pauses: tuple[Pause | GcPause, ...] = ()
     slowdowns: tuple[Slow | Trace, ...] = ()
     spells: tuple[SlowPeriods, ...] = ()
     lengths: tuple[Lengths, ...] = ()
@@ -278,7 +278,7 @@ class Slowdowns:
         pipeline, stage = max(place.pipeline for place in places), max(place.stage for place in places)
 
         def known(rules: tuple[AnyRule, ...]) -> tuple[AnyRule, ...]:
-            return tuple(replace(rule, whom=rule.whom.with_last(pipeline, stage)) for rule in rules)
+            return tuple(replace(rule, selector=rule.selector.with_last(pipeline, stage)) for rule in rules)
 
         return Slowdowns(
             pauses=known(self.pauses),
@@ -293,7 +293,7 @@ class Slowdowns:
     def pause_before(self, where: Place, action: Action, seed: int) -> float:
         """Seconds to wait before a forward or a backward; the same for the same arguments, in every run."""
         rules = enumerate(self.pauses)
-        return sum(rule.before(where, action, seed, _PAUSES, i) for i, rule in rules if rule.whom.includes(where))
+        return sum(rule.before(where, action, seed, _PAUSES, i) for i, rule in rules if rule.selector.includes(where))
 
     def stretch(self, where: Place, took_s: float, now_s: float, *, microbatch: int = 0) -> float:
         """Seconds to wait after an op that took `took_s` and ended at `now_s`, both without this wait.
@@ -304,27 +304,27 @@ class Slowdowns:
 
     def length(self, where: Place, microbatch: int) -> float:
         """How many times as long as the shortest a micro-batch takes."""
-        rules = [(i, rule) for i, rule in enumerate(self.lengths) if rule.whom.includes(where)]
+        rules = [(i, rule) for i, rule in enumerate(self.lengths) if rule.selector.includes(where)]
         return math.prod(rule.factor(where.pipeline, microbatch, self.seed, _LENGTHS, i) for i, rule in rules)
 
     def factor(self, where: Place, at_s: float) -> float:
         """How many times as long an op lasts that begins at this time."""
-        spells = [(i, spell) for i, spell in enumerate(self.spells) if spell.whom.includes(where)]
+        spells = [(i, spell) for i, spell in enumerate(self.spells) if spell.selector.includes(where)]
         by_chance = math.prod(spell.factor(at_s, where.pipeline, self.seed, _SPELLS, i) for i, spell in spells)
-        return by_chance * math.prod(slow.factor(at_s) for slow in self.slowdowns if slow.whom.includes(where))
+        return by_chance * math.prod(slow.factor(at_s) for slow in self.slowdowns if slow.selector.includes(where))
 
     def bandwidth(self, source: Place, to: Place, at_s: float | None = None) -> float | None:
         """Bytes per second from one stage to another of its pipeline, at this time, or at the best of times.
 
         None where nothing limits them.
         """
-        links = [(i, link) for i, link in enumerate(self.links) if link.whom.joins(source, to)]
+        links = [(i, link) for i, link in enumerate(self.links) if link.selector.joins(source, to)]
         if at_s is None:
             return min((link.bandwidth for _, link in links), default=None)
         own = (self.seed, _SPELLS, source.stage)
         return min((link.rate(at_s, source.pipeline, *own, i) for i, link in links), default=None)
 
-    def life(self, where: Place, number: int) -> Life | None:
+    def life(self, where: Place, number: int) -> Lifetime | None:
         """The life of a pipeline that was started again so often; None where its machine stays."""
         lives = [
             rule.life(where.pipeline, number, self.seed, _LIVES, i)
@@ -342,18 +342,20 @@ class Slowdowns:
             life, own = self.life(where, 0), (self.seed, _SPELLS)
             firsts += [] if life is None else [life.stays_s]
             spells = enumerate(self.spells)
-            firsts += [each.first_s(where.pipeline, *own, i) for i, each in spells if each.whom.includes(where)]
-            links = [(i, link.spells) for i, link in enumerate(self.links) if link.spells and link.whom.includes(where)]
+            firsts += [each.first_s(where.pipeline, *own, i) for i, each in spells if each.selector.includes(where)]
+            links = [
+                (i, link.spells) for i, link in enumerate(self.links) if link.spells and link.selector.includes(where)
+            ]
             firsts += [each.first_s(where.pipeline, *own, where.stage, i) for i, each in links]
         return min(firsts, default=math.inf)
 
     def stretches(self, where: Place) -> bool:
         """Whether ops of this worker are ever made longer, so that they have to be timed."""
-        return any(rule.whom.includes(where) for rule in (*self.slowdowns, *self.spells, *self.lengths))
+        return any(rule.selector.includes(where) for rule in (*self.slowdowns, *self.spells, *self.lengths))
 
     def slows(self, where: Place) -> bool:
         """Whether this worker ever waits for our sake."""
-        return self.stretches(where) or any(pause.whom.includes(where) for pause in self.pauses)
+        return self.stretches(where) or any(pause.selector.includes(where) for pause in self.pauses)
 
     def edges(self, row: Sequence[Place]) -> dict[tuple[int, int], float]:
         """(source stage, other stage) -> bytes per second, of the limited links of a pipeline with these stages."""
@@ -369,8 +371,8 @@ def check_places(profile: Slowdowns, places: Sequence[Place]) -> None:
     pairs = [(a, b) for row in rows.values() for a, b in permutations(row, 2) if a.stage != b.stage]
     profile = profile.on(places, seed=0)
     slowing = (*profile.pauses, *profile.slowdowns, *profile.spells, *profile.lengths, *profile.leaving)
-    idle = [rule.whom for rule in slowing if not any(rule.whom.includes(place) for place in places)]
-    idle += [link.whom for link in profile.links if not any(link.whom.joins(a, b) for a, b in pairs)]
+    idle = [rule.selector for rule in slowing if not any(rule.selector.includes(place) for place in places)]
+    idle += [link.selector for link in profile.links if not any(link.selector.joins(a, b) for a, b in pairs)]
     if idle:
         raise UserError(
             f"--hetero {idle[0].text}: concerns nothing in this layout, which has pipelines "

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from math import inf
 
 from pipeline.core.actions import Action, Handlers, Op
-from pipeline.hetero.emulator.precise_sleep import Waiting
+from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 
 MAX_RUN_AHEAD_S = 0.01  # a host of its device, which hides what the host does between two ops
 NO_WAIT_S = 1e-4  # what comes in less time had not to be waited for
@@ -24,7 +24,7 @@ NO_WAIT_S = 1e-4  # what comes in less time had not to be waited for
 class EmulatedDevice:
     """A device that is not there, and a clock: its ops last so long, while its host does other things."""
 
-    def __init__(self, pace: Mapping[Op, float], clock: Waiting) -> None:
+    def __init__(self, pace: Mapping[Op, float], clock: DeadlineClock) -> None:
         self._pace, self._clock = pace, clock
         self._free_at = inf  # when the device was, or will be, through with everything; at first, not yet known
 

@@ -22,7 +22,7 @@ class Clock(Protocol):
     def wait(self, seconds: float) -> None: ...
 
 
-class Waiting(Protocol):
+class DeadlineClock(Protocol):
     """Seconds, and waiting until so many."""
 
     def now(self) -> float: ...

@@ -210,7 +210,7 @@ def test_a_mistake_in_a_file_is_told_with_its_place(text: str, expected: str) ->
 )
 def test_a_mistake_in_a_trace_is_told_with_its_line(text: str, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
-        parse_trace(text, file="a.csv", whom=Selector(text="trace:a.csv"))
+        parse_trace(text, file="a.csv", selector=Selector(text="trace:a.csv"))
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
