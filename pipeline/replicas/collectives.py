@@ -35,7 +35,7 @@ class Collectives(Protocol):
     job: str
 
     @property
-    def late(self) -> bool: ...
+    def joined_late(self) -> bool: ...
     @property
     def is_leader(self) -> bool: ...
     @property
@@ -79,7 +79,7 @@ class Collectives(Protocol):
     def is_logging_rank(self) -> bool:
         """Whether the last stage of this pipeline logs for all; waits for nobody."""
 
-    def listeners(self) -> MetricsExchange:
+    def metrics_channel(self) -> MetricsExchange:
         """The ways between the last stages."""
 
     def agree_on_run_name(self, own: str) -> str:
@@ -90,17 +90,17 @@ class Collectives(Protocol):
     def is_lead_pipeline(self) -> bool:
         """Whether this pipeline acts for all at the start."""
 
-    def may_write(self) -> bool:
+    def is_writer_candidate(self) -> bool:
         """Whether this pipeline is one of those that may come to write checkpoints."""
 
-    def lives(self) -> tuple[int, Mapping[int, int]]:
+    def generations(self) -> tuple[int, Mapping[int, int]]:
         """The generation of this pipeline, and those of all."""
 
 
 class StaticCollectives:
     """Of a job all of whose processes must live."""
 
-    late = is_elastic = False
+    joined_late = is_elastic = False
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -184,7 +184,7 @@ class StaticCollectives:
     def is_logging_rank(self) -> bool:
         return self.world.pipeline == 0
 
-    def listeners(self) -> MetricsExchange:
+    def metrics_channel(self) -> MetricsExchange:
         return SynchronousExchange(self.sum_over_pipelines)
 
     def agree_on_run_name(self, own: str) -> str:
@@ -194,10 +194,10 @@ class StaticCollectives:
     def is_lead_pipeline(self) -> bool:
         return self.world.pipeline == 0
 
-    def may_write(self) -> bool:
+    def is_writer_candidate(self) -> bool:
         return self.world.pipeline == 0
 
-    def lives(self) -> tuple[int, Mapping[int, int]]:
+    def generations(self) -> tuple[int, Mapping[int, int]]:
         return 0, {}
 
 

@@ -30,8 +30,8 @@ from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup
-from pipeline.replicas.loop import Participants, ReplicaState
 from pipeline.replicas.mixers import Mixer, NullMixer
+from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.stage.executor import Reducer
 from pipeline.sync.compression.ops.chunking import pieces
@@ -91,12 +91,12 @@ class ElasticReplicas:
 
     # --- the beginning, and the way back
 
-    def initial_sync(self, held: ReplicaState) -> None:
+    def initial_sync(self, state: ReplicaState) -> None:
         """Everybody takes the first pipeline's weights, or, when late, those of a live replica.
 
         When the first pipeline is lost meanwhile, everybody takes those of the next one.
         """
-        self._held, elastic_group = held, self._elastic_group
+        self._held, elastic_group = state, self._elastic_group
         elastic_group.p2p.serve_state(self._give)
         self._begin()
         if self._late:
@@ -110,13 +110,13 @@ class ElasticReplicas:
             copied = elastic_group.gather("copied", refusal is None, scope="all", fold="all")
             if refusal is not None:
                 self._pause(patience.pause_s(refusal, self._now()))
-        recalled = held.load_replica_checkpoint()
+        recalled = state.load_replica_checkpoint()
         if not elastic_group.gather("recalled", recalled, scope="all", fold="all"):
             self.sync.load_values({})  # not all know what they knew of each other
         if recalled:
             self._begin()
         self.mixer.step = self._steps_before(0)
-        held.weights_replaced(0)
+        state.weights_replaced(0)
 
     def _copy_the_first(self) -> str | None:
         """Takes over the state of the first pipeline that is live, if that is another one; why that was impossible."""
@@ -210,7 +210,7 @@ class ElasticReplicas:
 
     # --- a segment
 
-    def work(self) -> BatchAssignment:
+    def begin_segment(self) -> BatchAssignment:
         segment, book, plan = self.segment, self._book, self._plan
         self._elastic_group.begin_segment(segment)
         self._elastic_group.client.begin(segment, *self._segments.batch_indices(segment))
@@ -225,9 +225,9 @@ class ElasticReplicas:
             end=None,
         )
 
-    def updated(self, work: BatchAssignment, microbatch: int) -> None:
+    def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         k = microbatch // self._plan.microbatches
-        batch_index = self._ticket = work.batch_index(k)
+        batch_index = self._ticket = assignment.batch_index(k)
         if self._elastic_group.stage == 0:
             self._elastic_group.client.done(k)
         if self._elastic_group.diary.open:
@@ -308,14 +308,14 @@ class ElasticReplicas:
                 self._begin()  # as whoever goes on from there will
         self.segment += 1
 
-    def end(self) -> None:
+    def close(self) -> None:
         self.mixer.close()
         self._elastic_group.begin_segment(len(self._segments.sync_points))
 
     # --- who does what for all
 
     @property
-    def own(self) -> tuple[str, ...]:
+    def per_replica_kinds(self) -> tuple[str, ...]:
         if self.sync.at_stops == "keep":
             return "model", "optim", "sync"
         momenta = ("optim",) if self._momenta_differ else ()
@@ -331,7 +331,7 @@ class ElasticReplicas:
         yield
         self._held.write(mean)
 
-    def shares(self) -> tuple[int, int]:
+    def size_and_index(self) -> tuple[int, int]:
         if self._elastic_group.pipeline not in self._live:
             raise Fenced("the others agreed on going on without this pipeline")
         return len(self._live), list(self._live).index(self._elastic_group.pipeline)
@@ -351,7 +351,7 @@ class ElasticReplicas:
             if not written:
                 self.writer_pipeline = min(self._elastic_group.live_pipelines(), default=self.writer_pipeline)
 
-    def may_write(self) -> None:
+    def check_may_write(self) -> None:
         if self._deserted:  # there is nobody to ask, and no other who would write
             return
         self._elastic_group.gather("writes", None, scope="pipeline", fold="nothing")
@@ -369,7 +369,7 @@ class ElasticReplicas:
 
     # --- what it cost
 
-    def mixing(self) -> dict[str, float]:
+    def sync_stats(self) -> dict[str, float]:
         """What mixing did so far, in numbers."""
         stats = self._elastic_group.stats.now()
         return {

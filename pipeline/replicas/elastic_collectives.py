@@ -29,6 +29,7 @@ from pipeline.coordination.rpc.downsample import fit
 from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
 from pipeline.coordination.state.gather import add_up
+from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.peers import server
 from pipeline.core.server_ring import check_server_replicas
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage
@@ -49,6 +50,8 @@ from pipeline.transport import device_waiter
 
 if TYPE_CHECKING:
     from pipeline.settings import Settings
+
+logger = get_logger(__name__)
 
 MESSAGE_BYTES = FRAME_BYTES - (16 << 10)  # of a value, beside its key and its numbers
 RECEIVED_BYTES = 32 << 20  # of the values of all workers, which the coordinator passes on as one message
@@ -114,7 +117,7 @@ class ElasticCollectives:
     def __init__(self, world: World, settings: Settings) -> None:
         self.world, self.settings = world, settings
         self.job = ""
-        self.late = False
+        self.joined_late = False
         self.welcome = Welcome(generation=0, late=False, segment=0, k=0)
         self._leader = 0  # the lowest rank of those that began; known after connect()
         self._joined = False
@@ -161,7 +164,7 @@ class ElasticCollectives:
         diary.note("hello")
         self.welcome = client.hello()
         diary.note("welcome", late=self.welcome.late)
-        self.late = self.welcome.late
+        self.joined_late = self.welcome.late
         if make_synchroniser(self.settings).uses_servers:
             self._find_servers(key)
         self._leader = world.rank_of(min(client.live, default=0), 0)  # pipeline 0 may have been lost before
@@ -189,7 +192,7 @@ class ElasticCollectives:
         given = sharding.shares(kind, servers=[host for host, _ in found], stage=stage, workers=workers)
         if given is None and world.pipeline == 0 and (kind == "local" or world.stage == 0):
             what = f"stage {world.stage}" if kind == "local" else "every stage"
-            print(
+            logger.warning(
                 f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: all servers keep as much of {what}",
                 flush=True,
             )
@@ -256,17 +259,17 @@ class ElasticCollectives:
         mine = [self.world.rank, self.world.incarnation]
         with suppress(*DEFERRED_ERRORS):
             if self.elastic_group.client.first("tcp fallback", mine).result() == mine:
-                print(f"--replica-transport nccl: falling back to TCP, because {reason}", flush=True)
+                print(f"--replica-transport nccl: falling back to TCP, because {reason}", extra=STDOUT)
 
     # --- who writes for all
 
     def is_lead_pipeline(self) -> bool:
-        return not self.late and self.is_logging_rank()
+        return not self.joined_late and self.is_logging_rank()
 
-    def may_write(self) -> bool:
+    def is_writer_candidate(self) -> bool:
         return self.world.pipeline in sorted(self.elastic_group.client.live)[:MAX_WRITERS]
 
-    def lives(self) -> tuple[int, Mapping[int, int]]:
+    def generations(self) -> tuple[int, Mapping[int, int]]:
         return self.elastic_group.client.generation, self.elastic_group.client.generations
 
     # --- values from and to others
@@ -281,7 +284,7 @@ class ElasticCollectives:
         """That of the lowest pipeline that is live."""
         return self.world.pipeline == min(self.elastic_group.client.live, default=-1)
 
-    def listeners(self) -> MetricsExchange:
+    def metrics_channel(self) -> MetricsExchange:
         return AsynchronousExchange(self, self.is_logging_rank)
 
     def tell(self, value: Any) -> None:
@@ -331,7 +334,7 @@ class ElasticCollectives:
     def broadcast_from_zero(self, value: Any) -> Any:
         """Rank 0's value, or the `UserError` that it found instead; one who joins later gets what was agreed then."""
         zero: Any = None
-        if not self.late:
+        if not self.joined_late:
             zero = self.elastic_group.gather(
                 "from zero", to_envelope(value) if self.is_leader else None, scope="all", fold="given"
             )
@@ -354,7 +357,7 @@ class ElasticCollectives:
         return mine
 
     def first_problem(self, mine: str | None) -> str | None:
-        if not self.late:
+        if not self.joined_late:
             with suppress(Fenced):
                 problem: str | None = self.elastic_group.gather("problem", mine, scope="all", fold="given")
                 return problem or mine
@@ -365,7 +368,7 @@ class ElasticCollectives:
         return bool(self.elastic_group.gather("any of", mine, scope="all", fold="any"))
 
     def barrier(self) -> None:
-        if not self.late or self.elastic_group.begun:
+        if not self.joined_late or self.elastic_group.begun:
             with suppress(Fenced):  # whoever was declared lost meets it again in the training loop
                 self.elastic_group.gather("barrier", None, scope="all", fold="nothing")
 

@@ -16,7 +16,7 @@ from pipeline.data.batch_assignment import BatchAssignment, StaticBatchIndices
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
 from pipeline.replicas.collectives import StaticCollectives
-from pipeline.replicas.loop import Participants, ReplicaState
+from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.executor import NoMixer, NoReducer, Reducer
 from pipeline.stage.stage import Stage
@@ -69,17 +69,17 @@ class StaticReplicas:
             description=f"stage {world.stage} of the other pipelines",
         )
 
-    def initial_sync(self, held: ReplicaState) -> None:
+    def initial_sync(self, state: ReplicaState) -> None:
         """The same seed has given all the same weights."""
 
     def rejoin_if_fenced(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def work(self) -> BatchAssignment:
+    def begin_segment(self) -> BatchAssignment:
         first, stop = self._work.segments.batch_indices(self.segment)
         return replace(self._work, first=first, batch_indices=StaticBatchIndices(stop))
 
-    def updated(self, work: BatchAssignment, microbatch: int) -> None:
+    def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         return None
 
     @torch.no_grad()
@@ -98,30 +98,30 @@ class StaticReplicas:
     def next_segment(self) -> None:
         self.segment += 1
 
-    def end(self) -> None:
+    def close(self) -> None:
         return None
 
     @property
-    def own(self) -> tuple[str, ...]:
+    def per_replica_kinds(self) -> tuple[str, ...]:
         return ()
 
     def local_weights(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def shares(self) -> tuple[int, int]:
+    def size_and_index(self) -> tuple[int, int]:
         return self._pipelines, self._collectives.world.pipeline
 
     def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
         if self._collectives.world.pipeline == self.writer_pipeline:
             write()
 
-    def may_write(self) -> None:
+    def check_may_write(self) -> None:
         return None
 
     def emergency_checkpoint_step(self) -> int | None:
         return None
 
-    def mixing(self) -> dict[str, float]:
+    def sync_stats(self) -> dict[str, float]:
         return {}
 
     def participants(self) -> Participants:

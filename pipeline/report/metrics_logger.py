@@ -17,9 +17,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from pipeline.core.log import get_logger
 from pipeline.models.criterion import Criterion
 from pipeline.report.log_format import Sums, add_sums, speed_line, training_line
 from pipeline.report.writers import ScalarWriter
+
+logger = get_logger(__name__)
 
 
 class WindowValues(NamedTuple):
@@ -131,10 +134,14 @@ class MetricsLogger:
     """
 
     def __init__(
-        self, criterion: Criterion, *, say: Callable[[str], None], writers: tuple[ScalarWriter, ...] = ()
+        self,
+        criterion: Criterion,
+        *,
+        is_logging_rank: Callable[[], bool] = lambda: True,
+        writers: tuple[ScalarWriter, ...] = (),
     ) -> None:
         self._criterion = criterion
-        self.say = say
+        self._is_logging_rank = is_logging_rank
         self._writers = writers
         self._update = 0
         self.losses = Losses(criterion.means)
@@ -149,7 +156,7 @@ class MetricsLogger:
 
     def start(self, epochs: int, iterations: int, **extra: Any) -> None:
         """The run begins."""
-        self.say(training_line(epochs, iterations))
+        self.info(training_line(epochs, iterations))
         self._write("start", {"epochs": epochs, "iterations": iterations, **extra})
 
     def settings(self, values: Mapping[str, Any], *, batches: int) -> None:
@@ -180,7 +187,7 @@ class MetricsLogger:
         speed = samples / seconds if seconds > 0 else 0.0
         shown = self._criterion.wording.window.format(**means)
         if shown:
-            self._tell(speed_line(epoch, batch, samples_per_s=speed, shown=shown))
+            self.info(speed_line(epoch, batch, samples_per_s=speed, shown=shown))
         values = {"samples_per_s": speed, "step_s": seconds / max(1, update - self._update), **means, "lr": lr}
         values["samples"] = sums.get("samples", 0.0)  # that the means are of
         self._write("window", {"epoch": epoch, "batch": batch, "update": update, **values, **extra})
@@ -189,7 +196,7 @@ class MetricsLogger:
     def epoch(self, *, epoch: int, update: int, sums: Sums, lr: float, seconds: float, **extra: Any) -> None:
         """An epoch is over; `sums` are those of all its batches, over all replicas."""
         means = self._criterion.means(sums)
-        self._tell(self._criterion.wording.train.format(epoch=epoch, lr=lr, seconds=seconds, **means))
+        self.info(self._criterion.wording.train.format(epoch=epoch, lr=lr, seconds=seconds, **means))
         values = {"epoch": epoch, "update": update, **means, "lr": lr, "seconds": seconds}
         self._write("train", {**values, "samples": sums.get("samples", 0.0), **extra})
 
@@ -205,7 +212,7 @@ class MetricsLogger:
     def validation(self, *, epoch: int, update: int, sums: Sums, **extra: Any) -> None:
         """A validation is over; `sums` are those of the whole validation set."""
         means = self._criterion.means(sums)
-        self._tell(self._criterion.wording.validation.format(epoch=epoch, **means))
+        self.info(self._criterion.wording.validation.format(epoch=epoch, **means))
         self.validations.append((update, means["loss"]))
         if self.sent.bytes and "acc" in means:
             self.reached.append((self.sent.bytes, means["acc"]))
@@ -213,9 +220,10 @@ class MetricsLogger:
             "validation", {"epoch": epoch, "update": update, **means, "samples": sums.get("samples", 0.0), **extra}
         )
 
-    def _tell(self, line: str) -> None:
-        if line:
-            self.say(line)
+    def info(self, line: str) -> None:
+        """Log a line on the logging rank, unless it is empty."""
+        if line and self._is_logging_rank():
+            logger.info(line)
 
     def event(self, event: str, values: Mapping[str, Any]) -> None:
         """Anything else, to the writers only."""

@@ -3,7 +3,7 @@
 Every rank makes a `RankReport`; they are gathered as JSON, and one rank draws:
 
     reports = [RankReport.from_values(values) for values in gathered]
-    write_reports("out", reports, curve=log.curve, validations=log.validations, say=print)
+    write_reports("out", reports, curve=log.curve, validations=log.validations)
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, replica_seconds
 from pipeline.core.io.formatting import human_bytes
+from pipeline.core.log import get_logger
 from pipeline.core.trace import (
     Span,
     bubble_fraction,
@@ -33,6 +34,8 @@ from pipeline.report.plots import Curve, draw_accuracy_over_bytes, draw_losses, 
 
 if TYPE_CHECKING:
     from rich.table import Table
+
+logger = get_logger(__name__)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -181,7 +184,6 @@ def write_reports(
     curve: Curve,
     validations: Curve,
     reached: Curve = (),
-    say: Callable[[str], None],
 ) -> list[Path]:
     """Write summary.txt, summary.json, trace.json and the pictures into `out`, then say the table.
 
@@ -197,9 +199,9 @@ def write_reports(
     text = summary_text(reports)
     text += "".join(said + "\n" for said in (mixing_text(reports), staleness_text(reports)) if said)
     written, failed = _write_files(out, _files(reports, text, curve, validations, reached))
-    say(text.rstrip("\n"))
+    logger.info(text.rstrip("\n"))
     if written:
-        say("written: " + ", ".join(map(str, written)))
+        logger.info("written: " + ", ".join(map(str, written)))
     if failed is not None:
         raise UserError(f"--out {out}: cannot be written ({failed.strerror or failed})")
     return written

@@ -11,7 +11,6 @@ How much the whole job has done is known without that: it has come to such a tic
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from time import perf_counter
@@ -20,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
 
-from pipeline.core.io.encoding import finite, write_line
-from pipeline.core.io.stdout import print_line
+from pipeline.core.io.encoding import finite
+from pipeline.core.log import STDOUT, get_logger
 from pipeline.data.epochs import StepSchedule
 from pipeline.models.criterion import Criterion
 from pipeline.report.divergence import DivergenceCheck
@@ -33,6 +32,8 @@ from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard
 if TYPE_CHECKING:
     from pipeline.core.config.output import LoggingConfig
     from pipeline.settings import Settings
+
+logger = get_logger(__name__)
 
 
 Row = tuple[float, Mapping[str, float]]  # the update, counted from 1, and the sums of what went into it
@@ -152,7 +153,6 @@ class TrainingLog:
         run_name: str,
         resumed: bool = False,
         own_writer: ScalarWriter | None = None,
-        say: Callable[[str], None] | None = None,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
         self._settings, self._calendar, self._is_logging_rank = settings, calendar, is_logging_rank
@@ -170,7 +170,7 @@ class TrainingLog:
         if own_writer is not None:
             self._own_writer = LoggingRankWriter(lambda: True, lambda first: (own_writer,))
             writers.append(self._own_writer)
-        self.log = MetricsLogger(criterion, say=say or self._say, writers=tuple(writers))
+        self.log = MetricsLogger(criterion, is_logging_rank=is_logging_rank, writers=tuple(writers))
         self._unread, self._updates = Window(), list[float]()  # sums on the device, and the updates they are of
         self.own_loss: float | None = None  # of this pipeline, when it was read last
         self._own: list[Row] = []  # read, and not yet told to the others
@@ -277,7 +277,7 @@ class TrainingLog:
                 continue
             warning = self._watch.see(update, self._means(sums)["loss"])
             if warning is not None:
-                self.log.say(warning)
+                self.warning(warning)
 
     def _exchange(self) -> None:
         """Adds what is known of all pipelines to the window."""
@@ -372,9 +372,41 @@ class TrainingLog:
     def close(self) -> None:
         self.log.close()
 
-    def _say(self, line: str) -> None:
+    def info(self, line: str) -> None:
+        """Log a line on the logging rank."""
+        self.log.info(line)
+
+    def warning(self, line: str) -> None:
+        """Log a warning on the logging rank; by default it is printed among the progress lines."""
         if self._is_logging_rank():
-            print_line(line)
+            logger.warning(line, extra=STDOUT)
+
+    def consensus(self, update: int, distance: float) -> None:
+        """Record the distance between the replicas at an update."""
+        self.log.event("consensus", {"update": update, "distance": distance})
+
+    def curves(self) -> dict[str, list[tuple[float, float]]]:
+        """Return the points of the summary's plots; only the logging rank has the training loss of all pipelines."""
+        curve = self.log.curve if self._is_logging_rank() else []
+        return {"curve": curve, "validations": self.log.validations, "reached": self.log.reached}
+
+
+class NullTrainingLog:
+    """The `TrainingLog` of a stage that has no loss: it records nothing."""
+
+    own_loss = None
+
+    def _ignore(self, *args: Any, **kwargs: Any) -> None:
+        return None
+
+    begin = joined = paused = updated = stopped = sent = validated = _ignore
+    restore = close = info = warning = consensus = _ignore
+
+    def gather_state(self) -> None:
+        return None
+
+    def curves(self) -> dict[str, list[tuple[float, float]]]:
+        return {"curve": [], "validations": [], "reached": []}
 
 
 def _number(value: float | None) -> float:
@@ -434,7 +466,7 @@ class LoggingRankWriter:
         except OSError as error:
             self._writers = tuple(other for other in self._writers or () if other is not writer)
             said = f"warning: {type(writer).__name__} of this run ends here: {error.strerror or error}"
-            write_line(said, sys.stderr)
+            logger.warning(said)
 
     def close(self) -> None:
         for writer in self._writers or ():

@@ -20,7 +20,6 @@ from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.loop import Replicas
 from pipeline.replicas.mixers import Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import (
     DecayFirstReducer,
@@ -29,6 +28,7 @@ from pipeline.replicas.momentum import (
     QuasiGlobalMomentum,
     ResetMomentum,
 )
+from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.reducer import SynchroniserReducer, averages_gradients
 from pipeline.replicas.static import StaticReplicas
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
@@ -92,17 +92,17 @@ def make_sync_components(
     transport: Transport,
     *,
     segments: Segments,
-    batches: TrainSampler,
+    sampler: TrainSampler,
     guard: AbstractContextManager[Any],
     on_consensus_distance: Callable[[int, float], object],
-    returned: Callable[[], object],
+    on_rejoin: Callable[[], object],
     uneven: bool = True,
 ) -> SyncComponents:
     """The replicas of this rank's stage.
 
     Args:
         guard: held while weights change. on_consensus_distance: is called with (update, distance between replicas).
-        returned: is called when this pipeline was lost, or late, and has joined the others.
+        on_rejoin: is called when this pipeline was lost, or late, and has joined the others.
         uneven: as `Criterion.uneven`.
     """
     if isinstance(collectives, ElasticCollectives):
@@ -112,14 +112,14 @@ def make_sync_components(
             stage,
             transport,
             segments=segments,
-            batches=batches,
+            sampler=sampler,
             guard=guard,
             tell=on_consensus_distance,
-            returned=returned,
+            on_rejoin=on_rejoin,
             uneven=uneven,
         )
     assert isinstance(collectives, StaticCollectives)
-    return SyncComponents(StaticReplicas(collectives, stage, batches, segments, late=stage.late_gradient_names))
+    return SyncComponents(StaticReplicas(collectives, stage, sampler, segments, late=stage.late_gradient_names))
 
 
 def _elastic(
@@ -129,10 +129,10 @@ def _elastic(
     transport: Transport,
     *,
     segments: Segments,
-    batches: TrainSampler,
+    sampler: TrainSampler,
     guard: AbstractContextManager[Any],
     tell: Callable[[int, float], object],
-    returned: Callable[[], object],
+    on_rejoin: Callable[[], object],
     uneven: bool,
 ) -> SyncComponents:
     settings, world, elastic_group = plan.settings, collectives.world, collectives.elastic_group
@@ -145,9 +145,9 @@ def _elastic(
     )
     replicas = ElasticReplicas(
         elastic_group,
-        late=collectives.late,
+        late=collectives.joined_late,
         segments=segments,
-        plan=batches,
+        plan=sampler,
         book=book,
         sync=sync,
         reducer=_make_reducer(plan, sync, stage, vector, collectives, mixer, uneven=uneven),
@@ -162,7 +162,7 @@ def _elastic(
         begin=lambda: begin_anew(
             sync, vector.flat_weights().clone(), vector.parts, elastic_group.comm_context.standing
         ),
-        returned=returned,
+        returned=on_rejoin,
         timeout_s=world.timeout_s,
         per_replica_momentum=mixes and state_keys(stage.optimizer) != frozenset(),
         follows=world.pipeline % settings.team > 0,

@@ -5,19 +5,23 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pipeline.cluster.world import World
+from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.errors import UserError
 from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
+from pipeline.train.checkpointing.manager import broadcast_resume_state
 from pipeline.train.data_check import check_same_data
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
+from pipeline.train.partitioning import resolve_partition
 from pipeline.train.plan import Task, plan_run, with_launch_order
 from pipeline.train.profiling.profile_cache import ProfileCache
-from pipeline.train.run import broadcast_resume_state, export, resolve_partition, say_on_rank_zero, start_from
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, needs_launch_order
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 
 def evaluate(settings: Settings, task: Task, world: World) -> None:
@@ -32,28 +36,31 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
         raise UserError("to validate takes samples: give data with a part for validation")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     task = replace(task, model=with_all_ties(task.model))
-    others, say = StaticCollectives(world), say_on_rank_zero(world)
-    counts = resolve_partition(settings, task, others, say, profile=ProfileCache(settings, task, world.device))
-    begun = broadcast_resume_state(settings, others, samples=None)
-    settings, task = with_trained_pooling(settings, task, begun, say)
-    plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=say, begun=begun)
-    others.connect()
+    set_log_level(settings.log_level)
+    with logging_rank(world.rank):
+        _evaluate(settings, task, world)
+
+
+def _evaluate(settings: Settings, task: Task, world: World) -> None:
+    collectives = StaticCollectives(world)
+    counts = resolve_partition(settings, task, collectives, profile=ProfileCache(settings, task, world.device))
+    resume = broadcast_resume_state(settings, collectives, samples=None)
+    settings, task = with_trained_pooling(settings, task, resume)
+    plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, resume=resume)
+    collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
-    check_same_data(task, others)
+    check_same_data(task, collectives)
     outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
     check_outputs_writable([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     shape = plan.shape
     transport = choose_transport(settings.backend, world, edges(plan.schedule, shape), laps=shape.stages_per_worker)
-    trainer = Trainer(plan, task, others, transport)
-    if begun is not None:
-        trainer.resume(begun)
-    elif settings.init is not None:
-        say(start_from(trainer, settings.init))
-    elif settings.evaluate:  # other systems' scripts call this with a model that they have loaded themselves
-        say("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
+    trainer = Trainer(plan, task, collectives, transport)
+    trainer.checkpoints.load()
+    if resume is None and settings.init is None and settings.evaluate:  # else the caller has loaded the model itself
+        logger.info("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
     trainer.evaluate()
-    export(trainer)
+    trainer.checkpoints.export(trainer.batches)
     transport.close()
     trainer.progress.close()
-    others.close()
-    trainer.archive.complain()
+    collectives.close()
+    trainer.checkpoints.raise_if_failed()

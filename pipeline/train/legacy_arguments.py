@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, cast
 
 from pipeline.core.config.base import Config
+from pipeline.core.log import STDOUT, get_logger
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.settings import Settings, option
 from pipeline.train.plan import Task
 
+logger = get_logger(__name__, rank_zero_only=True)
 
-def drop_ignored_options(settings: Settings, say: Callable[[str], None]) -> Settings:
+
+def drop_ignored_options(settings: Settings) -> Settings:
     """Reset the options that are accepted without having an effect, with a warning for each.
 
     An outer momentum of 1 or more is kept, with a warning too.
     """
     if warning := settings.outer_momentum_warning():
-        say(warning)
+        logger.warning(warning, extra=STDOUT)
     for name, (default, reason) in settings.ignored_options().items():
-        say(f"warning: {option(name)} {getattr(settings, name)} has no effect {reason}")
+        logger.warning(f"warning: {option(name)} {getattr(settings, name)} has no effect {reason}", extra=STDOUT)
         settings = replace(settings, **{name: default})
     return settings
 

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core.actions import Op
+from pipeline.core.log import STDOUT, get_logger
 from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
 from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
@@ -38,6 +39,8 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
 from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.sgd_defaults import with_sgd_defaults
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 NO_SLOWDOWNS = Slowdowns()  # nobody is slowed down
 AMP = {"off": None, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -108,12 +111,12 @@ class RunPlan:
     ties: tuple[Tie, ...]
     pipelines: int
     least: int = 1  # samples in a micro-batch
-    begun: ResumeState | None = None  # where it goes on from
+    resume: ResumeState | None = None  # where it goes on from
 
     @property
     def position(self) -> DataPosition:
         """Where the run begins in the data."""
-        return START_OF_DATA if self.begun is None else self.begun.position
+        return START_OF_DATA if self.resume is None else self.resume.position
 
     @property
     def microbatches(self) -> int:
@@ -126,46 +129,48 @@ def plan_run(
     counts: tuple[int, ...],
     *,
     pipelines: int,
-    say: Callable[[str], None],
     elastic: bool = False,
-    begun: ResumeState | None = None,
+    resume: ResumeState | None = None,
 ) -> RunPlan:
     """Settles the run and proves, before anything is started, that its programs fit together.
 
     `elastic`: how many batches a pipeline does is not known beforehand, and replicas mix weights after updates.
-    `begun`: the run that is gone on with.
+    `resume`: the run that is gone on with.
 
     Raises:
         UserError: settings that contradict each other or the data.
         DeadlockError: programs that would wait for each other for ever.
     """
-    position = START_OF_DATA if begun is None else begun.position
+    position = START_OF_DATA if resume is None else resume.position
     if not settings.evaluate:
-        stored = {} if begun is None else begun.settings
-        settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored, say=say)
+        stored = {} if resume is None else resume.settings
+        settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
         if warning := staleness_warning(settings, settings, stages=len(counts)):
-            say(warning)
+            logger.warning(warning, extra=STDOUT)
     with GENERATOR_LOCK:  # blocks are built for a look at them
         ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
         least = min_microbatch_size(settings, task, position, pipelines=pipelines)
     size = samples_read(settings, task.train.size, pipelines=pipelines)
     if size < (there := task.train.size):
-        say(
+        logger.warning(
             f"--partition-data {settings.partition_data}: {there - size} of {there} samples are left out of an epoch, "
-            "since all pipelines have whole batches of their own; smaller batches leave out fewer"
+            "since all pipelines have whole batches of their own; smaller batches leave out fewer",
+            extra=STDOUT,
         )
     data = data_plan(settings, size, pipelines=pipelines, pipeline=0, least=least, begun=position)
     if data.left_out:
-        say(data.left_out)
+        logger.warning(data.left_out, extra=STDOUT)
     schedule = schedule_of(settings.pipeline)
-    calendar = _calendar(settings, data, task, begun=begun, syncs_at_epoch_end=elastic)
+    calendar = _calendar(settings, data, task, resume=resume, syncs_at_epoch_end=elastic)
     if elastic and _runs_across_epochs(settings, calendar, stale=len(counts) > 1 and not schedule.splits_batches):
         calendar = replace(calendar, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
     shape = _shape(settings, counts, data, calendar, ties=ties, pipelines=pipelines, elastic=elastic)
     _prove(schedule, shape, calendar)
     if shape.norm and not schedule.splits_batches and shape.workers > 1:
-        say(f"--pipeline {schedule.name} agrees on a norm at every update: stages wait for each other")
+        logger.warning(
+            f"--pipeline {schedule.name} agrees on a norm at every update: stages wait for each other", extra=STDOUT
+        )
     return RunPlan(
         settings=settings,
         counts=counts,
@@ -175,7 +180,7 @@ def plan_run(
         ties=ties,
         pipelines=pipelines,
         least=least,
-        begun=begun,
+        resume=resume,
     )
 
 
@@ -215,7 +220,7 @@ def _runs_across_epochs(settings: ReplicaConfig, calendar: StepSchedule, *, stal
 
 
 def _calendar(
-    settings: Settings, data: TrainSampler, task: Task, *, begun: ResumeState | None, syncs_at_epoch_end: bool
+    settings: Settings, data: TrainSampler, task: Task, *, resume: ResumeState | None, syncs_at_epoch_end: bool
 ) -> StepSchedule:
     """When the run stops, and for what."""
     if settings.lr_schedule == "plateau" and task.val is None:
@@ -229,7 +234,7 @@ def _calendar(
         checkpoint_every=settings.checkpoint_every if settings.checkpoint or task.keep else None,
         syncs_at_epoch_end=syncs_at_epoch_end,
         start=data.first_batch,
-        made=0 if begun is None else begun.updates,
+        made=0 if resume is None else resume.updates,
     )
 
 

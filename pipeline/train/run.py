@@ -1,4 +1,4 @@
-"""One rank of a job from settings to summary: what train_resnet.py and train_bert.py have in common."""
+"""Entry point of a training script: `train` takes one rank from its settings to the final summary."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import atexit
 import gc
 import math
 import os
-import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -21,14 +20,13 @@ from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
-from pipeline.core.io.stdout import print_line
-from pipeline.errors import Fenced, UserError, attempt
+from pipeline.core.io.stdout import print_line as print_line  # released scripts import it from here
+from pipeline.core.log import STDOUT, get_logger, logging_rank, set_log_level
+from pipeline.errors import Fenced, UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.preemption import PreemptibleMachine
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.hetero.throttled_transport import throttled
-from pipeline.models.partition import choose_partition, needs_profile, partition_table
-from pipeline.models.profile_file import BlockCost, profile_of, save_profile
 from pipeline.models.shared import with_all_ties
 from pipeline.placement import Place
 from pipeline.replicas.collectives import Collectives, StaticCollectives
@@ -39,18 +37,18 @@ from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import SERVED, is_elastic
 from pipeline.timelines.recording import Recording, write_recording
-from pipeline.train.checkpointing.googlenet_pooling import export_metadata, with_trained_pooling
-from pipeline.train.checkpointing.manager import check_empty
+from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
+from pipeline.train.checkpointing.manager import broadcast_resume_state
 from pipeline.train.checkpointing.preflight import check_weights
-from pipeline.train.checkpointing.pretrained import load_initial_weights, open_source
-from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
 from pipeline.train.data_check import check_same_data
+from pipeline.train.evaluate import evaluate
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.lr.schedules import with_scaled_lr
-from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
+from pipeline.train.output_paths import check_outputs_writable, rank_outputs
+from pipeline.train.partitioning import balanced_partition, resolve_partition, static_partition
 from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_launch_order
-from pipeline.train.profiling.measure import device_costs, measure, quick_block_costs
+from pipeline.train.profiling.measure import measure
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.seeded_samples import with_seeded_samples
@@ -59,146 +57,148 @@ from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.protocol import Transport
 
-Say = Callable[[str], None]
+logger = get_logger(__name__)
+rank_zero_logger = get_logger(__name__, rank_zero_only=True)
+
 DEFAULT_TIMEOUT_S = 300.0
 
 
 def train(settings: Settings, task: Task, world: World) -> None:
-    """Trains `task` as this rank of `world`; rank 0 prints the summary and draws the pictures.
+    """Train `task` as this rank of `world`; rank 0 prints the summary and writes the plots.
 
-    Under `heturun --launcher threads` this one process is all ranks.
+    With --dry-run, --evaluate or --measure, do that instead. Under `heturun --launcher threads` this one process runs
+    all ranks.
 
     Raises:
-        UserError: settings, layout, model and data that do not go together.
+        UserError: the settings, layout, model and data do not fit together.
         PeerLost: another rank went away.
     """
+    set_log_level(settings.log_level)
     keep_freed_memory()
-    atexit.register(gc.freeze)  # else Python looks through all that is left, for seconds, before the process may end
+    atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
     check_layout(settings, world)
-    if (settings.min_replicas or 1) > world.num_pipelines:
-        raise UserError(
-            f"--min-replicas {settings.min_replicas}: expected 1 to {world.num_pipelines}, the pipelines of this job"
-        )
-    settings, task = drop_ignored_options(settings, say_on_rank_zero(world)), with_log_lines(task, settings)
-    settings = with_macrobatch(settings, pipelines=world.num_pipelines, say=say_on_rank_zero(world))
-    elastic = settings.elastic and (world.num_pipelines > 1 or settings.synchroniser in SERVED)
-    task = replace(task, model=with_all_ties(task.model))
-    if settings.dry_run:
-        if world.rank == 0:
-            look_ahead(settings, task, world, elastic=elastic)
-        return
-    task = with_seeded_samples(task, settings.seed)
-    if world.identity.threads and (settings.evaluate or settings.measure):
-        asked = "--evaluate" if settings.evaluate else "heturun profile"
-        raise UserError(f"{asked} with --launcher threads: workers there only train; give --launcher local")
-    if settings.evaluate:
-        from pipeline.train.evaluate import evaluate  # which builds on this module
-
-        evaluate(settings, task, world)
-        return
-    if settings.measure:
-        check_weights(settings, task, say_on_rank_zero(world))
-        measure(settings, task, StaticCollectives(world), say_on_rank_zero(world))
-        return
-    if world.identity.threads:  # who go together or not at all
-        run_threads(settings, task, world, train_rank)
-        return
-    if settings.elastic and not is_elastic(settings.synchroniser):  # it needs them all
-        settings = replace(settings, min_replicas=world.num_pipelines)
-    train_rank(settings, task, ElasticCollectives(world, settings) if elastic else StaticCollectives(world))
+    with logging_rank(world.rank):
+        settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
+        settings = with_macrobatch(settings, pipelines=world.num_pipelines)
+        elastic = settings.elastic and (world.num_pipelines > 1 or settings.synchroniser in SERVED)
+        task = replace(task, model=with_all_ties(task.model))
+        if settings.dry_run:
+            if world.rank == 0:
+                dry_run(settings, task, world, elastic=elastic)
+            return
+        task = with_seeded_samples(task, settings.seed)
+        if world.identity.threads and (settings.evaluate or settings.measure):
+            mode = "--evaluate" if settings.evaluate else "heturun profile"
+            raise UserError(f"{mode} with --launcher threads: workers there only train; give --launcher local")
+        if settings.evaluate:
+            evaluate(settings, task, world)
+        elif settings.measure:
+            check_weights(settings, task)
+            measure(settings, task, StaticCollectives(world))
+        elif world.identity.threads:
+            run_threads(settings, task, world, train_rank)
+        else:
+            if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
+                settings = replace(settings, min_replicas=world.num_pipelines)
+            train_rank(settings, task, ElasticCollectives(world, settings) if elastic else StaticCollectives(world))
 
 
-def look_ahead(settings: Settings, task: Task, world: World, *, elastic: bool) -> None:
-    """Says what the run will be and need, without the others."""
-    check_weights(settings, task, print_line, elsewhere="HETURUN_ELSEWHERE" in os.environ)
-    if settings.profile and not Path(settings.profile).exists():
-        settings = replace(settings, profile=None)  # a look leaves nothing behind
-    profile = ProfileCache(settings, task, world.device)
-    counts = static_partition(settings, task, world) or _balanced(settings, task, world, print_line, profile=profile)
-    plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, say=print_line, elastic=elastic)
-    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
-    print_line(describe_run(plan, world))
-    log_memory_estimate(plan, task, world, print_line, profile=profile, elsewhere="HETURUN_ELSEWHERE" in os.environ)
-
-
-def train_rank(settings: Settings, task: Task, others: Collectives, transport: Transport | None = None) -> None:
-    """Trains as one rank, over `transport` or the one that --backend chooses."""
-    world = others.world
-    say = say_on_rank_zero(world)
-    hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
-    check_places(hetero, world.places)
-    hetero = hetero.on(world.places, seed=settings.seed)
-    lease = lease_of(hetero, world)
+def train_rank(settings: Settings, task: Task, collectives: Collectives, transport: Transport | None = None) -> None:
+    """Plan the run, build the trainer, train and write the results, over `transport` or that of --backend."""
+    world = collectives.world
+    slowdowns = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
+    check_places(slowdowns, world.places)
+    slowdowns = slowdowns.on(world.places, seed=settings.seed)
+    lease = make_lease(slowdowns, world)
     lease.come_back()
-    profile = ProfileCache(settings, task, world.device)
-    counts = resolve_partition(settings, task, others, say, profile=profile)
-    begun = broadcast_resume_state(settings, others, samples=task.train.size)
-    settings, task = with_trained_pooling(settings, task, begun, say)
-    plan = plan_run(
-        settings, task, counts, pipelines=world.num_pipelines, say=say, elastic=others.is_elastic, begun=begun
-    )
-    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
-    say(describe_run(plan, world))
-    check_memory(plan, task, world, print_line, profile=profile)
-    others.connect()
-    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
-    check_same_data(task, others)
-    if not others.late:  # else the others are training already, and what they need is there
-        outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
-        check_outputs_writable(outputs, rank=world.rank, host=world.host)
+    plan, task = _plan_and_check(settings, task, collectives)
     transport = transport or choose_transport(
         settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
     )
     transport = throttled(
-        transport, hetero, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
+        transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
     )
-    trainer = Trainer(plan, task, others, transport, hetero)
-    with trainer.archive.open():
-        if begun is not None and not others.late:
-            trainer.resume(begun)
-        elif begun is None and settings.init is not None and not others.late:
-            say(start_from(trainer, settings.init))
-        gc.freeze()  # else Python looks through all that has been loaded during a step, for which the others wait
-        others.barrier()
-        began = perf_counter()
+    trainer = Trainer(plan, task, collectives, transport, slowdowns)
+    checkpoints, trace_failure, summary_failure = trainer.checkpoints, "", ""
+    with checkpoints.open():
+        if not collectives.joined_late:  # else it copies a live replica
+            checkpoints.load()
+        gc.freeze()  # else a collection scans all that was loaded in the middle of a step, and the other ranks wait
+        collectives.barrier()
+        started = perf_counter()
         with lease.until_preempted():
             trainer.run()
-        warn_if_slowdown_unused(hetero, world.places, perf_counter() - began, f"--hetero {settings.hetero}", say)
-        try:
-            if not trainer.over:
-                export(trainer)
-                rescue(trainer)
-                leave_trace(trainer)
-                finish(trainer)
-        except Fenced:  # so late that the others have ended without it
-            pass
+        warn_if_slowdown_unused(slowdowns, world.places, perf_counter() - started, f"--hetero {settings.hetero}")
+        if not trainer.job_ended:
+            with suppress(Fenced):  # declared lost so late that the job has ended without this pipeline
+                checkpoints.export(trainer.batches)
+                checkpoints.rescue()
+                trace_failure = write_trace(trainer)
+                summary_failure = write_summary(trainer)
     trainer.progress.close()
-    others.close()
-    trainer.archive.complain()
+    collectives.close()
+    checkpoints.raise_if_failed(trace_failure, summary_failure)
 
 
-def warn_if_slowdown_unused(profile: Slowdowns, places: Sequence[Place], lasted_s: float, name: str, say: Say) -> None:
-    """A line about a profile of which this training was too short to see anything."""
-    first_s = profile.first_s(places)
+def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) -> tuple[RunPlan, Task]:
+    """Plan the run and connect to the other ranks; check the memory, the data and the output paths."""
+    world = collectives.world
+    profile = ProfileCache(settings, task, world.device)
+    counts = resolve_partition(settings, task, collectives, profile=profile)
+    resume = broadcast_resume_state(settings, collectives, samples=task.train.size)
+    settings, task = with_trained_pooling(settings, task, resume)
+    plan = plan_run(
+        settings, task, counts, pipelines=world.num_pipelines, elastic=collectives.is_elastic, resume=resume
+    )
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
+    rank_zero_logger.info(describe_run(plan, world))
+    check_memory(plan, task, world, profile=profile)
+    collectives.connect()
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
+    check_same_data(task, collectives)
+    if not collectives.joined_late:  # else the job has checked them already
+        outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+        check_outputs_writable(outputs, rank=world.rank, host=world.host)
+    return plan, task
+
+
+def dry_run(settings: Settings, task: Task, world: World, *, elastic: bool) -> None:
+    """Log the plan of the run and its memory estimate, without contacting other ranks or writing a file."""
+    elsewhere = "HETURUN_ELSEWHERE" in os.environ
+    check_weights(settings, task, elsewhere=elsewhere)
+    if settings.profile and not Path(settings.profile).exists():
+        settings = replace(settings, profile=None)
+    profile = ProfileCache(settings, task, world.device)
+    counts = static_partition(settings, task, world) or balanced_partition(settings, task, world, profile=profile)
+    plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, elastic=elastic)
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
+    logger.info(describe_run(plan, world))
+    log_memory_estimate(plan, task, world, profile=profile, elsewhere=elsewhere)
+
+
+def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], lasted_s: float, name: str) -> None:
+    """Warn if training ended before the first slowdown of the --hetero profile `name` began."""
+    first_s = slowdowns.first_s(places)
     if lasted_s < first_s < math.inf:
-        say(
+        rank_zero_logger.warning(
             f"{name} has done nothing: it begins after {first_s:.3g} s, and training took {lasted_s:.3g} s; train "
-            "longer, or have a profile with a name do it sooner, as in bad_worker:scale=600"
+            "longer, or have a profile with a name do it sooner, as in bad_worker:scale=600",
+            extra=STDOUT,
         )
 
 
-def lease_of(profile: Slowdowns, world: World) -> PreemptibleMachine:
+def make_lease(slowdowns: Slowdowns, world: World) -> PreemptibleMachine:
     """The machine under this worker; while one is away, its process hears if the others have trained to the end."""
     control, where, threads = world.control, world.row[world.stage], world.identity.threads
     if control is None:
-        return PreemptibleMachine(profile, where, os.environ, threads=threads)
+        return PreemptibleMachine(slowdowns, where, os.environ, threads=threads)
 
     def wait(seconds: float) -> None:
         with suppress(TimeoutError):
             control.lookup("trained", timeout_s=seconds)
 
     tell = partial(control.publish, "trained", "to the end")
-    return PreemptibleMachine(profile, where, os.environ, threads=threads, wait=wait, trained=tell)
+    return PreemptibleMachine(slowdowns, where, os.environ, threads=threads, wait=wait, trained=tell)
 
 
 def check_layout(settings: Settings, world: World) -> None:
@@ -213,76 +213,10 @@ def check_layout(settings: Settings, world: World) -> None:
             f"--team {settings.team}: the layout has {world.num_pipelines} pipelines; choose one with a multiple of "
             f"{settings.team}, or another --team"
         )
-
-
-def resolve_partition(
-    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: ProfileCache
-) -> tuple[int, ...]:
-    """Blocks per stage: as given, as the reference cuts this model, or balanced by a profile that rank 0 measures."""
-    given = static_partition(settings, task, others.world)
-    if given is not None:
-        return given
-    others.connect()
-    found: Any = None
-    if others.is_leader and not others.late:
-        found = attempt(lambda: _checked_and_balanced(settings, task, others, say, profile=profile))
-    return tuple(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
-
-
-def _checked_and_balanced(
-    settings: Settings, task: Task, others: Collectives, say: Say, *, profile: ProfileCache
-) -> tuple[int, ...]:
-    """The balanced cut; measuring may take minutes, so what is wrong whatever it finds is said before."""
-    world, elastic = others.world, others.is_elastic
-    alike = [BlockCost(block.name, 1.0, 1.0, 0, 0) for block in task.model.blocks]
-    counts = _cut(settings, task, world, alike)
-    plan_run(settings, task, counts, pipelines=world.num_pipelines, say=lambda line: None, elastic=elastic)
-    outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
-    check_outputs_writable(outputs, rank=world.rank, host=world.host)
-    if settings.checkpoint is not None and settings.resume_directory is None:
-        check_empty(Path(settings.checkpoint))
-    return _balanced(settings, task, world, say, profile=profile)
-
-
-def static_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
-    """The cut where nothing has to be measured for it; else None."""
-    rows, several = world.rows_per_stage, settings.num_stages_per_worker
-    if needs_profile(task.model, settings.partition, rows, stages_per_worker=several):
-        return None
-    return choose_partition(task.model, settings.partition, rows, stages_per_worker=several)
-
-
-def broadcast_resume_state(settings: Settings, others: Collectives, *, samples: int | None) -> ResumeState | None:
-    """What is gone on with, as rank 0 finds it: the others, those too who join later, need no look at the folder."""
-    directory = settings.resume_directory
-    if directory is None:
-        return None
-    others.connect()
-    found: Any = None
-    if others.is_leader and not others.late:
-        found = attempt(lambda: find_resume_state(directory, settings, samples=samples).to_values())
-    return ResumeState.from_values(others.broadcast_from_zero(found))  # a UserError is raised on all ranks
-
-
-def _balanced(settings: Settings, task: Task, world: World, say: Say, *, profile: ProfileCache) -> tuple[int, ...]:
-    if profile.path is not None and profile.costs() is None:
-        check_outputs_writable([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
-        save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
-    costs = profile.costs() or quick_block_costs(settings, task, world.device)
-    counts = _cut(settings, task, world, costs)
-    say(partition_table(costs, counts, bandwidth_bytes_per_s=settings.bandwidth or math.inf))
-    return counts
-
-
-def _cut(settings: Settings, task: Task, world: World, costs: Sequence[BlockCost]) -> tuple[int, ...]:
-    return choose_partition(
-        task.model,
-        settings.partition,
-        world.rows_per_stage,
-        costs,
-        bandwidth_bytes_per_s=settings.bandwidth or math.inf,
-        stages_per_worker=settings.num_stages_per_worker,
-    )
+    if (settings.min_replicas or 1) > world.num_pipelines:
+        raise UserError(
+            f"--min-replicas {settings.min_replicas}: expected 1 to {world.num_pipelines}, the pipelines of this job"
+        )
 
 
 def describe_run(plan: RunPlan, world: World) -> str:
@@ -315,125 +249,57 @@ def describe_run(plan: RunPlan, world: World) -> str:
     return "; ".join(parts)
 
 
-def export(trainer: Trainer) -> None:
-    """Writes the whole model to --export, by way of a checkpoint: that is where the stages come together."""
-    path = trainer.settings.export
-    if path is not None:
-        trainer.run_on_writer(lambda: _export(trainer, path))
-
-
-def _export(trainer: Trainer, path: str) -> None:
-    from pipeline.train.checkpointing import dcp
-
-    folder, world = Path(path + ".parts"), trainer.world
-    tensors = trainer.stage.model_state()
-    try:
-        saved = dcp.save(
-            folder,
-            trainer.calendar.updates_after(trainer.batches),
-            tensors=tensors,
-            values={"settings": trainer.settings.to_values(), "ties": dict(trainer.task.model.ties)},
-            group=world.pipeline_group(),
-            writer=trainer.archive.temporary_writer,
-            ask=trainer.replicas.may_write,
-            finite=tensors.keys(),
-        )
-    except UserError as error:  # said when everything else is written
-        trainer.archive.export_failure = f"--export {path}: {error}"
-        return
-    if world.stage == 0:
-        try:
-            dcp.export(saved, path)
-        except UserError as error:
-            trainer.archive.export_failure = str(error)
-            again = f"from pipeline.train.checkpointing.dcp import export; export({str(saved)!r}, {path!r})"
-            trainer.archive.rescued = f'all weights are in {saved}; when there is room: python3 -c "{again}"'
-            return
-        shutil.rmtree(folder)
-        print_line(f"exported {path}")
-
-
-def start_from(trainer: Trainer, path: str) -> str:
-    """Takes this stage's weights from --init; a line about it.
-
-    Raises:
-        UserError: it cannot be read, or does not fit.
-    """
-    model, stage = trainer.task.model, trainer.stage
-    live = stage.model_state() | stage.borrowed_state()
-    return load_initial_weights(live, model, open_source(path, model.config), partial=trainer.settings.init_partial)
-
-
-def rescue(trainer: Trainer) -> None:
-    """Puts weights that could not be written where they should be somewhere else, while all stages are there."""
-    world = trainer.world
-    if (
-        trainer.archive.lacks_weights
-        and not trainer.archive.rescued
-        and world.pipeline == trainer.replicas.writer_pipeline
-    ):
-        trainer.archive.rescued = rescue_weights(
-            trainer.stage.model_state(),
-            trainer.task.model.ties,
-            stage=world.stage,
-            stages=world.num_stages,
-            host=world.host,
-            metadata=export_metadata(trainer.settings.to_values()),
-        )
-
-
-def leave_trace(trainer: Trainer) -> None:
-    """Writes what this rank did into the folder of --trace, if there is one."""
-    folder, control = trainer.settings.trace, trainer.world.control
-    if folder is None or trainer.had_nothing_to_do:
-        return
+def write_trace(trainer: Trainer) -> str:
+    """Write this rank's recording into the --trace directory, if that is set; return why that failed, or ""."""
+    directory, control = trainer.settings.trace, trainer.world.control
+    if directory is None or trainer.was_already_complete:
+        return ""
     try:
         clock = HostClock() if control is None else control.host_clock()
-    except ConnectionError:  # then as the host has it
+    except ConnectionError:  # the launcher is gone, so the host's offset is unknown
         clock = HostClock()
     try:
-        write_recording(folder, Recording(trainer.report(), clock, trainer.settings.to_values()))
-    except UserError as error:  # told when all else is done
-        trainer.archive.report_failure = str(error)
+        write_recording(directory, Recording(trainer.report(), clock, trainer.settings.to_values()))
+    except UserError as error:
+        return str(error)
+    return ""
 
 
-def finish(trainer: Trainer) -> None:
-    """Gathers what every rank did; whoever gets it prints the table and writes the pictures.
+def write_summary(trainer: Trainer) -> str:
+    """Gather all ranks' reports, print the summary and write it to --out; return why writing failed, or "".
 
-    That is the lowest rank that is live; if it is lost meanwhile, the next one does it.
+    The lowest live rank does this. If it is lost meanwhile, the next one takes over.
     """
-    others, log = trainer.collectives, trainer.log
-    report = trainer.report(steps=trainer.settings.trace_steps)
-    mine: dict[str, Any] = {"report": report.to_values(), "curve": [], "validations": [], "reached": []}
-    if log is not None:
-        mine |= {"curve": trainer.curve(), "validations": log.log.validations, "reached": log.log.reached}
-        log.log.close()
+    collectives, out = trainer.collectives, trainer.settings.out
+    mine = {"report": trainer.report(steps=trainer.settings.trace_steps).to_values(), **trainer.log.curves()}
+    trainer.log.close()
     trainer.transport.close()
-    written = False
+    written, failure = False, ""
     while not written:
-        gathered = others.gather_to_zero(mine)
-        if gathered is not None and trainer.had_nothing_to_do:
-            kept = f"{trainer.settings.out} is left as it was"
-            print_line(f"this run was over before, after {trainer.calendar.made} updates: nothing was trained, {kept}")
+        gathered = collectives.gather_to_zero(mine)
+        if gathered is not None and trainer.was_already_complete:
+            updates = trainer.calendar.made
+            logger.info(
+                f"this run was over before, after {updates} updates: nothing was trained, {out} is left as it was"
+            )
         elif gathered is not None:
             try:
-                write_gathered(gathered, trainer.settings.out)
-            except UserError as error:  # told when all else is done
-                trainer.archive.report_failure = str(error)
-        written = others.any_of(gathered is not None)
+                _write_gathered(gathered, out)
+            except UserError as error:
+                failure = str(error)
+        written = collectives.any_of(gathered is not None)
+    return failure
 
 
-def write_gathered(gathered: Sequence[Mapping[str, Any]], out: str) -> None:
-    """Prints the table of what all ranks did, and writes it and the pictures."""
+def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str) -> None:
     reports = [RankReport.from_values(each["report"]) for each in gathered]
-    drawn = next((each for each in gathered if each["curve"]), gathered[-1])  # a last stage's
-    pictured = {name: drawn[name] for name in ("curve", "validations", "reached")}
-    write_reports(out, reports, **pictured, say=print_line)
+    last_stage = next((each for each in gathered if each["curve"]), gathered[-1])
+    write_reports(out, reports, **{name: last_stage[name] for name in ("curve", "validations", "reached")})
 
 
-def say_on_rank_zero(world: World) -> Say:
-    """Prints a line, on rank 0 only."""
-    return print_line if world.rank == 0 else (lambda line: None)
+def say_on_rank_zero(world: World) -> Callable[[str], None]:
+    """Return a function that logs a line on rank 0 only: a warning, printed to stdout by default."""
+    return partial(logger.warning, extra=STDOUT) if world.rank == 0 else (lambda line: None)
 
 
 def deadline(settings: Settings) -> float:

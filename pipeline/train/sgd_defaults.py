@@ -10,10 +10,11 @@ Each comes from the first of these that has it:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from pipeline.core.log import get_logger
 from pipeline.core.options.default import Default
 from pipeline.core.options.flags import option
 from pipeline.settings import Settings
@@ -21,23 +22,22 @@ from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.config import CompressionConfig
 from pipeline.sync.registry import SYNCHRONISERS, chosen, momentum_order
 
+logger = get_logger(__name__, rank_zero_only=True)
+
 FIELDS = ("momentum", "learning_rate")
 REDUCED_MOMENTUM = 0.5
 # Error feedback delivers part of each gradient late, which acts like additional momentum.
 DELAYED_BY_COMPRESSION = ("ef_sgd", "dist_sync", "hetpipe")
 
 
-def with_sgd_defaults(
-    settings: Settings, *, pipelines: int, synchronised: bool, stored: Mapping[str, Any], say: Callable[[str], None]
-) -> Settings:
+def with_sgd_defaults(settings: Settings, *, pipelines: int, synchronised: bool, stored: Mapping[str, Any]) -> Settings:
     """Return the settings with final values for momentum, learning rate and momentum order.
 
     Args:
         synchronised: whether the synchroniser runs at all; a single pipeline usually trains without it.
         stored: the settings of the checkpoint that is resumed; empty for a new run.
-        say: gets one line if a value differs from the default of its option.
     """
-    settings = _with_order(settings, synchronised=synchronised, stored=stored, say=say)
+    settings = _with_order(settings, synchronised=synchronised, stored=stored)
     defaults = synchroniser_defaults(settings.to_values(), pipelines=pipelines)
     defaults_before = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
     final: dict[str, Any] = {}
@@ -54,9 +54,11 @@ def with_sgd_defaults(
         elif value != usual:
             lowered[name] = value
     if kept:
-        say(f"keeping {_as_options(kept)} from the checkpoint; set {_names(kept)} to override")
+        logger.info(f"keeping {_as_options(kept)} from the checkpoint; set {_names(kept)} to override")
     if lowered:
-        say(f"using {_as_options(lowered)} by default for {_described(settings)}; set {_names(lowered)} to override")
+        logger.info(
+            f"using {_as_options(lowered)} by default for {_described(settings)}; set {_names(lowered)} to override"
+        )
     return replace(settings, **final)
 
 
@@ -85,9 +87,7 @@ def _is_coarse(name: str, values: Mapping[str, Any]) -> bool:
     return compressor is not None and compressor.coarse
 
 
-def _with_order(
-    settings: Settings, *, synchronised: bool, stored: Mapping[str, Any], say: Callable[[str], None]
-) -> Settings:
+def _with_order(settings: Settings, *, synchronised: bool, stored: Mapping[str, Any]) -> Settings:
     """Make ef_sgd's momentum order explicit, so that checkpoints record it."""
     if settings.synchroniser != "ef_sgd" or settings.optimizer != "sgd":
         return settings
@@ -96,7 +96,7 @@ def _with_order(
     order = momentum_order(lambda field: getattr(settings, field))
     if settings.momentum_order is None and chosen(stored.get) == "ef_sgd" and momentum_order(stored.get) != order:
         order = momentum_order(stored.get)
-        say(f"keeping --momentum-order {order} from the checkpoint; set --momentum-order to override")
+        logger.info(f"keeping --momentum-order {order} from the checkpoint; set --momentum-order to override")
     return replace(settings, momentum_order=order)
 
 

@@ -14,6 +14,7 @@ import torch
 
 from pipeline.cluster.exit_handler import is_secondary
 from pipeline.cluster.world import World
+from pipeline.core.log import logging_rank
 from pipeline.errors import Fenced, GroupBroken, TooFewReplicas, UserError
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
@@ -53,7 +54,8 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
     def work(rank: int) -> None:
         if worlds[rank].device.type == "cuda":  # every thread has its own current device
             torch.cuda.set_device(worlds[rank].device)
-        train_rank(settings, task, ElasticCollectives(worlds[rank], settings), transports[rank])
+        with logging_rank(rank):
+            train_rank(settings, task, ElasticCollectives(worlds[rank], settings), transports[rank])
 
     run_in_threads([partial(work, rank) for rank in range(placement.size)])
 

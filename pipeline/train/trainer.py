@@ -1,18 +1,19 @@
-"""The training loop: puts model, data, schedule, transport and replicas of one rank together and runs them to the end.
+"""The training loop of one rank, and the construction of the parts that it drives.
 
-    settings ─► cut, schedule, calendar ─► stage + transport ─► run … validate … checkpoint … run ─► report
+    Trainer.run      initial sync ── train_segment ── final sync ── on_sync_point ── train_segment ── ...
+                                     │                              └─ log, validate, checkpoint
+                                     └─ Executor.run: forward, backward, reduce, optimizer.step(), after_update ...
 
-The pipe runs from stop to stop of the calendar (`pipeline/data/epochs.py`); between two stops the executor is never
-interrupted, across epochs too. Every rank runs the same code; what it prints depends on who it is, and who its replicas
-are stands in `pipeline/replicas/loop.py`.
+A segment is the training between two sync points of the step schedule (`pipeline/data/epochs.py`); the pipeline stays
+full throughout it, also across epochs. Every rank runs the same code. Whether its replicas are static or elastic is
+hidden behind `pipeline.replicas.protocol.Replicas`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from functools import partial
-from pathlib import Path
 from threading import RLock
 from time import perf_counter, time
 from typing import Any
@@ -23,7 +24,6 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.actions import Handlers
 from pipeline.core.trace import Recorder, shift
 from pipeline.data.batch_assignment import BatchAssignment
-from pipeline.data.epochs import DataPosition
 from pipeline.data.loader import InputSupply, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
 from pipeline.data.sampler import ValidationSampler
 from pipeline.errors import CoordinatorLost, TooFewReplicas
@@ -31,12 +31,11 @@ from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.hetero.straggler import Straggler, make_straggler, slowed
 from pipeline.replicas.collectives import Collectives
-from pipeline.replicas.loop import go_through
 from pipeline.report.live_stats import LiveStats
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import RankReport, peak_memory_bytes
-from pipeline.report.training_log import SynchronousExchange, TrainingLog
+from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
@@ -44,8 +43,6 @@ from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.build_replicas import make_sync_components, plan_segments
 from pipeline.train.checkpointing.manager import CheckpointManager
-from pipeline.train.checkpointing.replica_state import recall, save_own
-from pipeline.train.checkpointing.resume import ResumeState, migrate_checkpoint_values, resume_invariants
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Task
@@ -62,27 +59,12 @@ from pipeline.train.validation import run_validation, validation_hooks
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Transport
 
-TRAFFIC = {"bytes": "mixed_bytes", "payload_bytes": "payload_bytes"}  # as the log, and as replicas call it
-TRACED_ACTIONS = 100_000  # that --trace keeps of a rank, some 20 MB
-
-
-def _slowed_down(handlers: Handlers, *, device: EmulatedDevice | None, straggler: Straggler | None) -> Handlers:
-    """The handlers of training as an emulation and a simulated straggler make them last."""
-    if device is not None:
-        handlers = device.wrap(handlers)
-    return handlers if straggler is None else slowed(handlers, straggler)
-
-
-def other_threads(was: int, now: int) -> str:
-    """What is said when a checkpoint is resumed with another number of threads: sums are then rounded otherwise."""
-    return (
-        f"the checkpoint was written with {was} thread(s) a process, this run has {now}: they agree up to rounding, "
-        f"not bit for bit; set OMP_NUM_THREADS={was} for that"
-    )
+TRAFFIC = {"bytes": "mixed_bytes", "payload_bytes": "payload_bytes"}  # key in the log -> key in `Replicas.sync_stats`
+TRACED_ACTIONS = 100_000  # kept per rank by --trace, about 20 MB
 
 
 class Trainer:
-    """One rank of a training run; `profile` says how it is slowed down, for a simulation."""
+    """One rank of a training run. `slowdowns` are those that --hetero simulates."""
 
     def __init__(
         self,
@@ -90,113 +72,265 @@ class Trainer:
         task: Task,
         collectives: Collectives,
         transport: Transport,
-        profile: Slowdowns = NO_SLOWDOWNS,
+        slowdowns: Slowdowns = NO_SLOWDOWNS,
     ) -> None:
         self.plan, self.task, self.collectives, self.transport = plan, task, collectives, transport
-        self.profile, self.world = profile, collectives.world
-        self.settings, self.calendar = plan.settings, plan.calendar
-        self.position, self.stages = self.world.stage, self.world.num_stages
-        self.recorder = Recorder(
+        self.world, self.settings, self.calendar = collectives.world, plan.settings, plan.calendar
+        self.batches = plan.calendar.start  # done at the last sync point
+        self.samples, self.seconds = 0, 0.0  # trained by this pipeline, and the time that took
+        self.job_ended = False  # whether the job has ended without this rank
+        self.guard = RLock()  # held while the weights change, and while they are copied
+        self.assignment: BatchAssignment  # of the current segment
+        self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
+        self._counted = 0  # batches that `samples` includes
+        self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
+        self._intervals: list[tuple[float, float]] = []  # start and end of each segment
+        self._segment_start = 0.0
+        self._build(slowdowns)
+        if self.world.control is not None:
+            self.world.control.add_status_provider(self.status)
+
+    # --- the loop
+
+    def run(self) -> None:
+        """Train from the current position to the end of the step schedule."""
+        replicas, segments = self.replicas, len(self.segments.sync_points)
+        first = self.segments.batch_indices(0)[0] if segments and not self.collectives.joined_late else None
+        self.log.begin(self.batches, first)
+        try:
+            with replicas.rejoin_if_fenced():
+                replicas.initial_sync(self.replica_state)
+            while replicas.segment < segments:
+                with replicas.rejoin_if_fenced():
+                    self.train_segment(replicas.begin_segment())
+                    replicas.final_sync()
+                    self.on_sync_point(replicas.segment)
+                    replicas.next_segment()
+        except JobOver:
+            self.job_ended = True
+        except (CoordinatorLost, TooFewReplicas):
+            self.checkpoints.save_emergency()
+            raise
+        replicas.close()
+
+    def train_segment(self, assignment: BatchAssignment) -> None:
+        """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
+        started = self._segment_start = perf_counter()
+        self.assignment, self._counted = assignment, assignment.first
+        self.pulse.begin(self.samples)
+        self._spec = self.plan.shape.for_segment(assignment.first, mixed=self.replicas.mixer.step)
+        if assignment.samples is not self._supplied:
+            self._supply_data(assignment)
+        self.executor.run(schedules.program(self.plan.schedule, self._spec, self.world.stage, assignment))
+        self.transport.flush()
+        if self.cuda_timer is not None:
+            self.cuda_timer.settle()
+        self.pulse.stop()
+        self.seconds += perf_counter() - started
+
+    def after_update(self, microbatch: int) -> None:
+        """Count and log the optimiser step that ended with `microbatch`; the executor calls this on every rank."""
+        self._end_step()
+        assignment, batch = self.assignment, microbatch // self.plan.microbatches
+        self.samples += sum(assignment.length(each) for each in range(self._counted, batch + 1))
+        self._counted = batch + 1
+        self.pulse.updated(self.samples)
+        self.replicas.after_update(assignment, microbatch)
+        if self.world.is_last_stage:  # only it has a loss
+            batch_index = assignment.batch_index(batch)
+            self.log.updated(self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums())
+
+    def on_sync_point(self, segment: int) -> None:
+        """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""
+        started = perf_counter()
+        self._intervals.append((self._segment_start, started))
+        batches = self.batches = self.segments.sync_points[segment]
+        end, stats = self.segments.batch_indices(segment)[1], self.replicas.sync_stats()
+        self.log.stopped(batches, end, stats, pipeline=self.world.pipeline, samples=float(self.samples))
+        self._log_traffic()
+        if self.calendar.ends_epoch(batches):
+            self.checkpoints.call_epoch_hook(batches)
+        pipelines, index = self.replicas.size_and_index()
+        if self.calendar.validates(batches):
+            sums = self._validate(pipelines=pipelines, pipeline=index)
+            if message := self.lr_scheduler.after_validation(batches, sums):
+                self.log.info(message)
+        if self.calendar.checkpoints(batches):
+            self.checkpoints.save(batches)
+        self.log.paused(perf_counter() - started)
+
+    def evaluate(self) -> None:
+        """Validate the current weights, in place of `run`; called by all ranks."""
+        pipelines, index = self.replicas.size_and_index()
+        self._validate(pipelines=pipelines, pipeline=index)
+        self.log.close()
+
+    def _validate(self, *, pipelines: int, pipeline: int) -> dict[str, float]:
+        """Validate on shard `pipeline` of `pipelines`; return the criterion's sums on the last stage, else {}."""
+        val, world = self.task.val, self.world
+        assert val is not None
+        sampler = ValidationSampler(
+            size=val.size, batch_size=self.settings.batch_size, pipelines=pipelines, pipeline=pipeline
+        )
+        hooks = validation_hooks(
+            self._feed(val.inputs, sampler, 0, None, self._workers()) if world.stage == 0 else None,
+            self._feed(val.targets, sampler, 0, None, 0) if world.is_last_stage else None,
+            device=world.device,
+        )
+        program = schedules.forward_only(self.plan.shape, world.stage, range(sampler.count))
+        sums = run_validation(self.executor, self.transport, program, hooks)
+        self.log.validated(self.batches, sums or dict.fromkeys(self.task.criterion.names, 0.0))
+        return sums
+
+    def _log_traffic(self) -> None:
+        """Log the bytes that all ranks have sent to other replicas since the last sync point."""
+        stats, reduced = self.replicas.sync_stats(), self.replicas.reducer.bytes_sent
+        total = {name: reduced + stats.get(key, 0) for name, key in TRAFFIC.items()}
+        new = {name: sent - self._bytes_logged.get(name, 0) for name, sent in total.items()}
+        self._bytes_logged = total
+        self.log.sent(self.batches, self.collectives.sum_over_all(new))
+
+    # --- data
+
+    def _supply_data(self, assignment: BatchAssignment) -> None:
+        """Start the data loaders: of the inputs on the first stage, of the targets on the last."""
+        self._supplied = assignment.samples
+        train, span = self.task.train, (assignment.samples, assignment.begin, assignment.end)
+        if self.world.stage == 0:
+            feed = self._feed(train.inputs, *span, self._workers())
+            self.hooks.inputs = InputSupply(iter(feed))
+        if self.world.is_last_stage:
+            may_differ = self.task.criterion.uneven or self.collectives.is_elastic
+            self.hooks.targets = TargetSupply(
+                iter(self._feed(train.targets, *span, 0)),
+                self.task.criterion,
+                ends_update=lambda microbatch: self._spec.ends_update(microbatch),
+                device=self.world.device,
+                shared=self.replicas.reducer.share if may_differ else None,
+            )
+
+    def _workers(self) -> int:
+        """Return the number of loader processes: --workers, else two if images have to be decoded."""
+        if self.settings.workers is not None:
+            return self.settings.workers
+        return 2 if self.task.photos else 0
+
+    def _feed(
+        self, samples: Samples, sampler: MicrobatchSampler, start: int, stop: int | None, workers: int
+    ) -> MicrobatchFeed:
+        return MicrobatchFeed(
+            samples,
+            sampler,
+            start_microbatch=start,
+            stop_microbatch=stop,
+            workers=workers,
+            pin_memory=self.world.device.type == "cuda",
+            timeout_s=self.world.timeout_s,
+        )
+
+    # --- status and report
+
+    @property
+    def was_already_complete(self) -> bool:
+        """Whether the resumed run had no step left."""
+        return self.calendar.start >= self.calendar.total_batches
+
+    def status(self) -> dict[str, Any]:
+        """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
+        throughput, participants = self.pulse.pace(), self.replicas.participants()
+        return {
+            "rank": self.world.rank,
+            "standing": self.executor.flight_recorder.standing(perf_counter()),
+            "pipeline": self.world.pipeline,
+            "stage": self.world.stage,
+            "device": str(self.world.device),
+            "trains": self.pulse.trains,
+            "updates": self.pulse.updates,
+            "pace": None if throughput is None else throughput._asdict(),
+            "together": participants.last_group,
+            "live": participants.live,
+            "lost": list(self.replicas.lost),
+            "loss": self.log.own_loss,
+            "memory_bytes": peak_memory_bytes(str(self.world.device)),
+        }
+
+    def report(self, *, steps: int | None = None) -> RankReport:
+        """Return this rank's report, with the spans of its last `steps` (None: all that were kept), in Unix time."""
+        offset, stats = time() - perf_counter(), self.replicas.sync_stats()
+        return RankReport(
+            rank=self.world.rank,
+            host=self.world.host,
+            device=str(self.world.device),
             pipeline=self.world.pipeline,
-            stage=self.position,
-            steps=self.settings.trace_steps,
-            actions=TRACED_ACTIONS if self.settings.trace else 0,
+            stage=self.world.stage,
+            samples=self.samples,
+            seconds=self.seconds,
+            busy_s=self.executor.busy_s,
+            versions=self.stage.weights.versions,
+            peak_bytes=peak_memory_bytes(str(self.world.device)),
+            bytes_sent=self.transport.bytes_sent + self.replicas.reducer.bytes_sent + int(stats.get("mixed_bytes", 0)),
+            mixing={**stats, "lost": list(self.replicas.lost)} if stats else None,
+            stretches=tuple((begin + offset, end + offset) for begin, end in self._intervals),
+            spans=tuple(shift(self.recorder.spans(steps=steps), offset)),
+        )
+
+    def _busy_and_blocked_s(self) -> tuple[float, float]:
+        return self.executor.busy_s, self.replicas.sync_stats().get("replicas_s", 0.0)
+
+    # --- construction
+
+    def _build(self, slowdowns: Slowdowns) -> None:
+        plan, task, collectives, world = self.plan, self.task, self.collectives, self.world
+        actions = TRACED_ACTIONS if self.settings.trace else 0
+        self.recorder = Recorder(
+            pipeline=world.pipeline, stage=world.stage, steps=self.settings.trace_steps, actions=actions
         )
         self.stage = self._make_stage()
-        self.batches = plan.calendar.start  # that have gone through
-        self.must_stay = resume_invariants(self.settings)  # now, while the files that it is read from are there
-        self.over = False  # whether the job has ended without this rank
-        self.archive = CheckpointManager(self.settings, collectives)
-        self.guard = RLock()  # held while weights change, and while somebody copies them
-        self.segments, self.batch_indices = plan_segments(plan, task, collectives)
-        companions = make_sync_components(
+        self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
+        self.segments, self.sampler = plan_segments(plan, task, collectives)
+        components = make_sync_components(
             plan,
             collectives,
             self.stage,
-            transport,
+            self.transport,
             segments=self.segments,
-            batches=self.batch_indices,
+            sampler=self.sampler,
             guard=self.guard,
-            on_consensus_distance=self._tell_distance,
-            returned=self._returned,
+            on_consensus_distance=lambda update, distance: self.log.consensus(update, distance),
+            on_rejoin=lambda: self.log.joined(),
             uneven=task.criterion.uneven,
         )
-        self.replicas = companions.replicas
-        self.rate = LRScheduler(plan, task, pipelines=self.world.num_pipelines, add_up=collectives.sum_over_all)
-        self.clock = self._make_clock()
+        self.replicas = components.replicas
+        self.lr_scheduler = LRScheduler(plan, task, pipelines=world.num_pipelines, add_up=collectives.sum_over_all)
+        self.cuda_timer = self._make_cuda_timer()
+        self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step
         self.hooks = Hooks(
-            rate_at=lambda microbatch: self.rate(self.work.update(microbatch)),
-            updated=self._updated,
-            record=self.recorder.record if self.clock is None else None,
+            rate_at=lambda microbatch: self.lr_scheduler(self.assignment.update(microbatch)),
+            updated=self.after_update,
+            record=self.recorder.record if self.cuda_timer is None else None,
         )
-        self._end_step = self.recorder.end_step if self.clock is None else self.clock.end_step
-        self.executor = self._make_executor()
-        self.states = States([*self._stateful(), *self.rate.stateful, *companions.stateful])
-        self.progress = LiveProgress(self.world.control)
-        self.log = self._make_log() if self.is_last else None
-        self.work: BatchAssignment  # of the segment under way
-        self.stage.name_of = lambda microbatch: self.work.name(microbatch)
-        self._read: MicrobatchSampler | None = None  # what the supplies read
-        self._counted = 0  # batches whose samples are counted
-        self.seconds = 0.0
-        self._sent: Mapping[str, float] = {}  # to other replicas, until the last stop
-        self.stretches: list[tuple[float, float]] = []  # of training, between two stops
-        self._began = 0.0  # the stretch under way
-        self.samples = 0
-        self.pulse = LiveStats(self._spent, now=perf_counter)
-        if self.world.control is not None:
-            self.world.control.add_status_provider(self.seen)
-        self._recall: Callable[[], bool] = lambda: False  # what a checkpoint has of this replica alone
-
-    @property
-    def is_last(self) -> bool:
-        return self.position == self.stages - 1
-
-    @property
-    def had_nothing_to_do(self) -> bool:
-        """Whether the run that it goes on with was over already."""
-        return self.calendar.start >= self.calendar.total_batches
-
-    def _make_clock(self) -> CudaTimer | None:
-        """On a GPU its own clock; elsewhere the host's will do."""
-        if self.world.device.type != "cuda":
-            return None
-        return make_cuda_timer(
-            self.world.device,
-            record=self.recorder.record,
-            end_step=self.recorder.end_step,
-            waiter=device_waiter(self.world),
-        )
-
-    def _make_executor(self) -> Executor:
-        pace = self.task.pace
-        device = None if pace is None else EmulatedDevice(pace.seconds, pace.clock)
-        straggler = make_straggler(
-            self.profile,
-            self.world.row[self.position],
-            seed=self.settings.seed,
-            device=self.world.device,
-            waiter=device_waiter(self.world),
-            clock=device,
-            waited=lambda: self.stage.waited_s if device is None else 0.0,  # it computes while its host waits
-        )
-        return Executor(
-            self.stage,
-            self.transport,
-            position=self.position,
-            shape=self.plan.shape,
-            hooks=self.hooks,
-            reducer=self.replicas.reducer,
-            mixer=self.replicas.mixer,
+        self.executor = self._make_executor(slowdowns)
+        self.progress = LiveProgress(world.control)
+        self.log: TrainingLog | NullTrainingLog = self._make_log() if world.is_last_stage else NullTrainingLog()
+        self.pulse = LiveStats(self._busy_and_blocked_s, now=perf_counter)
+        states = States([*_stage_states(self.stage), *self.lr_scheduler.stateful, *components.stateful])
+        self.checkpoints = CheckpointManager(
+            plan,
+            task,
+            collectives,
+            stage=self.stage,
+            states=states,
+            replicas=self.replicas,
+            log=self.log,
             guard=self.guard,
-            ties=self.plan.ties,
-            wrap=partial(_slowed_down, device=device, straggler=straggler),
-            look_ahead=look_ahead_for(self.stages),
-            clock=self.clock,
+            data_position=lambda batches: self.sampler.position(self.segments.batch_index(batches)),
+        )
+        self.replica_state = StageReplicaState(
+            self.stage, states, self.executor, self.guard, self.checkpoints.load_replica_checkpoint
         )
 
     def _make_stage(self) -> Stage:
-        settings, shape = self.settings, self.plan.shape
+        settings, spec = self.settings, self.plan.shape
         options = StageOptions(
             seed=settings.seed,
             pipeline=self.world.pipeline,
@@ -211,308 +345,83 @@ class Trainer:
         return make_stage(
             self.task.model,
             self.plan.counts,
-            self.position,
+            self.world.stage,
             make_optimizer_factory(settings),
             seed=settings.seed,
             criterion=self.task.criterion,
-            in_flight=schedules.max_in_flight(self.plan.schedule, shape, self.position),
-            stages_per_worker=shape.stages_per_worker,
+            in_flight=schedules.max_in_flight(self.plan.schedule, spec, self.world.stage),
+            stages_per_worker=spec.stages_per_worker,
             device=self.world.device,
             options=options,
         )
 
-    def _stateful(self) -> list[Stateful]:
-        """Who has state here, in the order in which it is loaded."""
-        stage = self.stage
-        found: list[Stateful] = [WeightsState(stage), OptimizerState(stage), UpdatesState(stage)]
-        if stage.options.amp is torch.float16:
-            found.append(LossScaleState(stage.scaler))
-        return found
+    def _make_cuda_timer(self) -> CudaTimer | None:
+        if self.world.device.type != "cuda":
+            return None
+        return make_cuda_timer(
+            self.world.device,
+            record=self.recorder.record,
+            end_step=self.recorder.end_step,
+            waiter=device_waiter(self.world),
+        )
+
+    def _make_executor(self, slowdowns: Slowdowns) -> Executor:
+        timing = self.task.pace
+        device = None if timing is None else EmulatedDevice(timing.seconds, timing.clock)
+        straggler = make_straggler(
+            slowdowns,
+            self.world.row[self.world.stage],
+            seed=self.settings.seed,
+            device=self.world.device,
+            waiter=device_waiter(self.world),
+            clock=device,
+            waited=lambda: self.stage.waited_s if device is None else 0.0,  # a device computes while its host waits
+        )
+        return Executor(
+            self.stage,
+            self.transport,
+            position=self.world.stage,
+            shape=self.plan.shape,
+            hooks=self.hooks,
+            reducer=self.replicas.reducer,
+            mixer=self.replicas.mixer,
+            guard=self.guard,
+            ties=self.plan.ties,
+            wrap=partial(_slowed_down, device=device, straggler=straggler),
+            look_ahead=look_ahead_for(self.world.num_stages),
+            clock=self.cuda_timer,
+        )
 
     def _make_log(self) -> TrainingLog:
-        others = self.collectives
-        at_once = 1 if others.is_elastic else self.world.num_pipelines  # batches that a ticket stands for
+        collectives, in_step = self.collectives, SynchronousExchange(self.collectives.sum_over_pipelines)
+        batches_per_index = 1 if collectives.is_elastic else self.world.num_pipelines
         return TrainingLog(
             self.settings,
             self.calendar,
             self.task.criterion,
-            is_logging_rank=others.is_logging_rank,
-            listeners=others.listeners()
-            if self.calendar.syncs_at_epoch_end
-            else SynchronousExchange(others.sum_over_pipelines),
-            length=lambda batch_index: at_once * self.batch_indices.batch_length(batch_index),
-            rate=self.rate,
+            is_logging_rank=collectives.is_logging_rank,
+            listeners=collectives.metrics_channel() if self.calendar.syncs_at_epoch_end else in_step,
+            length=lambda batch_index: batches_per_index * self.sampler.batch_length(batch_index),
+            rate=self.lr_scheduler,
             progress=self.progress,
             busy_s=lambda: self.executor.busy_s,
             device=str(self.world.device),
-            run_name=others.agree_on_run_name(run_name(self.settings.name, now=datetime.now())),
-            resumed=self.settings.resume is not None or others.late,  # never over what others have written
+            run_name=collectives.agree_on_run_name(run_name(self.settings.name, now=datetime.now())),
+            resumed=self.settings.resume is not None or collectives.joined_late,  # append to what others have written
             own_writer=None if self.task.listen is None else self.task.listen(self.world.pipeline),
         )
 
-    def _returned(self) -> None:
-        if self.log is not None:
-            self.log.joined()
 
-    def _tell_distance(self, update: int, distance: float) -> None:
-        if self.log is not None:
-            self.log.log.event("consensus", {"update": update, "distance": distance})
+def _stage_states(stage: Stage) -> list[Stateful]:
+    """Return the stage's stateful parts, in the order in which they are loaded."""
+    parts: list[Stateful] = [WeightsState(stage), OptimizerState(stage), UpdatesState(stage)]
+    if stage.options.amp is torch.float16:
+        parts.append(LossScaleState(stage.scaler))
+    return parts
 
-    # --- running
 
-    def run(self) -> None:
-        """Trains from where it stands to the end of the calendar."""
-        sync_points = len(self.segments.sync_points)
-        if self.log is not None:
-            first = self.segments.batch_indices(0)[0] if sync_points and not self.collectives.late else None
-            self.log.begin(self.batches, first)
-        holder = StageReplicaState(self.stage, self.states, self.executor, self.guard, self._recall)
-        try:
-            go_through(self.replicas, self, holder, segments=sync_points)
-        except JobOver:
-            self.over = True
-        except (CoordinatorLost, TooFewReplicas):
-            self._leave_checkpoint()
-            raise
-        self.replicas.end()
-
-    def execute(self, work: BatchAssignment) -> None:
-        """Trains on these micro-batches; returns when the pipe is empty and everything has left."""
-        started = self._began = perf_counter()
-        self.work, self._counted = work, work.first
-        self.pulse.begin(self.samples)
-        self._shape = self.plan.shape.for_segment(work.first, mixed=self.replicas.mixer.step)
-        if work.samples is not self._read:
-            self._supply_data(work)
-        self.executor.run(schedules.program(self.plan.schedule, self._shape, self.position, work))
-        self.transport.flush()
-        if self.clock is not None:
-            self.clock.settle()
-        self.pulse.stop()
-        self.seconds += perf_counter() - started
-
-    def _updated(self, microbatch: int) -> None:
-        """After every update, on every rank."""
-        self._end_step()
-        work, k = self.work, microbatch // self.plan.microbatches
-        self.samples += sum(work.length(batch) for batch in range(self._counted, k + 1))
-        self._counted = k + 1
-        self.pulse.updated(self.samples)
-        self.replicas.updated(work, microbatch)
-        if self.log is not None:
-            batch_index = work.batch_index(k)
-            self.log.updated(self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums())
-
-    def _supply_data(self, work: BatchAssignment) -> None:
-        self._read = work.samples
-        if self.position == 0:
-            feed = self._feed(self.task.train.inputs, work.samples, work.begin, work.end, self._workers())
-            self.hooks.inputs = InputSupply(iter(feed))
-        if self.is_last:
-            feed = self._feed(self.task.train.targets, work.samples, work.begin, work.end, 0)
-            may_differ = self.task.criterion.uneven or self.collectives.is_elastic
-            self.hooks.targets = TargetSupply(
-                iter(feed),
-                self.task.criterion,
-                ends_update=lambda microbatch: self._shape.ends_update(microbatch),
-                device=self.world.device,
-                shared=self.replicas.reducer.share if may_differ else None,
-            )
-
-    def _workers(self) -> int:
-        """Processes that read inputs: as given, else two where files have to be decoded."""
-        if self.settings.workers is not None:
-            return self.settings.workers
-        return 2 if self.task.photos else 0
-
-    def _feed(
-        self, samples: Samples, plan: MicrobatchSampler, start: int, stop: int | None, workers: int
-    ) -> MicrobatchFeed:
-        return MicrobatchFeed(
-            samples,
-            plan,
-            start_microbatch=start,
-            stop_microbatch=stop,
-            workers=workers,
-            pin_memory=self.world.device.type == "cuda",
-            timeout_s=self.world.timeout_s,
-        )
-
-    # --- at the stops
-
-    def stop(self, segment: int) -> None:
-        """Everybody has the same weights: closes the books of the segment, validates, saves."""
-        started = perf_counter()
-        self.stretches.append((self._began, started))
-        self.batches = self.segments.sync_points[segment]
-        if self.log is not None:
-            self.log.stopped(
-                self.batches,
-                self.segments.batch_indices(segment)[1],
-                self.replicas.mixing(),
-                pipeline=self.world.pipeline,
-                samples=float(self.samples),
-            )
-        self._tell_traffic()
-        keep, epochs = self.task.keep, self.batches // self.calendar.batches_per_epoch
-        if keep is not None and self.calendar.ends_epoch(self.batches):
-            self.run_on_writer(lambda: keep(epochs, self.stage.model_state()))
-        pipelines, place = self.replicas.shares()
-        if self.calendar.validates(self.batches):
-            fallen = self.rate.validated(self.batches, self._validate(pipelines=pipelines, pipeline=place))
-            if fallen and self.log is not None:
-                self.log.log.say(fallen)
-        if self.calendar.checkpoints(self.batches):
-            save_own(self)
-            self.save()
-        if self.log is not None:
-            self.log.paused(perf_counter() - started)
-
-    def _tell_traffic(self) -> None:
-        """All workers add up what they have sent to other replicas since the last stop."""
-        mixing, reduced = self.replicas.mixing(), self.replicas.reducer.bytes_sent
-        now = {name: reduced + mixing.get(theirs, 0) for name, theirs in TRAFFIC.items()}
-        more = self.collectives.sum_over_all({name: sent - self._sent.get(name, 0) for name, sent in now.items()})
-        self._sent = now
-        if self.log is not None:
-            self.log.sent(self.batches, more)
-
-    def evaluate(self) -> None:
-        """Validates the weights as they are, instead of `run`; all pipelines call it."""
-        pipelines, place = self.replicas.shares()
-        self._validate(pipelines=pipelines, pipeline=place)
-        if self.log is not None:
-            self.log.close()
-
-    def _validate(self, *, pipelines: int, pipeline: int) -> dict[str, float]:
-        """Pipeline `pipeline` of the `pipelines` that take part does its share; its sums, on the last stage."""
-        val = self.task.val
-        assert val is not None
-        plan = ValidationSampler(
-            size=val.size, batch_size=self.settings.batch_size, pipelines=pipelines, pipeline=pipeline
-        )
-        hooks = validation_hooks(
-            self._feed(val.inputs, plan, 0, None, self._workers()) if self.position == 0 else None,
-            self._feed(val.targets, plan, 0, None, 0) if self.is_last else None,
-            device=self.world.device,
-        )
-        program = schedules.forward_only(self.plan.shape, self.position, range(plan.count))
-        sums = run_validation(self.executor, self.transport, program, hooks)
-        if self.log is not None:
-            self.log.validated(self.batches, sums or dict.fromkeys(self.task.criterion.names, 0.0))
-        return sums
-
-    def save(self) -> None:
-        """Writes a checkpoint: the stages of one pipeline, whose weights are those of every pipeline."""
-        journal = self.log.gather_state() if self.log is not None else None
-        if self.settings.checkpoint is not None:
-            self.run_on_writer(lambda: self._save(journal))
-            if (
-                self.replicas.writer_pipeline != self.world.pipeline
-            ):  # now it is up to another whether the newest is missing
-                self.archive.failure = ""
-
-    def run_on_writer(self, write: Callable[[], None]) -> None:
-        """`write` on all stages of the pipeline that writes; called by all pipelines."""
-        self.replicas.run_on_writer(write, last=self.batches >= self.calendar.total_batches)
-
-    def _leave_checkpoint(self) -> None:
-        """The coordinator is gone: what this pipeline has learnt is not lost. All its stages come here."""
-        batches = None if self.settings.checkpoint is None else self.replicas.emergency_checkpoint_step()
-        if batches is not None:
-            self.batches = batches
-            self.save()
-
-    def _save(self, journal: dict[str, Any] | None) -> None:
-        updates = self.calendar.updates_after(self.batches)
-        values = {
-            "position": self.read_so_far._asdict(),
-            "updates": updates,
-            "states": self.states.values(),
-            "settings": self.settings.to_values(),
-            "same": self.must_stay,
-            "samples": self.task.train.size,
-            "threads": torch.get_num_threads(),
-            "partition": list(self.plan.counts),
-            "pipelines": self.world.num_pipelines,
-            "journal": self.collectives.from_last_stage(journal),
-        }
-        tensors, group = self.states.tensors(), self.world.pipeline_group()
-        folder = self.archive.save(updates, tensors=tensors, values=values, group=group, ask=self.replicas.may_write)
-        if folder is not None and self.world.control is not None and self.position == 0:
-            self.world.control.publish("last checkpoint", str(folder))
-
-    @property
-    def read_so_far(self) -> DataPosition:
-        """Where the run has come to in the data."""
-        return self.batch_indices.position(self.segments.batch_index(self.batches))
-
-    def resume(self, begun: ResumeState) -> None:
-        """Goes on from a checkpoint, written with any number of stages and pipelines.
-
-        Raises:
-            UserError: it cannot be read, or lacks what this model needs.
-        """
-        from pipeline.train.checkpointing import dcp
-
-        values, shapes = migrate_checkpoint_values(dcp.read_values(begun.folder)), dcp.read_shapes(begun.folder)
-        load_targets = self.states.load_targets(shapes)
-        dcp.load(begun.folder, load_targets)
-        self.states.load(load_targets, values["states"])
-        self.stage.updates = begun.updates - self.stage.skipped_updates
-        self._recall = partial(recall, self, Path(begun.folder), pipelines=values.get("pipelines", 0))
-        if self.log is not None:
-            self.log.restore(values["journal"])
-            load_report = self.states.load_report(shapes, values["states"])
-            self.log.log.say(f"resumed from {begun.folder} after {begun.updates} updates, {load_report}")
-            if self.world.device.type == "cpu" and values.get("threads", now := torch.get_num_threads()) != now:
-                self.log.log.say(other_threads(values["threads"], now))
-
-    def curve(self) -> list[tuple[float, float]]:
-        """The loss after every batch, as (update, loss); of the last stage that speaks for all."""
-        return self.log.log.curve if self.log is not None and self.collectives.is_logging_rank() else []
-
-    def _spent(self) -> tuple[float, float]:
-        return self.executor.busy_s, self.replicas.mixing().get("replicas_s", 0.0)
-
-    def seen(self) -> dict[str, Any]:
-        """What this rank does now, for who looks at the job (`heturun top`, a deadline's table); for any thread."""
-        pace, participants = self.pulse.pace(), self.replicas.participants()
-        return {
-            "rank": self.world.rank,
-            "standing": self.executor.flight_recorder.standing(perf_counter()),
-            "pipeline": self.world.pipeline,
-            "stage": self.position,
-            "device": str(self.world.device),
-            "trains": self.pulse.trains,
-            "updates": self.pulse.updates,
-            "pace": None if pace is None else pace._asdict(),
-            "together": participants.together,
-            "live": participants.live,
-            "lost": list(self.replicas.lost),
-            "loss": None if self.log is None else self.log.own_loss,
-            "memory_bytes": peak_memory_bytes(str(self.world.device)),
-        }
-
-    def report(self, *, steps: int | None = None) -> RankReport:
-        """What this rank did, with the spans of its last `steps`, or of all that are kept.
-
-        Times are on the clock of the day, which hosts share.
-        """
-        to_day, mixing = time() - perf_counter(), self.replicas.mixing()
-        return RankReport(
-            rank=self.world.rank,
-            host=self.world.host,
-            device=str(self.world.device),
-            pipeline=self.world.pipeline,
-            stage=self.position,
-            samples=self.samples,
-            seconds=self.seconds,
-            busy_s=self.executor.busy_s,
-            versions=self.stage.weights.versions,
-            peak_bytes=peak_memory_bytes(str(self.world.device)),
-            bytes_sent=self.transport.bytes_sent + self.replicas.reducer.bytes_sent + int(mixing.get("mixed_bytes", 0)),
-            mixing={**mixing, "lost": list(self.replicas.lost)} if mixing else None,
-            stretches=tuple((begin + to_day, end + to_day) for begin, end in self.stretches),
-            spans=tuple(shift(self.recorder.spans(steps=steps), to_day)),
-        )
+def _slowed_down(handlers: Handlers, *, device: EmulatedDevice | None, straggler: Straggler | None) -> Handlers:
+    """Wrap the executor's handlers so that they take as long as --emulate and --hetero say."""
+    if device is not None:
+        handlers = device.wrap(handlers)
+    return handlers if straggler is None else slowed(handlers, straggler)

@@ -21,7 +21,7 @@ from typing import Any
 
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
-from pipeline.train import run as job
+from pipeline.train.checkpointing.manager import CheckpointManager
 from pipeline.train.trainer import Trainer
 from tests.helpers import tiny_task as tiny
 
@@ -42,11 +42,12 @@ class Doomed:
 
     def install(self) -> None:
         trainer: Any = Trainer
+        manager: Any = CheckpointManager
         others: Any = ElasticCollectives
         replicas: Any = ElasticReplicas
         connect, begin = others.connect, trainer.__init__
         average, validate, give = replicas._average, trainer._validate, replicas._give
-        may_write, export = replicas.may_write, job._export
+        may_write, export = replicas.check_may_write, manager._export
 
         def beginning(self_: Trainer, *arguments: Any, **more: Any) -> None:
             self._trainer = self_
@@ -83,14 +84,14 @@ class Doomed:
                 os.kill(os.getpid(), signal.SIGSTOP)
             may_write(self_)
 
-        def exporting(trainer: Any, path: str) -> None:
-            if self.hits(trainer.world, "exporting"):
+        def exporting(self_: Any, batches: int, path: str) -> None:
+            if self.hits(self._trainer.world, "exporting"):
                 die()
-            export(trainer, path)
+            export(self_, batches, path)
 
         others.connect, trainer.__init__, trainer._validate = connecting, beginning, validating
-        replicas._average, replicas._give, replicas.may_write = averaging, giving, writing
-        job._export = exporting
+        replicas._average, replicas._give, replicas.check_may_write = averaging, giving, writing
+        manager._export = exporting
 
 
 if __name__ == "__main__":

@@ -63,7 +63,7 @@ def run_again(run, folder, monkeypatch, *options):
             state = trainer.stage.model_state()
             weights.update({name.removeprefix("model."): tensor.detach().clone() for name, tensor in state.items()})
 
-    with mock.patch("pipeline.train.run.export", collect):
+    with mock.patch("pipeline.train.run.write_trace", collect):
         train_in_threads(settings, task, stages=stages, pipelines=pipelines)
     return weights | {name: weights[owner] for name, owner in dict(task.model.ties).items()}
 
@@ -136,7 +136,7 @@ def test_a_trace_is_read_with_its_settings(run, tmp_path):
 @pytest.mark.parametrize("run", runs_with("profile.json"))
 def test_a_profile_decides_the_cut(run, tmp_path, monkeypatch, capsys):
     profile = shutil.copy(FIXTURES / run / "profile.json", tmp_path)
-    with mock.patch("pipeline.train.run.quick_block_costs", side_effect=AssertionError("measured anew")):
+    with mock.patch("pipeline.train.partitioning.quick_block_costs", side_effect=AssertionError("measured anew")):
         run_again(
             "caf1492/sgd", tmp_path, monkeypatch, "--partition", "balanced", "--profile", profile, "--max-steps", 5
         )
@@ -150,7 +150,7 @@ def test_today_s_files_have_a_format_number(tmp_path):
     write_chrome_trace(tmp_path / "trace.json", recording.report.spans)
     assert read(tmp_path / "trace.json")["format"] == 1
     with mock.patch("pipeline.report.summary.draw_timeline"):
-        write_reports(tmp_path, [recording.report], curve=(), validations=(), say=print)
+        write_reports(tmp_path, [recording.report], curve=(), validations=())
     assert read(tmp_path / "summary.json")["format"] == 2
     assert read_run(tmp_path, warmup=1).samples_per_s == recording.report.samples_per_s
 

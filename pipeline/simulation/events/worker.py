@@ -25,12 +25,12 @@ from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_group import ElasticGroup
-from pipeline.replicas.loop import Replicas, go_through
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
+from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.report.event_log import EventLog
 from pipeline.schedules.orders import Program, schedule_of
@@ -164,7 +164,7 @@ class VirtualWorker:
             if self.job.server_replicas > 1:
                 self._watch_servers()
             self._build(late=welcome.late)
-            go_through(self.replicas, self, self, segments=len(self.run.segments.sync_points))
+            self.train(segments=len(self.run.segments.sync_points))
             self.ended = "finished"
         except JobOver:
             self.ended = "the job was over"
@@ -306,7 +306,19 @@ class VirtualWorker:
 
     # --- its work
 
-    def execute(self, work: BatchAssignment) -> None:
+    def train(self, *, segments: int) -> None:
+        """Make the calls of `Trainer.run` on the real `Replicas`; a test keeps the two loops equal."""
+        replicas = self.replicas
+        with replicas.rejoin_if_fenced():
+            replicas.initial_sync(self)
+        while replicas.segment < segments:
+            with replicas.rejoin_if_fenced():
+                self.train_segment(replicas.begin_segment())
+                replicas.final_sync()
+                self.on_sync_point(replicas.segment)
+                replicas.next_segment()
+
+    def train_segment(self, work: BatchAssignment) -> None:
         self.position = f"in segment {self.replicas.segment}"
         self.work, self.counted = work, work.first
         self.executor.run(self._program(self.shape.for_segment(work.first, mixed=self.mixer.step), work))
@@ -316,19 +328,19 @@ class VirtualWorker:
         return program(schedule_of(self.job.schedule), shape, self.place.stage, feed)
 
     def _updated(self, microbatch: int) -> None:
-        self.replicas.updated(self.work, microbatch)
+        self.replicas.after_update(self.work, microbatch)
         k = microbatch // self.job.microbatches
         if self.place.stage == 0:
             self.run.done.update(self.work.batch_index(batch) for batch in range(self.counted, k + 1))
         self.counted = k + 1
 
-    def stop(self, segment: int) -> None:
+    def on_sync_point(self, segment: int) -> None:
         self.ends[segment] = self.book.end
         self.run.stopped(self, segment)
         if self.place.stage == self.job.stages - 1:
             with suppress(Fenced, CoordinatorLost, TooFewReplicas):  # the next ticket ends the work of all stages alike
                 self.elastic_group.gather("sums", {"loss": 1.0}, scope="last", fold="sum")
-        self.replicas.shares()
+        self.replicas.size_and_index()
 
     # --- what others may ask for
 

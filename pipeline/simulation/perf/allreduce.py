@@ -16,7 +16,6 @@ from torch import Tensor
 
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
-from pipeline.replicas.loop import go_through
 from pipeline.replicas.mixers import NullMixer
 from pipeline.replicas.static import StaticReplicas
 from pipeline.simulation.events.engine import Engine
@@ -132,7 +131,7 @@ class AllReduceWorker(TimedWorker):
         self.mixer = NullMixer()
         self.replicas = AllReduceReplicas(NoReducer() if alone else self.reducer, plan, segments)
         self._make_executor(job.shape(replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch))
-        go_through(self.replicas, self, self, segments=len(segments.sync_points))
+        self.train(segments=len(segments.sync_points))
         self.position = self.ended = "finished"
         run.ended()
 

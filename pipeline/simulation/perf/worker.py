@@ -270,20 +270,20 @@ class TimedWorker(VirtualWorker):
             programs[key] = CachedProgram(partial(super()._program, shape), first)
         return programs[key].play(feed, ahead=look_ahead_for(self.job.stages))
 
-    def execute(self, work: BatchAssignment) -> None:
+    def train_segment(self, work: BatchAssignment) -> None:
         self.began = self.began or self._engine.now
         self.run.begin()
-        super().execute(work)
+        super().train_segment(work)
         self._engine.catch_up()
 
     def _updated(self, microbatch: int) -> None:
-        self.replicas.updated(self.work, microbatch)
+        self.replicas.after_update(self.work, microbatch)
         made = microbatch // self.job.microbatches + 1
         self.batches, self.counted = self.batches + made - self.counted, made
 
-    def stop(self, segment: int) -> None:
+    def on_sync_point(self, segment: int) -> None:
         self.stopped = self._engine.now
-        self.replicas.shares()
+        self.replicas.size_and_index()
 
     @property
     def waited_s(self) -> float:

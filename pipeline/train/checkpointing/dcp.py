@@ -51,7 +51,7 @@ from pipeline.train.checkpointing.directory import (
     temporary_writer,
 )
 from pipeline.train.checkpointing.directory import find_latest as find_latest
-from pipeline.train.checkpointing.googlenet_pooling import export_metadata
+from pipeline.train.checkpointing.export_metadata import export_metadata
 from pipeline.train.checkpointing.manifest import Manifest, from_text, to_text
 
 METADATA_FILE = ".metadata"

@@ -139,6 +139,13 @@ def replica_folder(directory: Path, pipeline: int | str) -> Path:
     return directory / f"replica-{pipeline}"
 
 
+def find_replica_checkpoint(checkpoint: Path, pipeline: int) -> Path | None:
+    """Return the per-replica checkpoint that `pipeline` wrote at the same sync point as `checkpoint`, if any."""
+    shared = head_of(checkpoint)._replace(number=0)
+    candidates = checkpoints(replica_folder(checkpoint.parent, pipeline))
+    return next((path for path in candidates if head_of(path)._replace(number=0) == shared), None)
+
+
 def next_number(directory: Path) -> int:
     """The number of the next checkpoint."""
     return 1 + max((head_of(path).number for path in checkpoints(directory)), default=0)

@@ -7,27 +7,21 @@ our PREFIX-symbol.json. A file of ours without that record is from release 1cac1
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.log import get_logger
 from pipeline.settings import Settings
-from pipeline.train.checkpointing.migrations import migrate_settings
+from pipeline.train.checkpointing.export_metadata import GOOGLENET, METADATA, export_metadata
 from pipeline.train.checkpointing.pretrained import open_source
+from pipeline.train.checkpointing.resume import ResumeState
+from pipeline.train.plan import Task
 
-if TYPE_CHECKING:
-    from pipeline.train.checkpointing.resume import ResumeState
-    from pipeline.train.plan import Task
-
-GOOGLENET = "mxnet-googlenet"
-METADATA = {"format": "pt"}  # of every export; transformers looks for it
+logger = get_logger(__name__, rank_zero_only=True)
 
 
-def with_trained_pooling(
-    settings: Settings, task: Task, begun: ResumeState | None, say: Callable[[str], None]
-) -> tuple[Settings, Task]:
+def with_trained_pooling(settings: Settings, task: Task, resume: ResumeState | None) -> tuple[Settings, Task]:
     """Return settings and task with the pooling of --pooling, else of the checkpoint or of --init.
 
     Raises:
@@ -36,8 +30,8 @@ def with_trained_pooling(
     if settings.model != GOOGLENET:
         return settings, task
     pooling = settings.pooling
-    if pooling is None and begun is not None:
-        pooling = begun.settings.get("pooling")
+    if pooling is None and resume is not None:
+        pooling = resume.settings.get("pooling")
     elif pooling is None and settings.init is not None:
         pooling = _pooling_of_initial(settings.init)
     if pooling != "ceil":
@@ -45,15 +39,8 @@ def with_trained_pooling(
     from pipeline.models.mxnet.inception import with_ceil_pooling  # imports torchvision
 
     if settings.pooling is None:
-        say("these weights were trained with max pooling that rounds up, unlike MXNet's: using --pooling ceil")
+        logger.info("these weights were trained with max pooling that rounds up, unlike MXNet's: using --pooling ceil")
     return replace(settings, pooling=pooling), replace(task, model=with_ceil_pooling(task.model))
-
-
-def export_metadata(stored_settings: Mapping[str, Any]) -> dict[str, str]:
-    """Return the safetensors metadata for the weights of a run with these settings."""
-    if stored_settings.get("model") != GOOGLENET:
-        return dict(METADATA)
-    return METADATA | {"pooling": migrate_settings(stored_settings)["pooling"] or "floor"}
 
 
 def _pooling_of_initial(path: str) -> str | None:

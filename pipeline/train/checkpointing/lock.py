@@ -13,7 +13,6 @@ import json
 import os
 import secrets
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -25,7 +24,10 @@ import psutil
 
 from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.log import STDERR, get_logger
 from pipeline.errors import UserError
+
+logger = get_logger(__name__)
 
 NAME = ".lock"
 TOUCH_S = 1.0
@@ -139,7 +141,7 @@ class DirectoryLock:
             if found is not None and found.owner is not None and found.owner.job == self.job:
                 self._take_away(found)
         except OSError as error:  # what was written stays, whatever becomes of the lock
-            sys.stderr.write(f"warning: the lock {self.path} cannot be given back: {error}\n")
+            logger.warning(f"warning: the lock {self.path} cannot be given back: {error}")
 
     def stop(self) -> None:
         """Touches it no more; it lasts for a moment, or for as long as others of the job touch it."""
@@ -155,7 +157,7 @@ class DirectoryLock:
             except FileNotFoundError:
                 continue  # another of the job has released it
             except OSError as error:
-                sys.stderr.write(f"warning: the lock {self.path} cannot be kept: {error}\n")
+                logger.warning(f"warning: the lock {self.path} cannot be kept: {error}")
                 return
 
     def _create(self, run: str) -> bool:
@@ -201,7 +203,7 @@ class DirectoryLock:
                 break
             if not told:
                 told = True
-                sys.stderr.write(f"{self.path}: waiting to see whether the job that wrote there still lives\n")
+                logger.info(f"{self.path}: waiting to see whether the job that wrote there still lives", extra=STDERR)
             self._sleep(LOOK_S)
         return None
 

@@ -1,216 +1,284 @@
-"""The checkpoints of one run: who of a job writes them, and what happens when one cannot be written.
+"""The checkpoint manager of one rank: saves and resumes checkpoints, loads --init and writes --export.
 
-                the first stage of the pipeline that leads             the stages of the pipeline that saves
-at the start    takes the folder's lock; a fresh run's is empty
-at a stop                                                              the lock is still the job's ─► save
-                                                                       it fails ─► a warning, again at the next stop
-at the end      gives the lock back                                    the last one failed ─► an error after all else
+    DIR/step-00000100/              written by one pipeline: the whole state, with the mean of the replicas' weights
+    DIR/replica-2/step-00000100/    written just before by pipeline 2: its per-replica state, if there is any
+
+A run that resumes with the same number of pipelines restores each replica's state. With any other number all start from
+the mean, and so does a pipeline that has no checkpoint of its own because it was lost at that sync point.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+import shutil
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
-from time import monotonic, sleep
 from typing import Any
 
-import torch.distributed as dist
-from torch import Tensor
+import torch
 
+from pipeline.core.log import get_logger
+from pipeline.data.epochs import DataPosition
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.protocol import Replicas
+from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.settings import Settings
-from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of
-from pipeline.train.checkpointing.lock import DirectoryLock
+from pipeline.stage.stage import Stage
+from pipeline.train.checkpointing.directory import find_replica_checkpoint
+from pipeline.train.checkpointing.export_metadata import export_metadata
+from pipeline.train.checkpointing.pretrained import load_initial_weights, open_source
+from pipeline.train.checkpointing.resume import (
+    ResumeState,
+    find_resume_state,
+    migrate_checkpoint_values,
+    resume_invariants,
+)
+from pipeline.train.checkpointing.store import CheckpointStore
+from pipeline.train.output_paths import rescue_weights
+from pipeline.train.plan import RunPlan, Task
+from pipeline.train.stateful import States, kind_of
+
+logger = get_logger(__name__)
+rank_zero_logger = get_logger(__name__, rank_zero_only=True)
+
+
+def broadcast_resume_state(settings: Settings, collectives: Collectives, *, samples: int | None) -> ResumeState | None:
+    """Return where the run resumes, or None for a new run. The leader reads it, so that all ranks agree.
+
+    Raises:
+        UserError: on all ranks, as `find_resume_state` raises it.
+    """
+    directory = settings.resume_directory
+    if directory is None:
+        return None
+    collectives.connect()
+    found: Any = None
+    if collectives.is_leader and not collectives.joined_late:
+        found = attempt(lambda: find_resume_state(directory, settings, samples=samples).to_values())
+    return ResumeState.from_values(collectives.broadcast_from_zero(found))
 
 
 class CheckpointManager:
-    """The folder that --checkpoint names, for one rank; without --checkpoint, nothing."""
+    """Moves the training state of one rank to and from disk. Unless noted, all ranks call each method.
 
-    def __init__(self, settings: Settings, others: Collectives) -> None:
-        self._settings, self._others = settings, others
-        self._directory = None if settings.checkpoint is None else Path(settings.checkpoint)
-        self._run = ""
-        self._lock: DirectoryLock | None = None
-        self.failure = ""  # why the newest checkpoint is missing
-        self.export_failure = ""
-        self.report_failure = ""  # why summary or pictures are missing
-        self.rescued = ""  # where the weights are instead
-
-    @contextmanager
-    def open(self) -> Iterator[None]:
-        """Keeps the folder for this job; around everything from the reading of a checkpoint to the end.
-
-        Raises:
-            UserError: another job writes there; or it has the checkpoints of another run.
-        """
-        others = self._others
-        if self._directory is None:
-            yield
-            return
-        if others.world.stage != 0:
-            self._share(None)
-            yield
-            return
-        self._lock = DirectoryLock(
-            self._directory,
-            others.job,
-            shared=others.is_elastic,
-            touches=others.may_write,
-            clock=monotonic,
-            sleep=sleep,
-        )
-        try:
-            self._share(attempt(self._claim) if others.is_lead_pipeline() else None)
-            yield
-        except BaseException:
-            if others.is_elastic:
-                self._lock.stop()  # others of the job may go on
-            else:
-                self._lock.release()
-            raise
-        self._lock.release()
-
-    def _share(self, wrong: UserError | None) -> None:
-        """Raises what is wrong with the folder, on all ranks where they all must live: else they would wait."""
-        if not self._others.is_elastic:
-            self._others.broadcast_from_zero(wrong)
-        elif wrong is not None:
-            raise wrong
-
-    def _claim(self) -> None:
-        assert self._lock is not None and self._directory is not None
-        resumed = self._settings.resume_directory
-        found = None if resumed is None else find_latest(resumed)
-        before = "" if found is None else run_of(found)
-        self._run = self._lock.take(before or self._others.job)
-        wrong = directory_conflict(self._directory, resumed, run=before)
-        if wrong is not None:
-            self._lock.release()
-            raise UserError(wrong)
-
-    def save(
-        self,
-        step: int,
-        *,
-        tensors: Mapping[str, Tensor],
-        values: Mapping[str, Any],
-        group: dist.ProcessGroup | None,
-        ask: Callable[[], object],
-    ) -> Path | None:
-        """Writes a checkpoint; None where it failed, which is said loudly. Called by all stages of one pipeline.
-
-        Raises:
-            UserError: it failed, and --checkpoint-errors is stop.
-            Fenced: `ask` says that this pipeline may not write any more.
-        """
-        from pipeline.train.checkpointing import dcp  # slow to import
-
-        assert self._directory is not None
-        settings, world = self._settings, self._others.world
-        try:
-            saved = dcp.save(
-                self._directory,
-                step,
-                tensors=tensors,
-                values=values,
-                keep=settings.keep,
-                group=group,
-                writer=self.writer,
-                ask=ask,
-                finite=[name for name in tensors if name.startswith("model.")],
-            )
-        except UserError as error:
-            self.failure = " ".join(str(error).split())
-            if settings.checkpoint_errors == "stop":
-                raise
-            if world.stage == 0:
-                sys.stderr.write(
-                    f"WARNING: NO CHECKPOINT: {self.failure}; it is tried again at the next stop, if there is one\n"
-                )
-                sys.stderr.flush()
-            return None
-        self.failure = ""
-        return saved
-
-    def save_own(
-        self,
-        step: int,
-        *,
-        tensors: Mapping[str, Tensor],
-        values: Mapping[str, Any],
-        group: dist.ProcessGroup | None,
-        ask: Callable[[], object],
-    ) -> None:
-        """Writes what this pipeline has for itself; where that fails, which is said, it would go on from the mean.
-
-        Raises:
-            Fenced: `ask` says that this pipeline was declared lost.
-        """
-        from pipeline.train.checkpointing import dcp
-
-        if self._directory is None:
-            return
-        folder, keep = replica_folder(self._directory, self._others.world.pipeline), self._settings.keep + 1
-        try:  # one more than of the common ones, the next of which may fail
-            dcp.save(folder, step, tensors=tensors, values=values, keep=keep, group=group, writer=self.writer, ask=ask)
-        except UserError as error:
-            if self._others.world.stage == 0:
-                sys.stderr.write(f"WARNING: nothing was saved of this replica alone: {' '.join(str(error).split())}\n")
-                sys.stderr.flush()
-
-    def writer(self) -> Writer:
-        """Who writes; raises `UserError` if the folder is another job's."""
-        assert self._lock is not None, "the first stage asks"
-        self._run = self._lock.take(self._run or self._others.job)
-        return self.temporary_writer()._replace(run=self._run)
-
-    def temporary_writer(self) -> Writer:
-        """Who writes into a folder that is only there for a moment, and not of a run."""
-        generation, generations = self._others.lives()
-        return Writer(self._others.job, "", self._others.world.pipeline, generation, generations)
-
-    @property
-    def lacks_weights(self) -> bool:
-        """Whether the last checkpoint or the exported weights are missing."""
-        return bool(self.failure or self.export_failure)
-
-    def complain(self) -> None:
-        """At the very end: raises `UserError` if the last checkpoint, exported weights or the summary are missing."""
-        missing = [text for text in (self.failure, self.export_failure, self.report_failure) if text]
-        if missing:
-            rescued = f"; {self.rescued}" if self.rescued else ""
-            raise UserError(f"everything else is written, but not what was to stay: {'; '.join(missing)}{rescued}")
-
-
-def check_empty(directory: Path) -> None:
-    """Raises `UserError` if a run that begins may not write into this folder."""
-    wrong = directory_conflict(directory, None, run="")
-    if wrong is not None:
-        raise UserError(wrong)
-
-
-def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str | None:
-    """Why a run may not write into a folder: it has the checkpoints of another.
+    `dcp` is imported in the methods because torch.distributed.checkpoint is slow to import.
 
     Args:
-        resumed: the folder that this run goes on from. run: the one of the checkpoint there.
+        guard: held while the weights change.
+        data_position: batches done -> position in the data.
     """
-    found = checkpoints(directory)
-    if not found:
-        return None
-    if resumed is None:
-        return (
-            f"--checkpoint {directory}: there are checkpoints of an earlier run in it (the last: {found[-1].name}); "
-            "give --resume to go on from there, or another folder"
+
+    def __init__(
+        self,
+        plan: RunPlan,
+        task: Task,
+        collectives: Collectives,
+        *,
+        stage: Stage,
+        states: States,
+        replicas: Replicas,
+        log: TrainingLog | NullTrainingLog,
+        guard: AbstractContextManager[Any],
+        data_position: Callable[[int], DataPosition],
+    ) -> None:
+        self._plan, self._task, self._collectives = plan, task, collectives
+        self._settings, self._world = plan.settings, collectives.world
+        self._stage, self._states, self._replicas, self._log = stage, states, replicas, log
+        self._guard, self._data_position = guard, data_position
+        self._invariants = resume_invariants(plan.settings)  # read now: the files that it needs may go away
+        self._store = CheckpointStore(plan.settings, collectives)
+        self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
+        self._export_failure = ""
+        self._rescue_note = ""  # where the weights are, if they are not where they should be
+
+    def open(self) -> AbstractContextManager[None]:
+        """Lock the checkpoint directory for this job; see `CheckpointStore.open`."""
+        return self._store.open()
+
+    # --- loading
+
+    def load(self) -> None:
+        """Load the checkpoint that the run resumes, else the weights of --init, if there are any.
+
+        Raises:
+            UserError: they cannot be read, or do not fit the model.
+        """
+        if self._plan.resume is not None:
+            self._resume(self._plan.resume)
+        elif self._settings.init is not None:
+            model, live = self._task.model, self._stage.model_state() | self._stage.borrowed_state()
+            source = open_source(self._settings.init, model.config)
+            rank_zero_logger.info(load_initial_weights(live, model, source, partial=self._settings.init_partial))
+
+    def _resume(self, resume: ResumeState) -> None:
+        from pipeline.train.checkpointing import dcp
+
+        values, shapes = migrate_checkpoint_values(dcp.read_values(resume.folder)), dcp.read_shapes(resume.folder)
+        targets = self._states.load_targets(shapes)
+        dcp.load(resume.folder, targets)
+        self._states.load(targets, values["states"])
+        self._stage.updates = resume.updates - self._stage.skipped_updates
+        if values.get("pipelines") == self._world.num_pipelines:
+            self._resumed_from = Path(resume.folder)
+        self._log.restore(values["journal"])
+        report = self._states.load_report(shapes, values["states"])
+        self._log.info(f"resumed from {resume.folder} after {resume.updates} updates, {report}")
+        threads = torch.get_num_threads()
+        if self._world.device.type == "cpu" and (before := values.get("threads", threads)) != threads:
+            self._log.warning(
+                f"the checkpoint was written with {before} thread(s) a process, this run has {threads}: they agree up "
+                f"to rounding, not bit for bit; set OMP_NUM_THREADS={before} for that"
+            )
+
+    def load_replica_checkpoint(self) -> bool:
+        """Load this replica's own state from beside the resumed checkpoint; return whether there was any.
+
+        Raises:
+            UserError: it exists, but cannot be read.
+        """
+        kinds, states = self._replicas.per_replica_kinds, self._states
+        if not kinds or self._resumed_from is None:
+            return False
+        found = find_replica_checkpoint(self._resumed_from, self._world.pipeline)
+        if found is None:
+            return False
+        from pipeline.train.checkpointing import dcp
+
+        shapes = dcp.read_shapes(found)
+        targets = states.load_targets({name: size for name, size in shapes.items() if kind_of(name).startswith(kinds)})
+        loaded = {name: torch.empty_like(target) for name, target in targets.items() if name in shapes}
+        dcp.load(found, loaded)
+        with self._guard:
+            tensors = {**self._stage.snapshot(states.tensors()), **loaded}
+            states.copy_from(tensors, dcp.read_values(found).get("states", {}))
+        return True
+
+    # --- saving
+
+    def save(self, batches: int) -> None:
+        """Write the per-replica checkpoints, then the shared one, at the sync point after `batches` batches.
+
+        Raises:
+            UserError: writing failed, and --checkpoint-errors is stop.
+            Fenced: this pipeline was declared lost.
+        """
+        self._save_replica(batches)
+        self._save_shared(batches)
+
+    def save_emergency(self) -> None:
+        """Write a checkpoint of one pipeline's progress when the job cannot continue; called by all its stages."""
+        batches = None if self._settings.checkpoint is None else self._replicas.emergency_checkpoint_step()
+        if batches is not None:
+            self._save_shared(batches)
+
+    def call_epoch_hook(self, batches: int) -> None:
+        """Pass the weights to `Task.keep` on the writer pipeline, at the end of an epoch."""
+        keep, epochs = self._task.keep, batches // self._plan.calendar.batches_per_epoch
+        if keep is not None:
+            self._run_on_writer(batches, lambda: keep(epochs, self._stage.model_state()))
+
+    def _run_on_writer(self, batches: int, write: Callable[[], None]) -> None:
+        self._replicas.run_on_writer(write, last=batches >= self._plan.calendar.total_batches)
+
+    def _save_replica(self, batches: int) -> None:
+        kinds = self._replicas.per_replica_kinds
+        if not kinds or self._settings.checkpoint is None:
+            return
+        with self._replicas.local_weights():
+            self._store.save_replica(
+                self._plan.calendar.updates_after(batches),
+                tensors={
+                    name: each for name, each in self._states.tensors().items() if kind_of(name).startswith(kinds)
+                },
+                values={"states": self._states.values()},
+                group=self._world.pipeline_group(),
+                check_may_write=self._replicas.check_may_write,
+            )
+
+    def _save_shared(self, batches: int) -> None:
+        log_state = self._log.gather_state()
+        if self._settings.checkpoint is not None:
+            self._run_on_writer(batches, lambda: self._write_shared(batches, log_state))
+            if self._replicas.writer_pipeline != self._world.pipeline:
+                self._store.failure = ""  # another pipeline has written a newer checkpoint, or reports its own failure
+
+    def _write_shared(self, batches: int, log_state: dict[str, Any] | None) -> None:
+        updates, world = self._plan.calendar.updates_after(batches), self._world
+        values = {
+            "position": self._data_position(batches)._asdict(),
+            "updates": updates,
+            "states": self._states.values(),
+            "settings": self._settings.to_values(),
+            "same": self._invariants,
+            "samples": self._task.train.size,
+            "threads": torch.get_num_threads(),
+            "partition": list(self._plan.counts),
+            "pipelines": world.num_pipelines,
+            "journal": self._collectives.from_last_stage(log_state),
+        }
+        saved = self._store.save(
+            updates,
+            tensors=self._states.tensors(),
+            values=values,
+            group=world.pipeline_group(),
+            check_may_write=self._replicas.check_may_write,
         )
-    if Path(resumed).resolve() in (directory.resolve(), *(path.resolve() for path in found)):
-        return None
-    if all(run_of(path) == run != "" for path in found):
-        return None
-    return (
-        f"--checkpoint {directory}: there are checkpoints in it of another run than that of --resume {resumed} "
-        f"(the last one: {found[-1].name}); give another folder"
-    )
+        if saved is not None and world.control is not None and world.stage == 0:
+            world.control.publish("last checkpoint", str(saved))
+
+    # --- at the end of a run
+
+    def export(self, batches: int) -> None:
+        """Write the whole model to --export, if that is set. A failure is raised later, by `raise_if_failed`."""
+        path = self._settings.export
+        if path is not None:
+            self._run_on_writer(batches, lambda: self._export(batches, path))
+
+    def _export(self, batches: int, path: str) -> None:
+        """Collect the stages' weights in a temporary checkpoint, which the first stage converts."""
+        from pipeline.train.checkpointing import dcp
+
+        parts, tensors = Path(path + ".parts"), self._stage.model_state()
+        try:
+            saved = dcp.save(
+                parts,
+                self._plan.calendar.updates_after(batches),
+                tensors=tensors,
+                values={"settings": self._settings.to_values(), "ties": dict(self._task.model.ties)},
+                group=self._world.pipeline_group(),
+                writer=self._store.temporary_writer,
+                ask=self._replicas.check_may_write,
+                finite=tensors.keys(),
+            )
+        except UserError as error:
+            self._export_failure = f"--export {path}: {error}"
+            return
+        if self._world.stage != 0:
+            return
+        try:
+            dcp.export(saved, path)
+        except UserError as error:
+            self._export_failure = str(error)
+            retry = f"from pipeline.train.checkpointing.dcp import export; export({str(saved)!r}, {path!r})"
+            self._rescue_note = f'all weights are in {saved}; when there is room: python3 -c "{retry}"'
+            return
+        shutil.rmtree(parts)
+        logger.info("exported %s", path)
+
+    def rescue(self) -> None:
+        """Write the weights to a temporary directory if the last checkpoint or the export has failed."""
+        world, failed = self._world, self._store.failure or self._export_failure
+        if failed and not self._rescue_note and world.pipeline == self._replicas.writer_pipeline:
+            self._rescue_note = rescue_weights(
+                self._stage.model_state(),
+                self._task.model.ties,
+                stage=world.stage,
+                stages=world.num_stages,
+                host=world.host,
+                metadata=export_metadata(self._settings.to_values()),
+            )
+
+    def raise_if_failed(self, *other_failures: str) -> None:
+        """Raise `UserError` if the last checkpoint or the export is missing, or any of `other_failures` is set."""
+        self._store.raise_if_failed(self._export_failure, *other_failures, note=self._rescue_note)

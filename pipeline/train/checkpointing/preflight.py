@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
+from pipeline.core.log import get_logger
 from pipeline.settings import Settings
 from pipeline.train.checkpointing.pretrained import check_initial_weights, open_source
 from pipeline.train.checkpointing.resume import find_resume_state
 from pipeline.train.plan import Task
 
+logger = get_logger(__name__, rank_zero_only=True)
 
-def check_weights(settings: Settings, task: Task, say: Callable[[str], None], *, elsewhere: bool = False) -> None:
+
+def check_weights(settings: Settings, task: Task, *, elsewhere: bool = False) -> None:
     """Say which weights a run with these settings would start from.
 
     Args:
@@ -25,12 +27,14 @@ def check_weights(settings: Settings, task: Task, say: Callable[[str], None], *,
     if given is None:
         return
     if elsewhere and not Path(given).exists():
-        say(f"{'--init' if directory is None else '--resume'} {given}: not checked, since this host has no such path")
+        logger.info(
+            f"{'--init' if directory is None else '--resume'} {given}: not checked, since this host has no such path"
+        )
     elif directory is not None:
-        begun = find_resume_state(directory, settings, samples=None if settings.evaluate else task.train.size)
-        say(f"a run would resume from {begun.folder} after {begun.updates} updates")
+        resume = find_resume_state(directory, settings, samples=None if settings.evaluate else task.train.size)
+        logger.info(f"a run would resume from {resume.folder} after {resume.updates} updates")
     else:
         _, line = check_initial_weights(
             task.model, open_source(given, task.model.config), partial=settings.init_partial
         )
-        say(f"a run would take {line}")
+        logger.info(f"a run would take {line}")

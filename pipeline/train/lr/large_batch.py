@@ -20,8 +20,11 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
+from pipeline.core.log import STDOUT, get_logger
 from pipeline.data.epochs import StepSchedule
 from pipeline.settings import Settings
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 GROWTH: Mapping[str, Callable[[float], float]] = MappingProxyType(  # part of the warm-up -> part of the way to m
     {"linear": lambda part: part, "power2": lambda part: part**2, "sqrt": math.sqrt}
@@ -55,13 +58,15 @@ def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
     return -(-settings.macrobatch_size // (settings.batch_size * pipelines))
 
 
-def with_macrobatch(settings: Settings, *, pipelines: int, say: Callable[[str], None]) -> Settings:
+def with_macrobatch(settings: Settings, *, pipelines: int, say: object = None) -> Settings:
     """The settings with --macrobatch-size said as --accumulate, for so many pipelines."""
     if not settings.macrobatch_size:
         return settings
     one = settings.batch_size * pipelines
     if settings.macrobatch_size < one:
-        say(f"--macrobatch-size {settings.macrobatch_size} is raised to {one}, a batch of every pipeline")
+        logger.warning(
+            f"--macrobatch-size {settings.macrobatch_size} is raised to {one}, a batch of every pipeline", extra=STDOUT
+        )
     return replace(settings, accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
 
 

@@ -45,7 +45,7 @@ class LRScheduler:
     def __call__(self, update: int) -> float:
         return self._schedule(update - self._calendar.shift) * self._state.plateau.scale
 
-    def validated(self, batches: int, sums: dict[str, float]) -> str:
+    def after_validation(self, batches: int, sums: dict[str, float]) -> str:
         """Hears this rank's sums of the validation after so many batches; all ranks do. Why the rate falls, or ""."""
         if not self.stateful or not self._counts(batches):
             return ""

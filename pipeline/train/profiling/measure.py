@@ -22,6 +22,7 @@ import torch.distributed as dist
 
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
+from pipeline.core.log import get_logger
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
     MAX_SPREAD,
@@ -57,6 +58,8 @@ from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import AMP, Task, microbatch_size
 from pipeline.train.profiling.memory_check import device_memory
 
+logger = get_logger(__name__, rank_zero_only=True)
+
 SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
 LONG_S = 1.0  # a message that takes longer is the last one
 REPEATS = 5
@@ -66,7 +69,7 @@ CUT_PASSES, CUT_S = 3, 3.0  # the same for a cut alone
 RoundTrip = Callable[[int], float]  # bytes there, one back -> seconds
 
 
-def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[str], None]) -> None:
+def measure(settings: Settings, task: Task, others: Collectives) -> None:
     """Measures blocks on every kind of device of every host, and every link between hosts; rank 0 writes the file.
 
     Raises:
@@ -100,8 +103,8 @@ def measure(settings: Settings, task: Task, others: Collectives, say: Callable[[
         ]
         profile = profile_of(devices, [link_of(link) for each in gathered for link in each["links"]])
         save_profile(path, profile)
-        say(described(profile))
-        say(f"profile written to {path}")
+        logger.info(described(profile))
+        logger.info(f"profile written to {path}")
     others.close()
 
 

@@ -10,7 +10,7 @@ slower.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -21,6 +21,7 @@ from pipeline.cluster.cpu_limits import host_memory
 from pipeline.cluster.malloc_tuning import FRAGMENTATION_HEADROOM, give_back_freed_memory
 from pipeline.cluster.world import World
 from pipeline.core.io.formatting import human_bytes, numeric_table
+from pipeline.core.log import STDOUT, get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import block_sizes, blocks_and_sizes, guessed_sizes, tied_size
@@ -37,6 +38,8 @@ from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.sync_memory import sync_footprint
 
+logger = get_logger(__name__)
+
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
 ERROR_OF_SHAPES = 0.15  # they may tell so much more than is needed
 REMEDY = "take more stages, another --partition, more --microbatches or a smaller --batch-size"
@@ -46,7 +49,6 @@ def log_memory_estimate(
     plan: RunPlan,
     task: Task,
     world: World,
-    say: Callable[[str], None],
     *,
     profile: ProfileCache,
     elsewhere: bool = False,
@@ -60,33 +62,36 @@ def log_memory_estimate(
     """
     costs, by = _costs(plan.settings, task, profile)
     found = estimate_workers(plan, task, costs)
-    say(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
+    logger.info(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
     if world.device.type == "cpu":
-        say(f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster")
+        logger.info(
+            f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster"
+        )
     if elsewhere:
-        say(f"whether {world.host} has so much is not known here; heturun plan says what fits, by a profile")
+        logger.info(f"whether {world.host} has so much is not known here; heturun plan says what fits, by a profile")
     else:
-        check_fits(found, world, say)
+        check_fits(found, world)
 
 
-def check_memory(plan: RunPlan, task: Task, world: World, say: Callable[[str], None], *, profile: ProfileCache) -> None:
+def check_memory(plan: RunPlan, task: Task, world: World, *, profile: ProfileCache) -> None:
     """UserError if what is known to be needed is more than there is; where that is only likely, a line says so."""
     costs = attempt(lambda: _measured(profile))
     with GENERATOR_LOCK:  # blocks are built for a look at them
         if costs is None or isinstance(costs, UserError):  # measured of something else, which others complain of
-            found = _check_unmeasured(plan, task, world, say)
+            found = _check_unmeasured(plan, task, world)
         else:
             found = estimate_workers(plan, task, costs)
-            check_fits(found, world, say)
+            check_fits(found, world)
     if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _here(world)[0]:
-        say(
+        logger.warning(
             f"memory is scarce on {world.host}: workers need about "
             f"{human_bytes(_of_host(found, world), binary=True)} of {human_bytes(host_memory(), binary=True)}, "
-            f"and give back what they free, which can halve their speed; for more room, {REMEDY}"
+            f"and give back what they free, which can halve their speed; for more room, {REMEDY}",
+            extra=STDOUT,
         )
 
 
-def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[str], None]) -> list[WorkerMemory]:
+def _check_unmeasured(plan: RunPlan, task: Task, world: World) -> list[WorkerMemory]:
     """What is needed, as nearly as it matters.
 
     Shapes tell what a CPU's plain kernels keep; those of a GPU or the compiler may keep far less, of attention.
@@ -97,7 +102,7 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[st
     if not _shortage(at_most, world) and not _is_scarce(at_most, world):
         return at_most
     at_least = estimate_workers(plan, task, [replace(cost, activation_bytes=None) for cost in guessed])
-    check_fits(at_least, world, say)
+    check_fits(at_least, world)
     sizes = _by_shapes(settings, task)
     if sizes is None:
         return at_least
@@ -106,7 +111,7 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World, say: Callable[[st
     if shortage and world.device.type == "cpu" and not settings.compile:
         raise UserError(shortage)
     if shortage:
-        say(f"this may not fit: by the shapes of tensors {shortage}")
+        logger.warning(f"this may not fit: by the shapes of tensors {shortage}", extra=STDOUT)
     return found
 
 
@@ -191,7 +196,7 @@ def device_memory(device: torch.device) -> int:
     return torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else host_memory()
 
 
-def check_fits(found: Sequence[WorkerMemory], world: World, say: Callable[[str], None]) -> None:
+def check_fits(found: Sequence[WorkerMemory], world: World) -> None:
     """UserError if the workers on this host need more than it has, or this one more than its GPU has.
 
     Beside a GPU some of what is sent and received lies in the host's memory: if only that is too much, a line says so.
@@ -201,7 +206,7 @@ def check_fits(found: Sequence[WorkerMemory], world: World, say: Callable[[str],
         return
     if world.device.type != "cuda" or _shortage([replace(each, communication=0) for each in found], world):
         raise UserError(shortage)
-    say(f"this may not fit: with what it exchanges {shortage}")
+    logger.warning(f"this may not fit: with what it exchanges {shortage}", extra=STDOUT)
 
 
 def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0) -> str:

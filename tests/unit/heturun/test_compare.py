@@ -20,6 +20,7 @@ from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.placement import Place
 from pipeline.train.run import warn_if_slowdown_unused
+from tests.helpers.log_capture import logged_lines
 
 A, B = Variant("a", ()), Variant("b", ("--sync", "preduce"))
 SLOW = "slow:pipeline=1,factor=5"
@@ -174,17 +175,19 @@ def test_a_trial_is_a_heturun_that_leaves_everything_in_one_folder() -> None:
 def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path: Path) -> None:
     """What the trainer prints is what a comparison finds, and keeps, and says on top."""
     places = [Place(pipeline, 0, "w0") for pipeline in range(2)]
-    said: list[str] = []
-    for lasted_s in (9.0, 11.0):
-        late = read_profile("bad_worker:scale=60").on(places, seed=0)
-        warn_if_slowdown_unused(late, places, lasted_s, "--hetero bad_worker:scale=60", said.append)
-    (idle,) = IDLE.findall(f"[w0/0/0] {said[0]}\n[w0/0/0] Summary\n")
-    assert said == [idle]
-    kept = (
-        Comparison().with_result(result(Trial(A, SLOW, 1))).with_result(replace(result(Trial(B, SLOW, 1)), idle=idle))
-    )
-    assert Comparison.from_values(json.loads(json.dumps(kept.to_values()))) == kept
-    assert conclusions(aggregate_results(kept.results))[-1] == f"b: {idle}."
+    with logged_lines() as said:
+        for lasted_s in (9.0, 11.0):
+            late = read_profile("bad_worker:scale=60").on(places, seed=0)
+            warn_if_slowdown_unused(late, places, lasted_s, "--hetero bad_worker:scale=60")
+        (idle,) = IDLE.findall(f"[w0/0/0] {said[0]}\n[w0/0/0] Summary\n")
+        assert said == [idle]
+        kept = (
+            Comparison()
+            .with_result(result(Trial(A, SLOW, 1)))
+            .with_result(replace(result(Trial(B, SLOW, 1)), idle=idle))
+        )
+        assert Comparison.from_values(json.loads(json.dumps(kept.to_values()))) == kept
+        assert conclusions(aggregate_results(kept.results))[-1] == f"b: {idle}."
 
 
 # --- what logs tell

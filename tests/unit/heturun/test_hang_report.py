@@ -118,12 +118,12 @@ sys.path.insert(0, {str(ROOT)!r})
 from tests.helpers import tiny_task as tiny
 from pipeline.train.trainer import Trainer
 if rank == 1:
-    updated = Trainer._updated
+    updated = Trainer.after_update
     def freeze(self, microbatch):
         updated(self, microbatch)
         if microbatch > 20:
             os.kill(os.getpid(), signal.SIGSTOP)
-    Trainer._updated = freeze
+    Trainer.after_update = freeze
 sys.argv = ["tiny.py", {str(tmp_path)!r}, {values!r}, "{{}}"]
 tiny.main()
 """

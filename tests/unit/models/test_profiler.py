@@ -49,6 +49,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment, heturun
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_task import run_here, tiny_settings, tiny_task
 
 CPU = Conditions("mlp", 2, "4", "cpu", "float32")
@@ -169,7 +170,7 @@ def test_the_loss_is_part_of_what_the_last_block_costs(tmp_path: Path) -> None:
 
     settings = tiny_settings(tmp_path, measure=str(tmp_path / "p.json"))
     alone = StaticCollectives(join_world(None, timeout_s=60, directory=ROOT))
-    measure(settings, replace(tiny_task(), criterion=Late()), alone, say=lambda line: None)
+    measure(settings, replace(tiny_task(), criterion=Late()), alone)
     assert read_profile_file(tmp_path / "p.json").costs[-1].forward_s > 0.02
 
 
@@ -303,7 +304,7 @@ def test_what_a_synchroniser_remembers_counts_where_there_are_replicas(tmp_path:
 
     def copies(pipelines: int) -> float:
         settings, counts = tiny_settings(tmp_path, sync="motef"), (len(costs),)
-        plan = plan_run(settings, task, counts, pipelines=pipelines, say=print, elastic=pipelines > 1)
+        plan = plan_run(settings, task, counts, pipelines=pipelines, elastic=pipelines > 1)
         (memory,) = memory_check.worker_memories(plan, task, costs)
         return memory.communication / memory.weights
 
@@ -315,11 +316,11 @@ def test_a_gpu_that_is_too_small_only_for_what_is_exchanged_is_warned_of(monkeyp
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "V100")
     world: Any = SimpleNamespace(stage=0, device=torch.device("cuda"), host="w0")
     needed = WorkerMemory(weights=200, versions=0, optimiser=200, gradients=200, activations=300, communication=1000)
-    said: list[str] = []
-    memory_check.check_fits([needed], world, said.append)
-    assert len(said) == 1 and said[0].startswith("this may not fit")
-    with pytest.raises(UserError, match="V100 of w0 has 1000 B"):
-        memory_check.check_fits([replace(needed, activations=500)], world, said.append)
+    with logged_lines() as said:
+        memory_check.check_fits([needed], world)
+        assert len(said) == 1 and said[0].startswith("this may not fit")
+        with pytest.raises(UserError, match="V100 of w0 has 1000 B"):
+            memory_check.check_fits([replace(needed, activations=500)], world)
 
 
 def test_a_small_run_does_not_wait_for_shapes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,7 @@ from pipeline.report.log_format import add_sums, io_line, speed_line, training_l
 from pipeline.report.metrics_logger import Losses, MetricsLogger, Window, WindowValues, run_name
 from pipeline.report.training_log import mixed_since
 from pipeline.report.writers import JsonLines, TensorBoard
+from tests.helpers.log_capture import logged_lines
 
 pytestmark = pytest.mark.forkable
 
@@ -71,22 +72,22 @@ def test_every_line_of_a_criterion_follows_from_its_means_also_of_nothing(criter
 
 
 def test_an_emulated_run_says_no_accuracy() -> None:
-    said: list[str] = []
-    log = MetricsLogger(EmulatedCriterion(), say=said.append)
-    log.window(epoch=0, batch=4, update=4, sums={"loss": 3.0, "samples": 2.0}, samples=2, seconds=1.0, lr=0.1)
-    log.epoch(epoch=0, update=4, sums={"loss": 3.0, "samples": 2.0}, lr=0.1, seconds=1.0)
-    assert said[0].endswith("\tloss=1.500000")
-    assert said[1] == "0 TRAIN loss 1.5000 lr 1.00e-01, time 1.0000"
+    with logged_lines() as said:
+        log = MetricsLogger(EmulatedCriterion())
+        log.window(epoch=0, batch=4, update=4, sums={"loss": 3.0, "samples": 2.0}, samples=2, seconds=1.0, lr=0.1)
+        log.epoch(epoch=0, update=4, sums={"loss": 3.0, "samples": 2.0}, lr=0.1, seconds=1.0)
+        assert said[0].endswith("\tloss=1.500000")
+        assert said[1] == "0 TRAIN loss 1.5000 lr 1.00e-01, time 1.0000"
 
 
 def test_an_epoch_without_batches_has_a_line_and_no_error() -> None:
-    said: list[str] = []
-    kept = Kept()
-    log = MetricsLogger(Classification(), say=said.append, writers=(kept,))
-    log.epoch(epoch=2, update=30, sums={}, lr=0.1, seconds=0.5)
-    log.window(epoch=2, batch=1, update=30, sums={}, samples=0, seconds=0.5, lr=0.1)
-    assert said[0] == "2 TRAIN loss nan acc nan lr 1.00e-01, time 0.5000"
-    assert kept.events[0][1]["samples"] == 0.0 and "Speed: 0.00 samples/sec" in said[1]
+    with logged_lines() as said:
+        kept = Kept()
+        log = MetricsLogger(Classification(), writers=(kept,))
+        log.epoch(epoch=2, update=30, sums={}, lr=0.1, seconds=0.5)
+        log.window(epoch=2, batch=1, update=30, sums={}, samples=0, seconds=0.5, lr=0.1)
+        assert said[0] == "2 TRAIN loss nan acc nan lr 1.00e-01, time 0.5000"
+        assert kept.events[0][1]["samples"] == 0.0 and "Speed: 0.00 samples/sec" in said[1]
 
 
 def test_a_window_reads_nothing_until_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,39 +155,39 @@ def rows_of(*losses: float) -> WindowValues:
 
 
 def test_a_run_says_each_event_once_and_keeps_the_curve() -> None:
-    said: list[str] = []
-    kept = Kept()
-    log = MetricsLogger(Classification(), say=said.append, writers=(kept,))
-    log.go_on(10)
-    log.start(1, 4)
-    log.window(
-        epoch=0, batch=4, update=14, sums=rows_of(4, 3, 2, 1).sums(), samples=8, seconds=2.0, lr=0.1, bubble=0.25
-    )
-    for update, loss in ((12, 3.0), (11, 4.0)):
-        log.losses.add(update, rows_of(loss).sums())
-    log.epoch(epoch=0, update=14, sums=rows_of(4, 3, 2, 1).sums(), lr=0.1, seconds=2.5)
-    log.validation(epoch=0, update=14, sums=rows_of(0.5).sums())
-    log.close()
-    assert said == [
-        "Training 1 epoch, each epoch runs 4 iteration",
-        "Epoch[0] Batch [4]\tSpeed: 4.00 samples/sec\taccuracy=0.500000",
-        "0 TRAIN loss 2.5000 acc 0.5000 lr 1.00e-01, time 2.5000",
-        "0 EVAL  loss 0.5000 acc 0.5000",
-    ]
-    assert log.curve == [(11, 4), (12, 3)] and log.validations == [(14, 0.5)]
-    assert [event for event, _ in kept.events] == ["start", "window", "train", "validation"] and kept.closed
-    window = kept.events[1][1]
-    assert (window["samples_per_s"], window["step_s"], window["bubble"], window["samples"]) == (4.0, 0.5, 0.25, 8)
+    with logged_lines() as said:
+        kept = Kept()
+        log = MetricsLogger(Classification(), writers=(kept,))
+        log.go_on(10)
+        log.start(1, 4)
+        log.window(
+            epoch=0, batch=4, update=14, sums=rows_of(4, 3, 2, 1).sums(), samples=8, seconds=2.0, lr=0.1, bubble=0.25
+        )
+        for update, loss in ((12, 3.0), (11, 4.0)):
+            log.losses.add(update, rows_of(loss).sums())
+        log.epoch(epoch=0, update=14, sums=rows_of(4, 3, 2, 1).sums(), lr=0.1, seconds=2.5)
+        log.validation(epoch=0, update=14, sums=rows_of(0.5).sums())
+        log.close()
+        assert said == [
+            "Training 1 epoch, each epoch runs 4 iteration",
+            "Epoch[0] Batch [4]\tSpeed: 4.00 samples/sec\taccuracy=0.500000",
+            "0 TRAIN loss 2.5000 acc 0.5000 lr 1.00e-01, time 2.5000",
+            "0 EVAL  loss 0.5000 acc 0.5000",
+        ]
+        assert log.curve == [(11, 4), (12, 3)] and log.validations == [(14, 0.5)]
+        assert [event for event, _ in kept.events] == ["start", "window", "train", "validation"] and kept.closed
+        window = kept.events[1][1]
+        assert (window["samples_per_s"], window["step_s"], window["bubble"], window["samples"]) == (4.0, 0.5, 0.25, 8)
 
 
 def test_a_bert_run_has_its_own_lines() -> None:
-    said: list[str] = []
-    log = MetricsLogger(BertPretraining(), say=said.append)
-    sums = {"lm": 40.0, "masked": 10.0, "ns": 2.0, "samples": 4.0, "correct": 1.0, "ns_correct": 1.0}
-    log.window(epoch=0, batch=1, update=1, sums=sums, samples=4, seconds=1.0, lr=1e-4)
-    log.epoch(epoch=0, update=1, sums=sums, lr=1e-4, seconds=1.0)
-    assert said[0].endswith("\tloss=4.500000")
-    assert said[1] == "0 TRAIN loss 4.5000  lm 4.0000e+00 ns 5.0000e-01 lr 1.0000e-04, time 1.0000"
+    with logged_lines() as said:
+        log = MetricsLogger(BertPretraining())
+        sums = {"lm": 40.0, "masked": 10.0, "ns": 2.0, "samples": 4.0, "correct": 1.0, "ns_correct": 1.0}
+        log.window(epoch=0, batch=1, update=1, sums=sums, samples=4, seconds=1.0, lr=1e-4)
+        log.epoch(epoch=0, update=1, sums=sums, lr=1e-4, seconds=1.0)
+        assert said[0].endswith("\tloss=4.500000")
+        assert said[1] == "0 TRAIN loss 4.5000  lm 4.0000e+00 ns 5.0000e-01 lr 1.0000e-04, time 1.0000"
 
 
 def test_json_lines_are_readable_while_the_run_goes_on_and_hold_no_nan(tmp_path: Path) -> None:
@@ -212,7 +213,7 @@ def test_tensorboard_has_the_references_tags(tmp_path: Path) -> None:
 
     directory = tmp_path / run_name("mine", now=datetime(2024, 1, 2))
     board = TensorBoard(directory, means=Classification().means({}))
-    log = MetricsLogger(Classification(), say=lambda line: None, writers=(board,))
+    log = MetricsLogger(Classification(), writers=(board,))
     said = {"sums": rows_of(4, 2).sums(), "samples": 4.0}
     log.window(epoch=7, batch=2, update=30, seconds=1.0, lr=0.1, bubble=0.1, memory_bytes=5, **said)
     log.epoch(epoch=7, update=30, sums=rows_of(4, 2).sums(), lr=0.1, seconds=1.0)
@@ -231,7 +232,7 @@ def test_tensorboard_has_everything_that_is_said_of_a_bert_and_the_settings(tmp_
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     criterion = BertPretraining()
-    log = MetricsLogger(criterion, say=lambda line: None, writers=(TensorBoard(tmp_path, means=criterion.means({})),))
+    log = MetricsLogger(criterion, writers=(TensorBoard(tmp_path, means=criterion.means({})),))
     sums = {"lm": 40.0, "masked": 10.0, "ns": 2.0, "samples": 4.0, "correct": 1.0, "ns_correct": 1.0}
     log.settings({"adam_eps": 1e-7, "model": "bert-base"}, batches=0)
     log.epoch(epoch=1, update=30, sums=sums, lr=0.1, seconds=1.0)

@@ -22,6 +22,7 @@ from pipeline.report.summary import (
     totals,
     write_reports,
 )
+from tests.helpers.log_capture import logged_lines
 
 
 def spans_of(pipeline: int, stage: int, picture: str, *, start: float) -> tuple[Span, ...]:
@@ -113,16 +114,16 @@ def test_peak_memory_of_this_process_is_plausible() -> None:
 
 
 def test_everything_is_written_and_said(tmp_path: Path) -> None:
-    said: list[str] = []
-    curve = [(update, 4 / (1 + update)) for update in range(50)]
-    drawn = {"curve": curve, "validations": [(49, 0.2)], "reached": [(2e6, 0.5), (4e6, 0.9)]}
-    paths = write_reports(tmp_path / "out", reports(), **drawn, say=said.append)
-    names = ["summary.txt", "summary.json", "trace.json", "timeline.png", "loss.png", "accuracy.png"]
-    assert [path.name for path in paths] == names and all(path.stat().st_size > 0 for path in paths)
-    assert (tmp_path / "out" / "summary.txt").read_text().rstrip("\n") == said[0]
-    values = json.loads((tmp_path / "out" / "summary.json").read_text())
-    assert values["totals"]["samples_per_s"] == 150.0 and len(values["ranks"]) == 4
-    assert len(json.loads((tmp_path / "out" / "trace.json").read_text())["traceEvents"]) > 4 * 24
+    with logged_lines() as said:
+        curve = [(update, 4 / (1 + update)) for update in range(50)]
+        drawn = {"curve": curve, "validations": [(49, 0.2)], "reached": [(2e6, 0.5), (4e6, 0.9)]}
+        paths = write_reports(tmp_path / "out", reports(), **drawn)
+        names = ["summary.txt", "summary.json", "trace.json", "timeline.png", "loss.png", "accuracy.png"]
+        assert [path.name for path in paths] == names and all(path.stat().st_size > 0 for path in paths)
+        assert (tmp_path / "out" / "summary.txt").read_text().rstrip("\n") == said[0]
+        values = json.loads((tmp_path / "out" / "summary.json").read_text())
+        assert values["totals"]["samples_per_s"] == 150.0 and len(values["ranks"]) == 4
+        assert len(json.loads((tmp_path / "out" / "trace.json").read_text())["traceEvents"]) > 4 * 24
 
 
 def test_a_run_without_steps_has_a_summary_and_no_pictures(tmp_path: Path) -> None:
@@ -138,38 +139,39 @@ def test_a_run_without_steps_has_a_summary_and_no_pictures(tmp_path: Path) -> No
         peak_bytes=0,
         bytes_sent=0,
     )
-    paths = write_reports(tmp_path, [idle], curve=[], validations=[], say=lambda text: None)
+    paths = write_reports(tmp_path, [idle], curve=[], validations=[])
     assert [path.name for path in paths] == ["summary.txt", "summary.json"]
 
 
 def test_a_folder_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match=r"--out .*file/out: cannot be written \(Not a directory\)"):
-        write_reports(tmp_path / "file" / "out", reports(), curve=[], validations=[], say=lambda text: None)
+        write_reports(tmp_path / "file" / "out", reports(), curve=[], validations=[])
 
 
-def test_files_are_written_before_the_table_is_said(tmp_path: Path) -> None:
+def test_files_are_written_before_the_table_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def closed(line: str) -> None:
         raise BrokenPipeError("nobody reads")
 
+    monkeypatch.setattr("pipeline.core.log.print_line", closed)
     with pytest.raises(BrokenPipeError):
-        write_reports(tmp_path, reports(), curve=[], validations=[], say=closed)
+        write_reports(tmp_path, reports(), curve=[], validations=[])
     assert (tmp_path / "summary.txt").stat().st_size > 0 and (tmp_path / "summary.json").stat().st_size > 0
 
 
 def test_one_file_that_cannot_be_written_keeps_nobody_from_the_table_and_the_others(tmp_path: Path) -> None:
     (tmp_path / "summary.json").mkdir()
-    said: list[str] = []
-    with pytest.raises(UserError, match=r"--out .*: cannot be written \(Is a directory\)"):
-        write_reports(tmp_path, reports(), curve=[(1, 2.0)], validations=[], say=said.append)
-    assert "4 workers" in said[0] and (tmp_path / "loss.png").exists() and (tmp_path / "summary.txt").exists()
+    with logged_lines() as said:
+        with pytest.raises(UserError, match=r"--out .*: cannot be written \(Is a directory\)"):
+            write_reports(tmp_path, reports(), curve=[(1, 2.0)], validations=[])
+        assert "4 workers" in said[0] and (tmp_path / "loss.png").exists() and (tmp_path / "summary.txt").exists()
 
 
 def test_a_summary_of_losses_that_are_not_numbers_is_json(tmp_path: Path) -> None:
     mixing = {"groups_of_2": 1, "replicas_s": 0.0, "lost": [], "distance": float("nan")}
     broken = [dataclasses.replace(report, mixing=mixing) for report in reports()]
     curve = [(1.0, 2.0), (2.0, float("nan")), (3.0, float("inf"))]
-    write_reports(tmp_path, broken, curve=curve, validations=[(3.0, float("nan"))], say=lambda text: None)
+    write_reports(tmp_path, broken, curve=curve, validations=[(3.0, float("nan"))])
 
     def refuse(word: str) -> float:
         raise AssertionError(f"{word} is no JSON")

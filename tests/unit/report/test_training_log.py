@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 from pipeline.data.epochs import StepSchedule
 from pipeline.models.criterion import Classification
 from pipeline.report.training_log import AsynchronousExchange, SynchronousExchange, TrainingLog, line_due
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_task import tiny_settings
 
 BATCH = 8
@@ -26,6 +28,16 @@ class Watch:
 
     def __call__(self) -> float:
         return self.now_s
+
+
+LINES: list[list[str]] = []
+
+
+@pytest.fixture(autouse=True)
+def collect_lines() -> Iterator[None]:
+    with logged_lines() as lines:
+        LINES[:] = [lines]
+        yield
 
 
 class Desk:
@@ -41,16 +53,16 @@ class Desk:
         own_writer: Any = None,
         **values: Any,
     ) -> None:
-        self.said: list[str] = []
+        self.said = LINES[-1]
         self.watch, self.add = Watch(), add
         self.told_to_others: list[Any] = []
         self.from_others: list[Any] = []
         settings = tiny_settings(folder, metrics=None, batch_size=BATCH, microbatches=None, pipeline="dp", **values)
         self.calendar = StepSchedule(batches_per_epoch=10, epochs=2, accumulate=settings.accumulate, validate_every=0)
         options: dict[str, Any] = {
-            "speaks": lambda: is_logging_rank, "rate": lambda update: 0.1,
+            "is_logging_rank": lambda: is_logging_rank, "rate": lambda update: 0.1,
             "progress": lambda *_: None, "busy_s": lambda: 0.0, "device": "cpu", "run_name": "run",
-            "say": self.said.append, "clock": self.watch, "own_writer": own_writer,
+            "clock": self.watch, "own_writer": own_writer,
         }  # fmt: skip
         listeners = AsynchronousExchange(self, lambda: is_logging_rank) if elastic else SynchronousExchange(add)
         length = BATCH if elastic else 2 * BATCH  # of a ticket: of one pipeline, or of both

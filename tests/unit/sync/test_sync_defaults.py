@@ -26,6 +26,7 @@ from pipeline.train.checkpointing.resume import checkpoint_settings
 from pipeline.train.plan import Task, plan_run
 from pipeline.train.sgd_defaults import with_sgd_defaults
 from tests.conftest import ROOT, thorough
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.threaded_jobs import train_in_threads
 from tests.helpers.tiny_task import tiny_task
 
@@ -89,10 +90,10 @@ def test_error_feedback_learns_the_digits_without_norm_layers(tmp_path: Path, na
 
 def resolved(settings: Settings, **more: Any) -> tuple[float, float, list[str]]:
     """Momentum and learning rate of a run, and the lines that it prints about them."""
-    lines: list[str] = []
-    run: dict[str, Any] = {"pipelines": 4, "synchronised": True, "stored": {}, **more}
-    final = with_sgd_defaults(settings, say=lines.append, **run)
-    return final.momentum, final.learning_rate, lines
+    with logged_lines() as lines:
+        run: dict[str, Any] = {"pipelines": 4, "synchronised": True, "stored": {}, **more}
+        final = with_sgd_defaults(settings, **run)
+        return final.momentum, final.learning_rate, lines
 
 
 @pytest.mark.parametrize(
@@ -150,7 +151,7 @@ def test_a_change_of_synchroniser_on_resume_brings_its_defaults() -> None:
 
 def test_a_checkpoint_without_a_momentum_order_keeps_momentum_after_compression() -> None:
     stored = {"sync": "ef_sgd", "optimizer": "sgd", "momentum": 0.9, "learning_rate": 0.1}
-    final = with_sgd_defaults(Settings(sync="ef_sign_sgd"), pipelines=4, synchronised=True, stored=stored, say=print)
+    final = with_sgd_defaults(Settings(sync="ef_sign_sgd"), pipelines=4, synchronised=True, stored=stored)
     assert (final.momentum_order, final.momentum, final.learning_rate) == ("after", 0.9, 0.1)
 
 
@@ -184,9 +185,9 @@ def test_a_resumed_run_keeps_momentum_rate_and_order(tmp_path: Path, begun: str,
     ],
 )
 def test_deep_pipedream_warns_unless_a_remedy_was_taken(options: str, stages: int, warns: bool) -> None:
-    lines: list[str] = []
-    settings = parse_resnet(["--batch-size", "8", *options.split()])
-    plan = plan_run(settings, tiny_task(), (8 // stages,) * stages, pipelines=1, say=lines.append)
-    warnings = [line for line in lines if line.startswith("warning: ")]
-    assert len(warnings) == warns and all("--momentum 0.5 or --learning-rate 0.01" in line for line in warnings)
-    assert (plan.settings.momentum, plan.settings.learning_rate) == (settings.momentum, settings.learning_rate)
+    with logged_lines() as lines:
+        settings = parse_resnet(["--batch-size", "8", *options.split()])
+        plan = plan_run(settings, tiny_task(), (8 // stages,) * stages, pipelines=1)
+        warnings = [line for line in lines if line.startswith("warning: ")]
+        assert len(warnings) == warns and all("--momentum 0.5 or --learning-rate 0.01" in line for line in warnings)
+        assert (plan.settings.momentum, plan.settings.learning_rate) == (settings.momentum, settings.learning_rate)

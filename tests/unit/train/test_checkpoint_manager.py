@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -21,8 +22,8 @@ from pipeline.replicas.collectives import StaticCollectives
 from pipeline.train.checkpointing import dcp
 from pipeline.train.checkpointing.directory import Writer, checkpoints, run_of
 from pipeline.train.checkpointing.lock import this_process
-from pipeline.train.checkpointing.manager import CheckpointManager, directory_conflict
-from pipeline.train.trainer import Trainer
+from pipeline.train.checkpointing.manager import CheckpointManager
+from pipeline.train.checkpointing.store import CheckpointStore, directory_conflict
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings
 
 
@@ -30,14 +31,14 @@ def nobody_asks() -> None:
     pass
 
 
-def archive(folder: Path, **settings: object) -> CheckpointManager:
+def archive(folder: Path, **settings: object) -> CheckpointStore:
     world = join_world(None, timeout_s=60, directory=ROOT)
-    return CheckpointManager(tiny_settings(folder, checkpoint=str(folder / "ck"), **settings), StaticCollectives(world))
+    return CheckpointStore(tiny_settings(folder, checkpoint=str(folder / "ck"), **settings), StaticCollectives(world))
 
 
-def save(one: CheckpointManager, step: int, *, size: int = 8, number: float = 1.0) -> Path | None:
+def save(one: CheckpointStore, step: int, *, size: int = 8, number: float = 1.0) -> Path | None:
     tensors = {"model.w": torch.full((size,), number)}
-    return one.save(step, tensors=tensors, values={}, group=None, ask=nobody_asks)
+    return one.save(step, tensors=tensors, values={}, group=None, check_may_write=nobody_asks)
 
 
 def written(folder: Path, run: str) -> Path:
@@ -120,17 +121,17 @@ def test_a_full_disk_is_named_with_its_free_bytes_and_tried_again(
     one = archive(small_disk)
     with one.open():
         assert save(one, 1, size=5_000) is not None
-        with pytest.raises(UserError, match="but not what was to stay: checkpoint"):
+        with pytest.raises(UserError, match="some outputs were not written: checkpoint"):
             save(one, 2, size=70_000)
-            one.complain()
+            one.raise_if_failed()
         text = capsys.readouterr().err
         assert text.count("\n") == 1 and "WARNING: NO CHECKPOINT: checkpoint" in text and "step 2: stage 0" in text
         assert f"bytes are free on {small_disk} of host" in text and "280,000 are needed" in text
-        assert "tried again at the next stop" in text
+        assert "retrying at the next checkpoint" in text
         names = sorted(path.name for path in (small_disk / "ck").iterdir())
         assert names == [".lock", "latest", "step-00000001"], "nothing half written"
         assert save(one, 3, size=5_000) is not None
-        one.complain()
+        one.raise_if_failed()
 
 
 @pytest.mark.integration
@@ -149,7 +150,7 @@ def test_the_results_of_a_run_are_written_though_its_last_checkpoint_is_not(
 ) -> None:
     (small_disk / "filler").write_bytes(bytes(250 << 10))
     weights = tmp_path / "w.safetensors"
-    with pytest.raises(UserError, match=r"everything else is written.*the disk is full: .* bytes are free on"):
+    with pytest.raises(UserError, match=r"some outputs were not written.*the disk is full: .* bytes are free on"):
         run_here(tmp_path, checkpoint=str(small_disk / "ck"), export=str(weights), max_steps=3, checkpoint_every=1)
     assert weights.exists() and (tmp_path / "out" / "summary.json").exists()
     assert capsys.readouterr().err.count("WARNING: NO CHECKPOINT") == 3
@@ -195,13 +196,11 @@ def test_the_cause_of_an_error_says_whether_a_disk_is_full(tmp_path: Path) -> No
 
 def test_whoever_failed_is_content_when_another_pipeline_has_saved_since() -> None:
     """Pipeline 1 saved while 0 was away, and the disk was full; the next one was written by 0."""
-    archive = SimpleNamespace(failure="the disk is full")
-    trainer: Any = SimpleNamespace(
-        archive=archive, log=None, settings=SimpleNamespace(checkpoint="ck"), world=SimpleNamespace(pipeline=1),
-        run_on_writer=lambda write: None, replicas=SimpleNamespace(writer_pipeline=1),
-    )  # fmt: skip
-    Trainer.save(trainer)
-    assert archive.failure, "it is still the one that saves"
-    trainer.replicas.writer_pipeline = 0
-    Trainer.save(trainer)
-    assert not archive.failure
+    store = SimpleNamespace(failure="the disk is full")
+    manager: Any = mock.Mock(_store=store, _world=SimpleNamespace(pipeline=1))
+    manager._replicas.writer_pipeline = 1
+    CheckpointManager._save_shared(manager, 10)
+    assert store.failure, "it is still the one that saves"
+    manager._replicas.writer_pipeline = 0
+    CheckpointManager._save_shared(manager, 20)
+    assert not store.failure

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from pipeline.report.summary import RankReport
-from pipeline.train.run import finish
+from pipeline.report.training_log import NullTrainingLog
+from pipeline.train.run import write_summary
 
 REPORT = RankReport(
     rank=2, host="w1", device="cpu", pipeline=1, stage=0, samples=640, seconds=10.0, versions=1, peak_bytes=10**6,
@@ -40,13 +41,13 @@ class Survivor:
 def finished(world: Survivor, out: Path) -> None:
     trainer: Any = SimpleNamespace(
         collectives=world,
-        log=None,
-        had_nothing_to_do=False,
+        log=NullTrainingLog(),
+        was_already_complete=False,
         report=lambda steps: REPORT,
         transport=SimpleNamespace(close=lambda: None),
         settings=SimpleNamespace(out=str(out), trace_steps=2),
     )
-    finish(trainer)
+    assert not write_summary(trainer)
 
 
 def test_whoever_gathers_prints_the_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

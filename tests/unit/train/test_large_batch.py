@@ -15,6 +15,7 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.train.lr.large_batch import batches_per_update, multiplier, with_macrobatch
 from pipeline.train.lr.schedules import make_learning_rate
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_task import losses, run_here
 
 ETA, MU, DECAY = 0.5, 0.9, 0.01
@@ -101,13 +102,13 @@ def test_the_rate_of_eight_batches_grows_from_one_to_eight_times(strategy: str, 
 
 
 def test_an_update_holds_the_macrobatch_over_all_pipelines_and_at_least_a_batch_of_each() -> None:
-    said: list[str] = []
-    for size, scale in {0: 1, 10: 1, 64: 1, 65: 2, 512: 8}.items():
-        settings = Settings(optimizer="lbsgd", batch_size=32, macrobatch_size=size)
-        told = with_macrobatch(settings, pipelines=2, say=said.append)
-        assert told.accumulate == batches_per_update(settings, pipelines=2) == scale
-        assert with_macrobatch(told, pipelines=2, say=said.append) == told
-    assert said == ["--macrobatch-size 10 is raised to 64, a batch of every pipeline"]
+    with logged_lines() as said:
+        for size, scale in {0: 1, 10: 1, 64: 1, 65: 2, 512: 8}.items():
+            settings = Settings(optimizer="lbsgd", batch_size=32, macrobatch_size=size)
+            told = with_macrobatch(settings, pipelines=2)
+            assert told.accumulate == batches_per_update(settings, pipelines=2) == scale
+            assert with_macrobatch(told, pipelines=2) == told
+        assert said == ["--macrobatch-size 10 is raised to 64, a batch of every pipeline"]
 
 
 def test_the_shorter_update_at_an_epochs_end_has_a_rate_for_as_many_batches_as_it_has() -> None:

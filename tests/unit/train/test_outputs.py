@@ -15,8 +15,8 @@ from pipeline.errors import UserError
 from pipeline.report.training_log import LoggingRankWriter
 from pipeline.train.checkpointing import dcp
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
+from pipeline.train.partitioning import balanced_partition
 from pipeline.train.profiling.profile_cache import ProfileCache
-from pipeline.train.run import _balanced as measured_cut
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings, tiny_task
 
 
@@ -79,7 +79,7 @@ def test_blocks_are_not_measured_when_their_costs_cannot_be_kept(tmp_path: Path)
     settings = tiny_settings(tmp_path, profile=str(tmp_path / "file" / "x"))
     world = join_world(None, timeout_s=60, directory=ROOT)
     with pytest.raises(UserError, match=r"^--profile .*file/x: cannot be written"):
-        measured_cut(settings, tiny_task(), world, print, profile=ProfileCache(settings, tiny_task(), world.device))
+        balanced_partition(settings, tiny_task(), world, profile=ProfileCache(settings, tiny_task(), world.device))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,122 @@
+"""The interface between the training loop (`pipeline.train.trainer.Trainer.run`) and the replicas of a stage.
+
+    initial_sync ── begin_segment ── (train) ── final_sync ── (validate, checkpoint) ── next_segment ── ... ── close
+                         ▲                                                                  │
+                         └───────────── also after a fenced pipeline has rejoined ──────────┘
+
+`static.py` implements it for jobs that need all their ranks, `elastic.py` for jobs whose pipelines may come and go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor
+
+from pipeline.data.batch_assignment import BatchAssignment
+from pipeline.stage.executor import Reducer, WeightMixer
+
+
+class ReplicaState(Protocol):
+    """Read and replace a stage's state between two steps, for averaging and for replicas that join."""
+
+    def read(self) -> Tensor:
+        """Return a flat copy of the weights and running statistics, (n,)."""
+
+    def write(self, x: Tensor) -> None:
+        """Replace the weights and running statistics with `x`, (n,)."""
+
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return a consistent copy of the whole state, as tensors and JSON values; safe to call from any thread."""
+
+    def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
+        """Load another replica's `state_dict` bit for bit, and return this replica's tensors afterwards."""
+
+    def load_replica_checkpoint(self) -> bool:
+        """Load this replica's own state from the resumed checkpoint; return whether there was any."""
+
+    def weights_replaced(self, microbatch: int) -> None:
+        """Propagate replaced weights to their tied copies before `microbatch`; called by all stages of a pipeline."""
+
+
+class Participants(NamedTuple):
+    """The pipelines that are live, and the members of the group with which this one last synchronised."""
+
+    live: tuple[int, ...]
+    last_group: tuple[int, ...]
+
+
+class Replicas(Protocol):
+    """One stage's view of the same stage in the other pipelines of a job.
+
+    Attributes:
+        segment: the index of the current or next segment, from 0.
+        writer_pipeline: the pipeline that writes the shared checkpoints.
+        per_replica_kinds: prefixes of the tensor kinds (`pipeline.train.stateful.kind_of`) that each replica saves.
+        lost: the pipelines that were lost, in order.
+        reducer, mixer: combine gradients and weights during a segment; the executor calls them.
+    """
+
+    segment: int
+    writer_pipeline: int
+
+    @property
+    def per_replica_kinds(self) -> tuple[str, ...]: ...
+    @property
+    def lost(self) -> Sequence[int]: ...
+    @property
+    def reducer(self) -> Reducer: ...
+    @property
+    def mixer(self) -> WeightMixer: ...
+
+    def initial_sync(self, state: ReplicaState) -> None:
+        """Give all replicas the same weights; called by all."""
+
+    def rejoin_if_fenced(self) -> AbstractContextManager[None]:
+        """Catch `Fenced` in the body and rejoin the job; `segment` then says where to continue."""
+
+    def begin_segment(self) -> BatchAssignment:
+        """Begin the current segment, and return this pipeline's batches in it."""
+
+    def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
+        """Record the optimiser step that ended with `microbatch`."""
+
+    def final_sync(self) -> None:
+        """Give all replicas the same weights and running statistics at the end of a segment."""
+
+    def next_segment(self) -> None:
+        """Leave the sync point, and advance `segment`."""
+
+    def close(self) -> None:
+        """Leave the job after the last segment."""
+
+    def local_weights(self) -> AbstractContextManager[None]:
+        """At a sync point, swap in the weights with which this replica will continue, in place of the mean."""
+
+    def size_and_index(self) -> tuple[int, int]:
+        """Return the number of pipelines at this sync point, and this pipeline's index among them.
+
+        Raises:
+            Fenced: it is not among them.
+        """
+
+    def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
+        """Call `write` on all stages of the writer pipeline; called by all pipelines.
+
+        Args:
+            last: there is no later chance to write, so another pipeline takes over if the writer is lost.
+        """
+
+    def check_may_write(self) -> None:
+        """Raise `Fenced` if this pipeline may no longer publish a checkpoint; called by all its stages."""
+
+    def emergency_checkpoint_step(self) -> int | None:
+        """When the job cannot continue, return the number of batches done if this pipeline is to save, else None."""
+
+    def sync_stats(self) -> dict[str, float]:
+        """Return cumulative statistics of the synchronisation; {} for static replicas."""
+
+    def participants(self) -> Participants:
+        """Return the participants as far as this rank knows them; safe to call from any thread."""

@@ -1,0 +1,60 @@
+"""The trainer's loop, and that the simulators drive the replicas through the same calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from pipeline.errors import Fenced
+from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.train.trainer import Trainer
+
+SEGMENT = ["begin_segment", "train_segment", "final_sync", "on_sync_point", "next_segment"]
+WHOLE_RUN = ["initial_sync", *SEGMENT, *SEGMENT]
+
+
+class RecordingReplicas:
+    """Records every call, and raises `Fenced` in call number `fenced_at`."""
+
+    def __init__(self, fenced_at: int) -> None:
+        self.segment, self.fenced_at = 0, fenced_at
+        self.calls: list[str] = []
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        def call(*args: Any) -> None:
+            self.calls.append(name)
+            if len(self.calls) == self.fenced_at + 1:
+                raise Fenced("declared lost")
+            self.segment += name == "next_segment"
+
+        return call
+
+    @contextmanager
+    def rejoin_if_fenced(self) -> Iterator[None]:
+        try:
+            yield
+        except Fenced:
+            self.calls.append("rejoin")
+
+    def close(self) -> None:
+        return None
+
+
+@pytest.mark.parametrize("fenced_at", range(len(SEGMENT) + 1))
+def test_trainer_and_simulator_make_the_same_calls_wherever_a_pipeline_is_fenced(fenced_at: int) -> None:
+    expected = [*WHOLE_RUN[: fenced_at + 1], "rejoin", *SEGMENT, *SEGMENT]
+    for loop in (Trainer.run, lambda worker: VirtualWorker.train(worker, segments=2)):
+        replicas = RecordingReplicas(fenced_at)
+        worker: Any = mock.Mock(
+            replicas=replicas,
+            train_segment=replicas.train_segment,
+            on_sync_point=replicas.on_sync_point,
+            segments=SimpleNamespace(sync_points=(5, 10)),
+        )
+        loop(worker)
+        assert replicas.calls == expected
