@@ -1,8 +1,8 @@
 """Layouts: which stage of which pipeline runs on which device.
 
-A row is a stage, a column is a pipeline; equal adjacent rows are one stage. `--placement NAME` picks one of these,
-`--placement FILE.py:NAME` one of another file; without it, `my_device` is used. pipe_P_S has P pipelines of S stages.
-Where there is no CUDA, a gpu runs on the CPU.
+A row is a stage and a column is a pipeline; equal adjacent rows merge into one stage. `--placement NAME` selects a
+layout from this file, and `--placement FILE.py:NAME` from another; the default is `my_device`. pipe_P_S has P pipelines
+of S stages. On a machine without CUDA, a gpu falls back to the CPU.
 """
 
 from pipeline.placement import cpu, gpu, rcpu, rgpu
@@ -52,7 +52,7 @@ local_4x4 = [[cpu(4 * pipeline + stage) for pipeline in range(4)] for stage in r
 local_1x8 = [[cpu(pipeline) for pipeline in range(8)]]
 local_1x16 = [[cpu(pipeline) for pipeline in range(16)]]
 
-# CPUs of two machines: every pipeline crosses from w0 to w1; or has a machine to itself.
+# CPUs of two machines: each pipeline spans w0 and w1, or has a machine to itself.
 two_hosts_2x2 = [
     [rcpu("w0", 0), rcpu("w0", 1)],
     [rcpu("w1", 0), rcpu("w1", 1)],
@@ -62,4 +62,4 @@ host_each_2x2 = [
     [rcpu("w0", 1), rcpu("w1", 1)],
 ]
 
-my_device = pipe_4_4  # used when --placement names no other
+my_device = pipe_4_4  # the default layout

@@ -1,9 +1,10 @@
-"""Pretrain a BERT on Wikipedia over a device list, or an LSTM on text that is read on.
+"""Pretrain BERT on Wikipedia, or train an LSTM language model, with pipeline and data parallelism.
 
     heturun -c config/local.yml python3 train_bert.py --data SHARDS --placement local_2x2
     python3 train_bert.py --model lstm-2-200 --dataset wikitext2 --data DIR --placement 1x1
 
-Read from top to bottom: settings, who this process is, data, model, loss, training.
+`heturun prepare-wiki` makes SHARDS from plain text. Every process parses the settings, joins the job, loads the data,
+builds the model and the loss, and trains. Copy this file under any name to start a script of your own.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads
 
 
 def check_vocabulary(path: str, size: int) -> None:
-    """Refuses a vocabulary whose token ids the model cannot embed."""
+    """Raise `UserError` if the vocabulary has more tokens than the model can embed."""
     tokens = len(read_tokens(Path(path)))
     if tokens > size:
         raise UserError(
@@ -42,7 +43,7 @@ def check_vocabulary(path: str, size: int) -> None:
 
 
 def pretraining(settings: Settings, splits: datasets.Splits) -> Task:
-    """Masked words, and whether two sentences follow each other."""
+    """Build BERT's pretraining task: masked language modelling and next-sentence prediction."""
     model = make_model(
         settings.model,
         config=settings.bert_config,
@@ -54,8 +55,8 @@ def pretraining(settings: Settings, splits: datasets.Splits) -> Task:
     return Task(model=model, criterion=BertPretraining(), train=splits.train, val=splits.val)
 
 
-def reading(settings: Settings, splits: datasets.Splits) -> Task:
-    """The next word of a text that is read on."""
+def language_modelling(settings: Settings, splits: datasets.Splits) -> Task:
+    """Build the language modelling task: next-word prediction over contiguous streams of text."""
     model = make_model(
         settings.model,
         vocab_size=splits.train.vocab_size,
@@ -105,7 +106,7 @@ def main() -> None:
             return
 
         check_text_model(settings, places=splits.train.places)
-        make_task = reading if splits.train.places else pretraining
+        make_task = language_modelling if splits.train.places else pretraining
         train(settings, make_task(settings, splits), world)
 
 

@@ -1,8 +1,9 @@
-"""Train a ResNet over a device list.
+"""Train an image classifier, a ResNet by default, with pipeline and data parallelism.
 
     heturun -c config/local.yml python3 train_resnet.py --dataset digits --placement local_2x2
 
-Read from top to bottom: settings, who this process is, data, model, loss, training.
+Every process parses the settings, joins the job, loads the data, builds the model and the loss, and trains. Copy this
+file under any name to start a script of your own.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def main() -> None:
             init_seed=settings.seed,
             **settings.model_options,
         )
-        ignore_index = IGNORE_INDEX if is_plugin(settings.dataset) else None  # built-in data label every sample
+        ignore_index = IGNORE_INDEX if is_plugin(settings.dataset) else None  # built-in data sets label every sample
         criterion = Classification(top_k=(settings.top_k or 1,), ignore_index=ignore_index)
         photos = settings.dataset in datasets.PHOTOS
         task = Task(model=model, criterion=criterion, train=splits.train, val=splits.val, photos=photos)

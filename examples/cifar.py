@@ -1,10 +1,9 @@
-"""Train a small convolutional network on CIFAR-10 with (post-)local SGD; a loop of your own, without pipelines.
+"""Train a small convolutional network on CIFAR-10 with (post-)local SGD, in a plain PyTorch loop without pipelines.
 
     python examples/cifar.py ~/datasets/cifar-10-batches-py --local-steps 4 --initial-steps 100
     python examples/cifar.py IMAGES --nprocs 2 --epochs 2        # IMAGES/{train,test}/<class>/*.jpg; two CPU processes
 
-One process per GPU, or --nprocs processes on the CPU. Read from top to bottom: arguments, data, model, one process,
-one epoch.
+It starts one process per GPU, or --nprocs processes on the CPU.
 """
 
 from __future__ import annotations
@@ -27,30 +26,30 @@ from pipeline import get_distributed_optimizer
 from pipeline.cluster.cpu_limits import threads_per_worker
 
 NORMALISE = transforms.Normalize((0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
-BATCHES = "cifar-10-batches-py"  # torchvision's folder
+BATCHES = "cifar-10-batches-py"  # torchvision's directory name
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="CIFAR-10 with local SGD")
-    parser.add_argument("path", type=Path, help=f"{BATCHES}, or a folder with train/<class>/*.jpg and test/<class>/")
-    parser.add_argument("--dist-url", help="where the processes meet (default: a free port of this machine)")
+    parser.add_argument("path", type=Path, help=f"{BATCHES}, or a directory with train/<class>/*.jpg and test/<class>/")
+    parser.add_argument("--dist-url", help="rendezvous URL (default: a free port of this machine)")
     parser.add_argument("--dist-backend", choices=("nccl", "gloo"), help="default: nccl on GPUs, gloo on CPUs")
     parser.add_argument("--nprocs", type=int, help="processes on this machine (default: one per GPU, or 2)")
-    parser.add_argument("-p", "--print-freq", type=int, default=10, metavar="N", help="batches between two lines")
+    parser.add_argument("-p", "--print-freq", type=int, default=10, metavar="N", help="batches between log lines")
     parser.add_argument("--epochs", type=int, default=90)
-    parser.add_argument("--batch-size", type=int, default=256, help="of all processes together")
+    parser.add_argument("--batch-size", type=int, default=256, help="global batch size")
     parser.add_argument("--lr", type=float, default=0.1, help="divided by 10 every 30 epochs")
     parser.add_argument("--momentum", type=float, default=0.9)
     parser.add_argument("--weight-decay", type=float, default=1e-4)
     parser.add_argument("--local-steps", type=int, default=4, help="steps between two averages of the models")
-    parser.add_argument("--initial-steps", type=int, default=0, help="steps before that")
+    parser.add_argument("--initial-steps", type=int, default=0, help="steps before local SGD starts")
     parser.add_argument(
         "--initial-step-method", choices=("single_process", "multiple_processes"), default="single_process"
     )
     parser.add_argument("--checkpoint", type=Path, metavar="DIR", help="a file per process, written after every epoch")
-    parser.add_argument("--resume", action="store_true", help="go on from the files in --checkpoint")
+    parser.add_argument("--resume", action="store_true", help="resume from the files in --checkpoint")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("-j", "--workers", type=int, default=0, help="loader processes of each process")
+    parser.add_argument("-j", "--workers", type=int, default=0, help="data loader workers per process")
     args = parser.parse_args()
 
     gpus = torch.cuda.device_count()
@@ -62,7 +61,7 @@ def parse() -> argparse.Namespace:
     if args.resume and args.checkpoint is None:
         parser.error("--resume needs --checkpoint DIR")
     if not args.path.is_dir():
-        parser.error(f"{args.path}: no such folder")
+        parser.error(f"{args.path}: no such directory")
     args.dist_backend = args.dist_backend or ("nccl" if gpus else "gloo")
     args.dist_url = args.dist_url or f"tcp://127.0.0.1:{free_port()}"
     return args
@@ -76,7 +75,7 @@ def free_port() -> int:
 
 
 def load(path: Path) -> tuple[VisionDataset, VisionDataset]:
-    """What to train on and what to test on."""
+    """Return the training set and the test set."""
     augment = [transforms.RandomCrop(32, padding=4), transforms.RandomHorizontalFlip()]
     training = transforms.Compose([*augment, transforms.ToTensor(), NORMALISE])
     testing = transforms.Compose([transforms.ToTensor(), NORMALISE])
@@ -96,7 +95,7 @@ def network() -> nn.Module:
 
 
 def work(rank: int, args: argparse.Namespace) -> None:
-    """One process: connect, make model and optimiser, train."""
+    """Run one process: join the process group, build the model and the optimiser, and train."""
     on_gpu = torch.cuda.is_available()
     device = torch.device("cuda", rank) if on_gpu else torch.device("cpu")
     if on_gpu:
@@ -134,7 +133,7 @@ def work(rank: int, args: argparse.Namespace) -> None:
 
     for epoch in range(first, args.epochs):
         sampler.set_epoch(epoch)
-        torch.manual_seed(args.seed + 1000 * epoch + rank)  # of crops and flips
+        torch.manual_seed(args.seed + 1000 * epoch + rank)  # seeds the augmentation
         train(train_loader, model, optimizer, device, epoch=epoch, args=args)
         scheduler.step()
         accuracy = test(test_loader, model, device)
@@ -156,7 +155,7 @@ def train(
     epoch: int,
     args: argparse.Namespace,
 ) -> None:
-    """One epoch; rank 0 says how its own model does."""
+    """Train for one epoch; rank 0 logs the metrics of its local model."""
     model.train()
     criterion = nn.CrossEntropyLoss()
     images_seen, started = 0, time.perf_counter()
@@ -181,7 +180,7 @@ def train(
 
 @torch.no_grad()
 def test(loader: DataLoader, model: nn.Module, device: torch.device) -> float:
-    """Accuracy in percent over the whole test set, each process testing its own model on its own share."""
+    """Return the test accuracy in percent; each process evaluates its local model on its share of the test set."""
     model.eval()
     counts = torch.zeros(2, device=device)  # correct, all
     for images, target in loader:

@@ -1,4 +1,4 @@
-"""A small network for small images, to try things out on CPUs: 12,000 weights in seven blocks.
+"""A small network for quick CPU experiments on small images: 12,000 weights in seven blocks.
 
 heturun -w 4 python3 train_resnet.py --placement 2x2 --model examples/small.py:net --dataset digits --batch-size 32
 """

@@ -1,2 +1,2 @@
-# One machine of all is broken and goes on, at a third of its speed.
+# One faulty machine keeps running at a third of its speed, from ten minutes on.
 - slow: {pipeline: last, factor: 3.04, start: 600}

@@ -1,2 +1,2 @@
-# Python's garbage collector stops every process now and then, and each at another time.
+# Python's garbage collector pauses every process periodically, each at a different time.
 - collect: {every: 75, seconds: 0.15-0.3}

@@ -1,9 +1,7 @@
-"""ChocoSGD's run.py on heturun: the same flags, the same lines; training is that of train_resnet.py and train_bert.py.
+r"""ChocoSGD's run.py on heturun, with the same flags and log lines. It starts train_resnet.py or train_bert.py.
 
-    python3 examples/chocosgd/run.py --arch resnet20 --optimizer parallel_choco --comm_op sign --graph_topology ring \\
+    python3 examples/chocosgd/run.py --arch resnet20 --optimizer parallel_choco --comm_op sign --graph_topology ring \
         --n_mpi_process 4 --data cifar10 --data_dir DIR --batch_size 128 --lr 0.1 --num_epochs 10
-
-Read from top to bottom: what was asked, where workers run, the job, what it says, what it leaves.
 """
 
 from __future__ import annotations
@@ -40,18 +38,18 @@ from pipeline.train.checkpointing.directory import checkpoints
 if TYPE_CHECKING:
     from pipeline.datasets.base import Splits
 
-ROOT = Path(__file__).resolve().parents[2]  # where train_resnet.py and train_bert.py lie, and datasets/ beside it
+ROOT = Path(__file__).resolve().parents[2]  # the directory of train_resnet.py and train_bert.py
 TIME = "%Y-%m-%d %H:%M:%S"
-REPEATED = "\tSpeed: "  # in our own lines of which `runtime:` says the same
+REPEATED = "\tSpeed: "  # marks heturun's progress lines, which `runtime:` lines replace
 
 
 def main(argv: Sequence[str]) -> int:
-    """The exit status of the job; 2 for a mistake, which is said in one line."""
+    """Run the job and return its exit status, or print a usage error and return 2."""
     args = parse(argv)
     try:
-        static_argv(args)  # what cannot be is refused before data are read
+        static_argv(args)  # reject unsupported flags before loading data
         os.chdir(args["work_dir"] or ".")
-        hosts, data = hosts_of(args), data_folder(args)
+        hosts, data = hosts_of(args), data_directory(args)
         gpus = num_gpus(os.environ) if args["on_cuda"] else 0
         far = any(host != LOCAL for host in hosts)
         started = str(int(datetime.now().timestamp()))
@@ -59,25 +57,25 @@ def main(argv: Sequence[str]) -> int:
         job = translate(
             args, samples=splits.train.size, started=started, cores=len(available_cores()), gpus=gpus, far=far
         )
-        command = command_of(args, job, hosts, gpus=gpus, data=data)
+        command = build_command(args, job, hosts, gpus=gpus, data=data)
     except (UserError, OSError) as error:
         print(f"run.py: error: {error}", file=sys.stderr)
         return 2
-    say(*log_format.parameter_lines(args.values.items()), *job.remarks)
+    print_lines(*log_format.parameter_lines(args.values.items()), *job.remarks)
     if args["on_cuda"] and not gpus and not far:
-        say("--on_cuda True: there is no GPU; workers compute on CPUs")
-    say(f"\nRun the following cmd:\n{shlex.join(command)}\n")
+        print_lines("--on_cuda True: no GPU found; training on CPUs")
+    print_lines(f"\nRun the following cmd:\n{shlex.join(command)}\n")
     near = graph(args)[0][0]
     world = hostfile.read_world(args["world"], len(hosts)) or [0] * len(hosts)
-    say(*log_format.platform_lines(hosts[0], gpus=world[:1] if gpus else (), world=world, near=near))
+    print_lines(*log_format.platform_lines(hosts[0], gpus=world[:1] if gpus else (), world=world, near=near))
     return run(args, job, command, splits)
 
 
-def data_folder(args: ParsedArgs) -> Path:
-    """--data_dir, or the folder in it that has the data set's name, which is where ChocoSGD looks."""
+def data_directory(args: ParsedArgs) -> Path:
+    """Return the subdirectory of --data_dir named after the data set, as ChocoSGD expects, else --data_dir itself."""
     given = Path(args["data_dir"])
     if not given.is_dir():
-        raise UserError(f"--data_dir {given}: no such folder; give one with {args['data']}/ in it")
+        raise UserError(f"--data_dir {given}: no such directory; give one with {args['data']}/ in it")
     inside = given / args["data"]
     return inside if inside.is_dir() else given
 
@@ -93,7 +91,7 @@ def load(args: ParsedArgs, folder: Path) -> Splits:
 
 
 def hosts_of(args: ParsedArgs) -> list[str]:
-    """Where every process runs, those of a worker side by side; this machine is called localhost."""
+    """Return the host of every process; a worker's subprocesses are adjacent, and this machine is localhost."""
     workers = args["n_mpi_process"]
     if workers < 1:
         raise UserError(f"--n_mpi_process {workers}: expected 1 or more; give e.g. 4")
@@ -102,15 +100,14 @@ def hosts_of(args: ParsedArgs) -> list[str]:
     if args["hostfile"] is None:
         return [LOCAL] * processes(args)
     text = read_text(args["hostfile"], option="--hostfile")
-    found = hostfile.hosts_of(
-        hostfile.read_hostfile(text, cores=len(available_cores())), workers
-    )  # hosts are taken to be alike
+    # Assume that every host has as many cores as this one.
+    found = hostfile.hosts_of(hostfile.read_hostfile(text, cores=len(available_cores())), workers)
     here = {host: is_here(host) for host in set(found)}
     return [LOCAL if all(here.values()) else host for host in found for _ in range(args["n_sub_process"])]
 
 
-def command_of(args: ParsedArgs, job: ChocoJob, hosts: Sequence[str], *, gpus: int, data: Path) -> list[str]:
-    """heturun's command line; the layout and the cluster file that it names are written beside what the run leaves."""
+def build_command(args: ParsedArgs, job: ChocoJob, hosts: Sequence[str], *, gpus: int, data: Path) -> list[str]:
+    """Return the heturun command, writing the placement and cluster files that it needs to the run directory."""
     folder, workers = Path(job.folder), len(hosts)
     folder.mkdir(parents=True, exist_ok=True)
     layout = folder / "workers.py"
@@ -122,56 +119,58 @@ def command_of(args: ParsedArgs, job: ChocoJob, hosts: Sequence[str], *, gpus: i
         where = ["-c", str(folder / "cluster.yml")]
     return [
         *(sys.executable, "-m", "heturun", *where, *job.launching, sys.executable, str(ROOT / script)),
-        *("--placement", f"{layout}:workers", "--data", str(data), *job.options, *after_epochs(args)),
+        *("--placement", f"{layout}:workers", "--data", str(data), *job.options, *resume_argv(args)),
     ]
 
 
 def run(args: ParsedArgs, job: ChocoJob, command: Sequence[str], splits: Splits) -> int:
-    """Runs the job to its end, saying what happens as ChocoSGD does."""
+    """Run the job to completion, printing its progress in ChocoSGD's format."""
     folder = Path(job.folder)
     metrics = folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, encoding="utf-8", errors="replace") as process:
         signal.signal(signal.SIGTERM, lambda *_: process.terminate())
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal tells heturun, too, whose end is waited for
-        log = begin(args, job, splits)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # heturun gets Ctrl-C from the terminal too; wait for it
+        log = print_header(args, job, splits)
         position = 0
         assert process.stdout is not None
         for line in process.stdout:
             if REPEATED not in line:
-                say(line.rstrip("\n"))
+                print_lines(line.rstrip("\n"))
             position = follow(metrics, position, log)
     follow(metrics, position, log)
-    leave(args, folder, log)
+    finish(args, folder, log)
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 
-def begin(args: ParsedArgs, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
-    """Says what is trained, and how large its messages are."""
+def print_header(args: ParsedArgs, job: ChocoJob, splits: Splits) -> log_format.ChocoLog:
+    """Print the data, model and schedule, and return the log formatter."""
     from pipeline.compat.chocosgd.model_size import message_bytes, parameter_sizes
 
     options, train = dict(zip(job.options, job.options[1:], strict=False)), splits.train
     known = {"vocab_size": train.vocab_size} if is_text(args) else {"num_classes": train.num_classes or 10}
     sizes = parameter_sizes(options["--model"], **known)
     workers, batch_size, iterations = args["n_mpi_process"], job.batch_size, job.iterations
-    say(*log_format.data_lines(args["data"], train.size, workers=workers, batch_size=batch_size, iterations=iterations))
-    say(log_format.model_line(args["arch"], sum(sizes)))
+    print_lines(
+        *log_format.data_lines(args["data"], train.size, workers=workers, batch_size=batch_size, iterations=iterations)
+    )
+    print_lines(log_format.model_line(args["arch"], sum(sizes)))
     if args["lr_scaleup"] and args["lr_scaleup_type"] == "linear":
-        say(log_format.lr_scaling_line(scale(args), learning_rate(args)))
-    say(log_format.scheduler_line(curve(args)))
-    say(f"write --> data to path: {job.folder}\n")
+        print_lines(log_format.lr_scaling_line(scale(args), learning_rate(args)))
+    print_lines(log_format.scheduler_line(curve(args)))
+    print_lines(f"write --> data to path: {job.folder}\n")
     tests = 0 if splits.val is None else math.ceil(splits.val.size / (workers * batch_size))
     return log_format.ChocoLog(message_bytes(sizes, equivalent_compressor(args)), batch_size, iterations, tests)
 
 
 def follow(metrics: Path, position: int, log: log_format.ChocoLog) -> int:
-    """Says what has been written since `position`; the new one, behind the last whole line."""
+    """Print the metrics written since byte `position`, and return the position after the last complete line."""
     if not metrics.is_file():
         return position
     with metrics.open("rb") as file:
         file.seek(position)
         for event in whole_lines(file):
-            say(*log.lines(event, time=datetime.now().strftime(TIME)))
+            print_lines(*log.lines(event, time=datetime.now().strftime(TIME)))
             position = file.tell()
     return position
 
@@ -181,44 +180,46 @@ def whole_lines(file: IO[bytes]) -> Iterator[dict[str, Any]]:
         yield json.loads(line)
 
 
-def leave(args: ParsedArgs, folder: Path, log: log_format.ChocoLog) -> None:
-    """The log as a file, and the table of the timer."""
+def finish(args: ParsedArgs, folder: Path, log: log_format.ChocoLog) -> None:
+    """Prune checkpoints, write log-1.json and print the timer summary."""
     if args["save_some_models"]:
-        forget(folder / "checkpoints", args["save_some_models"])
+        prune_checkpoints(folder / "checkpoints", args["save_some_models"])
     (folder / "log-1.json").write_text(to_json(log.records), encoding="utf-8")
     trace = folder / "report" / "trace.json"
     if args["track_time"] and args["display_tracked_time"] and not args["train_fast"] and trace.is_file():
-        say(*log_format.timer_summary(json.loads(trace.read_text(encoding="utf-8"))))
+        print_lines(*log_format.timer_summary(json.loads(trace.read_text(encoding="utf-8"))))
 
 
-def forget(folder: Path, epochs: Sequence[int]) -> None:
-    """Removes all checkpoints but the last three and those after so many epochs, also what workers had there."""
+def prune_checkpoints(folder: Path, epochs: Sequence[int]) -> None:
+    """Delete all checkpoints, with their per-replica state, except the last three and those after `epochs`."""
     for path in checkpoints(folder)[:-3]:
         if epochs_before(path) not in epochs:
             for each in (path, *folder.glob(f"replica-*/{path.name}")):
                 shutil.rmtree(each)
 
 
-def after_epochs(args: ParsedArgs) -> list[str]:
-    """Goes on from the checkpoint that --checkpoint_index names."""
+def resume_argv(args: ParsedArgs) -> list[str]:
+    """Return the --resume option for the checkpoint that --checkpoint_index selects."""
     index = args["checkpoint_index"]
     if index is None or args["resume"] is None:
         return []
     found = {epochs_before(path): path for path in checkpoints(Path(args["resume"], "checkpoints"))}
     if index not in found:
-        there = ", ".join(str(epoch) for epoch in found if epoch is not None) or "none"
-        raise UserError(f"--checkpoint_index {index}: {args['resume']} has checkpoints after epoch {there}; give one")
+        available = ", ".join(str(epoch) for epoch in found if epoch is not None) or "none"
+        raise UserError(
+            f"--checkpoint_index {index}: {args['resume']} has checkpoints after epoch {available}; give one"
+        )
     return ["--resume", str(found[index])]
 
 
 def epochs_before(checkpoint: Path) -> int | None:
-    """How many epochs were over; None in the middle of one."""
+    """Return the number of epochs completed at a checkpoint; None if it was written mid-epoch."""
     position = read_values(checkpoint)["position"]
     return None if position["samples"] else int(position["epoch"])
 
 
-def say(*said: str) -> None:
-    for line in said:
+def print_lines(*lines: str) -> None:
+    for line in lines:
         print(line, flush=True)
 
 

@@ -1,10 +1,9 @@
-"""The CIFAR zoo's cifar.py on heturun: the same flags, the same lines; the engine is that of train_resnet.py.
+r"""The CIFAR zoo's cifar.py on heturun's trainer, with the same flags and log lines.
 
-    CUDA_VISIBLE_DEVICES=2,3 python3 -m torch.distributed.launch --nproc_per_node=2 cifar.py -a resnet --depth 110 \\
+    CUDA_VISIBLE_DEVICES=2,3 python3 -m torch.distributed.launch --nproc_per_node=2 cifar.py -a resnet --depth 110 \
         --epochs 164 --schedule 81 122 --gamma 0.1 --wd 1e-4 --dataset_dir DIR
 
-Every process has the whole network, whoever starts them: torchrun, mpirun, srun, heturun, or nobody. Read from top to
-bottom: what was asked, who this process is, data, network, training.
+Every process holds the whole network. Start it with torchrun, mpirun, srun or heturun, or directly.
 """
 
 from __future__ import annotations
@@ -43,10 +42,10 @@ NORMALISE = Normalise((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))  # the
 
 
 def main(argv: Sequence[str], *, script: str) -> None:
-    """One process of the job."""
+    """Run one process of the job."""
     started = perf_counter()
     args = parse(argv, script=script)
-    with report_failures(), complaining_as_the_zoo():
+    with report_failures(), translated_errors():
         me = identify(os.environ, hostname=socket.gethostname())
         job = translate(args, cores=threads_per_worker(me.local_size), data=os.environ.get("DATASET_DIR"))
         layout = replicas(me, gpus=torch.cuda.device_count())
@@ -56,13 +55,13 @@ def main(argv: Sequence[str], *, script: str) -> None:
         job = fit_batch_size(job, samples=splits.train.size, processes=world.size)
         model = make_model(job.settings.model, num_classes=splits.train.num_classes, **job.settings.model_options)
         if world.rank == 0:
-            begin(args, job, model, world)
-        work(job, model, splits, world)
+            prepare_run(args, job, model, world)
+        train_or_evaluate(job, model, splits, world)
         say_on_rank_zero(world)(f"Time elapsed: {perf_counter() - started:.0f} s.")
 
 
 @contextmanager
-def complaining_as_the_zoo() -> Iterator[None]:
+def translated_errors() -> Iterator[None]:
     try:
         yield
     except UserError as error:
@@ -70,33 +69,35 @@ def complaining_as_the_zoo() -> Iterator[None]:
 
 
 def load(job: ZooJob) -> Splits:
-    """The data set, normalised as the errors that the zoo's README quotes want it."""
+    """Load the data set with the normalisation that the results in the zoo's README use."""
     variant = {"cifar10": CIFAR10, "cifar100": CIFAR100}[job.settings.dataset]
     options = Options(data_dir=Path(job.settings.data or ""), seed=job.settings.seed)
     return load_variant(replace(variant, normalise=NORMALISE), options)
 
 
-def begin(args: ParsedArgs, job: ZooJob, model: LayeredModel, world: World) -> None:
-    """Says what is trained where, and makes room for what it leaves."""
+def prepare_run(args: ParsedArgs, job: ZooJob, model: LayeredModel, world: World) -> None:
+    """Print the opening lines, and move a previous run's files out of the output directory."""
     gpus = torch.cuda.device_count()
     print_line(log_format.backend_line(gpus=gpus, visible=os.environ.get("CUDA_VISIBLE_DEVICES")))
-    with torch.device("meta"):  # only to be counted
+    with torch.device("meta"):  # count parameters without allocating them
         parameters = sum(parameter.numel() for parameter in build_whole(model, seed=0).parameters())
     opening = log_format.opening_lines(args["dataset"], args["arch"], parameters=parameters, device=str(world.device))
     for line in (*opening, *job.remarks):
         print_line(line)
     if job.settings.checkpoint is not None and job.settings.resume is None:
-        aside = archive_previous_run(Path(job.folder))
-        if aside is not None:
-            print_line(f"{job.folder} had an earlier run, which is in {aside} now")
+        archive = archive_previous_run(Path(job.folder))
+        if archive is not None:
+            print_line(f"{job.folder} held an earlier run, which was moved to {archive}")
 
 
-def work(job: ZooJob, model: LayeredModel, splits: Splits, world: World) -> None:
-    """Trains, or only tests."""
+def train_or_evaluate(job: ZooJob, model: LayeredModel, splits: Splits, world: World) -> None:
+    """Train, or only evaluate."""
 
     def listen(rank: int) -> log_format.ZooLogger:
-        keeps = rank == 0 and job.settings.checkpoint is not None
-        return log_format.ZooLogger(rank, say=print_line, keeper=ZooCheckpointDir(Path(job.folder)) if keeps else None)
+        records = rank == 0 and job.settings.checkpoint is not None
+        return log_format.ZooLogger(
+            rank, say=print_line, keeper=ZooCheckpointDir(Path(job.folder)) if records else None
+        )
 
     task = Task(
         model=model, criterion=Classification(ignore_index=None), train=splits.train, val=splits.val, listen=listen

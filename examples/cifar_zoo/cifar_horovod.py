@@ -1,4 +1,4 @@
-"""The CIFAR zoo's cifar_horovod.py on heturun: cifar.py for those who start it with horovodrun, or mpirun.
+"""The CIFAR zoo's cifar_horovod.py on heturun: the same as cifar.py, for starting with horovodrun or mpirun.
 
 ./horovodrun -np 4 -H localhost:4 python3 cifar_horovod.py -a alexnet --epochs 164 --schedule 81 122 -d cifar100
 """

@@ -1,4 +1,4 @@
-"""Local SGD's cifar.py on heturun: a small network on CIFAR-10, a process for every GPU, or two on CPUs.
+"""Local SGD's cifar.py on heturun: a small network on CIFAR-10, with one process per GPU or two on CPUs.
 
 python cifar.py ~/datasets/cifar-10-batches-py -p 10 --epochs 5 --batch-size 256 --local-steps 4 --initial-steps 100
 """

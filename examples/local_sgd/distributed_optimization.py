@@ -1,4 +1,4 @@
-"""The optimiser under the name of its reference: `from distributed_optimization import get_distributed_optimizer`."""
+"""The local SGD optimiser under the module name that Distributed SGD for Computer Vision uses."""
 
 from pipeline import get_distributed_optimizer
 

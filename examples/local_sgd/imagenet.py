@@ -1,8 +1,8 @@
-"""Local SGD's imagenet.py on heturun: any of torchvision's networks on folders of photographs.
+"""Local SGD's imagenet.py on heturun: any torchvision network on an ImageNet-style directory.
 
     python imagenet.py ~/datasets/imagenet -a resnet18 --multiprocessing-distributed --local-sgd --local-steps 4
 
-Without --local-sgd processes average their gradients in every step.
+Without --local-sgd, the processes all-reduce their gradients at every step.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""imagenet.py under the name that its README calls it by."""
+"""imagenet.py under the name that the original README uses."""
 
 import sys
 

@@ -1,9 +1,9 @@
-"""The networks of the scripts beside this file: `small`, for CIFAR, and all of torchvision's by their names.
+r"""Networks for the scripts in this directory: `small` for CIFAR, and every torchvision model by its name.
 
-    heturun -w 2 python3 train_resnet.py --model examples/local_sgd/networks.py:mobilenet_v3_small --pipeline dp \\
+    heturun -w 2 python3 train_resnet.py --model examples/local_sgd/networks.py:mobilenet_v3_small --pipeline dp \
         --placement local_1x2 --dataset imagenet --data DIR
 
-One of torchvision's is a single block, which no pipeline can cut; `pretrained_resnet18` begins with its weights.
+A torchvision model is a single block, so it cannot be partitioned. The prefix `pretrained_` loads its weights.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from torch import nn
 from torchvision import models
 
 Blocks = list[Callable[[], nn.Module]]
-CLASSES = 1000  # of ImageNet, which the scores are for even if the data have fewer
+CLASSES = 1000  # ImageNet's; the head has at least this many outputs, even if the data has fewer classes
 
 
 def small(num_classes: int) -> Blocks:
@@ -28,10 +28,10 @@ def small(num_classes: int) -> Blocks:
     return [*convolutions, nn.Flatten, *linear, partial(nn.Linear, 84, num_classes)]
 
 
-def torchvisions(name: str, weights: str | None, num_classes: int) -> Blocks:
+def torchvision_model(name: str, weights: str | None, num_classes: int) -> Blocks:
     return [partial(models.get_model, name, weights=weights, num_classes=max(num_classes, CLASSES))]
 
 
 for _name in models.list_models(module=models):
-    globals()[_name] = partial(torchvisions, _name, None)
-    globals()[f"pretrained_{_name}"] = partial(torchvisions, _name, "DEFAULT")
+    globals()[_name] = partial(torchvision_model, _name, None)
+    globals()[f"pretrained_{_name}"] = partial(torchvision_model, _name, "DEFAULT")

@@ -1,6 +1,6 @@
-"""What cifar.py and imagenet.py do: the flags and the lines of local SGD for vision, on the engine of train_resnet.py.
+"""Shared code of cifar.py and imagenet.py: the flags and log lines of local SGD for vision, on heturun's trainer.
 
-Read from top to bottom: the command starts a process for every GPU; each loads the data, and trains or tests.
+The command starts one process per GPU; each loads the data, then trains or evaluates.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ HALVES = Normalise((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
 
 
 def main(argv: Sequence[str], *, script: str) -> None:
-    """Starts the processes of this node and waits for them; the exit status is that of the first that failed."""
+    """Start this node's processes and wait for them; exit with the status of the first that fails."""
     args = parse(argv, script=script)
     with report_failures():
         start = plan_launch(args, gpus=torch.cuda.device_count(), environment=os.environ)
-        job_of(args, start, script)  # a mistake is said once
-    if start.here == 1 and start.gpu is None:  # another process would load all that this one has loaded
+        make_job(args, start, script)  # report a usage error once, before spawning
+    if start.here == 1 and start.gpu is None:  # a single process needs no spawn, which would repeat all imports
         work(0, args, start, script)
         return
     if not start.port:
         start = start._replace(port=free_port())
     try:
         multiprocessing.spawn(work, (args, start, script), nprocs=start.here)
-    except multiprocessing.ProcessExitedException as error:  # it has said why
+    except multiprocessing.ProcessExitedException as error:  # the child has printed its error
         sys.exit(error.exit_code if error.exit_code > 0 else 128 - error.exit_code)
 
 
@@ -68,31 +68,31 @@ def free_port() -> int:
         return port
 
 
-def job_of(args: Mapping[str, Any], start: LaunchPlan, script: str) -> ZooJob:
+def make_job(args: Mapping[str, Any], start: LaunchPlan, script: str) -> ZooJob:
     data, cores = "cifar10" if script == CIFAR else "imagenet", threads_per_worker(start.here)
     return translate(args, processes=start.size, cores=cores, networks=str(NETWORKS), dataset=data)
 
 
 def work(number: int, args: Mapping[str, Any], start: LaunchPlan, script: str) -> None:
-    """Process `number` of those here."""
+    """Run local process `number`."""
     if start.size > 1 or start.gpu is not None:
         os.environ.update(start.variables(number))
-    with report_failures(), complaining_as_theirs():
+    with report_failures(), translated_errors():
         me = identify(os.environ, hostname=socket.gethostname())
-        job = job_of(args, start, script)
+        job = make_job(args, start, script)
         world = World(me, replicas(me, gpus=torch.cuda.device_count()), timeout_s=deadline(job.settings))
         use_threads(world)
         splits = load(job, script)
         job = fit_batch_size(job, samples=splits.train.size, processes=world.size, called="--batch-size / processes =")
         if world.rank == 0:
-            begin(job, world, script)
+            prepare_run(job, world, script)
         if world.device.type == "cuda" and script != CIFAR:
             print_line(f"Use GPU: {world.device.index} for training")
-        carry_out(job, splits, world, script)
+        train_or_evaluate(job, splits, world, script)
 
 
 @contextmanager
-def complaining_as_theirs() -> Iterator[None]:
+def translated_errors() -> Iterator[None]:
     try:
         yield
     except UserError as error:
@@ -100,15 +100,15 @@ def complaining_as_theirs() -> Iterator[None]:
 
 
 def load(job: ZooJob, script: str) -> Splits:
-    """The data set; of CIFAR-10 the pictures as they are, neither moved nor flipped."""
+    """Load the data set; CIFAR-10 is not augmented."""
     folder, seed = Path(job.settings.data or ""), job.settings.seed
     if script != CIFAR:
         return datasets.load("imagenet", data_dir=folder, seed=seed)
     return load_variant(replace(CIFAR10, normalise=HALVES, augmented=False), Options(data_dir=folder, seed=seed))
 
 
-def begin(job: ZooJob, world: World, script: str) -> None:
-    """Says what is trained how, and makes room for what it leaves."""
+def prepare_run(job: ZooJob, world: World, script: str) -> None:
+    """Print the opening lines, and move a previous run's files out of the output directory."""
     settings, gpus = job.settings, torch.cuda.device_count()
     print_line(backend_line(gpus=gpus, visible=os.environ.get("CUDA_VISIBLE_DEVICES")))
     if script == CIFAR:
@@ -123,20 +123,20 @@ def begin(job: ZooJob, world: World, script: str) -> None:
     for remark in job.remarks:
         print_line(remark)
     if settings.checkpoint is not None and settings.resume is None:
-        aside = archive_previous_run(Path(job.folder))
-        if aside is not None:
-            print_line(f"{job.folder} had an earlier run, which is in {aside} now")
+        archive = archive_previous_run(Path(job.folder))
+        if archive is not None:
+            print_line(f"{job.folder} held an earlier run, which was moved to {archive}")
 
 
-def carry_out(job: ZooJob, splits: Splits, world: World, script: str) -> None:
-    """Trains, or only tests."""
+def train_or_evaluate(job: ZooJob, splits: Splits, world: World, script: str) -> None:
+    """Train, or only evaluate."""
     settings, classes = job.settings, splits.train.num_classes
     plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.size)
     wording = log_format.CIFAR_FORMAT if script == CIFAR else log_format.IMAGENET_FORMAT
 
     def listen(rank: int) -> log_format.VisionLogger:
-        keeps = rank == 0 and settings.checkpoint is not None
-        log = ZooLogger(rank, say=lambda line: None, keeper=ZooCheckpointDir(Path(job.folder))) if keeps else None
+        records = rank == 0 and settings.checkpoint is not None
+        log = ZooLogger(rank, say=lambda line: None, keeper=ZooCheckpointDir(Path(job.folder))) if records else None
         return log_format.VisionLogger(rank, wording, batches=plan.batches_per_epoch, say=print_line, beside=log)
 
     task = Task(

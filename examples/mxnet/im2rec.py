@@ -1,7 +1,7 @@
-"""MXNet's im2rec.py on heturun: the same flags, the same files; no MXNet and no OpenCV.
+"""MXNet's im2rec.py on heturun, with the same flags and file formats. It needs neither MXNet nor OpenCV.
 
-python3 examples/mxnet/im2rec.py --list --recursive --train-ratio 0.95 pets photographs    pets_train.lst, pets_val.lst
-python3 examples/mxnet/im2rec.py --resize 480 --num-thread 16 pets photographs             .rec and .idx of each
+python3 examples/mxnet/im2rec.py --list --recursive --train-ratio 0.95 pets images    # pets_{train,val}.lst
+python3 examples/mxnet/im2rec.py --resize 480 --num-thread 16 pets images             # .rec and .idx of each
 python3 train_resnet.py --dataset recordio --data pets_train.rec
 """
 
@@ -20,7 +20,7 @@ from pipeline.datasets.recordio.index_files import list_line, read_list
 from pipeline.datasets.recordio.packing import Encoding, encode_records, list_images, shuffled, split_lists
 from pipeline.errors import UserError
 
-SAID_EVERY = 1000  # records
+LOG_EVERY = 1000  # records
 
 
 def main(argv: Sequence[str]) -> int:
@@ -41,24 +41,28 @@ def report(error: Exception) -> int:
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Make lists of images, or RecordIO files of such lists")
-    parser.add_argument("prefix", type=Path, help="beginning of the names of lists and records, or a folder of lists")
-    parser.add_argument("root", type=Path, help="folder of the images")
+    parser.add_argument("prefix", type=Path, help="path prefix of the lists and records, or a directory of lists")
+    parser.add_argument("root", type=Path, help="directory of the images")
     lists = parser.add_argument_group("lists")
     lists.add_argument("--list", action="store_true", help="make lists; without it, records of all PREFIX*.lst")
-    lists.add_argument("--exts", nargs="+", default=[".jpeg", ".jpg", ".png"], help="what names of images end in")
+    lists.add_argument("--exts", nargs="+", default=[".jpeg", ".jpg", ".png"], help="image file extensions")
     lists.add_argument("--chunks", type=int, default=1, help="number of lists")
-    lists.add_argument("--train-ratio", type=float, default=1.0, help="share of images to train on")
-    lists.add_argument("--test-ratio", type=float, default=0.0, help="share of images to test on")
-    lists.add_argument("--recursive", action="store_true", help="folders below ROOT too, each with its own label")
-    lists.add_argument("--no-shuffle", dest="shuffle", action="store_false", help="in the order of names")
+    lists.add_argument("--train-ratio", type=float, default=1.0, help="fraction of images to train on")
+    lists.add_argument("--test-ratio", type=float, default=0.0, help="fraction of images to test on")
+    lists.add_argument(
+        "--recursive", action="store_true", help="search subdirectories of ROOT, giving each its own label"
+    )
+    lists.add_argument("--no-shuffle", dest="shuffle", action="store_false", help="keep the images sorted by name")
     records = parser.add_argument_group("records")
     records.add_argument("--pass-through", action="store_true", help="store files as they are")
-    records.add_argument("--resize", type=int, default=0, help="length of the shorter side; 0: as it is")
-    records.add_argument("--center-crop", action="store_true", help="cut out the square in the middle")
-    records.add_argument("--quality", type=int, default=95, help="of JPEG, 1 to 100, or PNG, 1 to 9")
-    records.add_argument("--num-thread", type=int, default=1, help="processes; the order stays")
+    records.add_argument(
+        "--resize", type=int, default=0, help="resize the shorter side to this length; 0: keep the size"
+    )
+    records.add_argument("--center-crop", action="store_true", help="crop to the central square")
+    records.add_argument("--quality", type=int, default=95, help="JPEG quality, 1 to 100, or PNG compression, 1 to 9")
+    records.add_argument("--num-thread", type=int, default=1, help="encoding processes; the order is preserved")
     records.add_argument("--color", type=int, default=1, choices=[-1, 0, 1], help="1: colour, 0: grey, -1: as it is")
-    records.add_argument("--encoding", default=".jpg", choices=[".jpg", ".png"], help="of the stored images")
+    records.add_argument("--encoding", default=".jpg", choices=[".jpg", ".png"], help="format of the stored images")
     records.add_argument("--pack-label", action="store_true", help="store all labels of the list")
     return parser.parse_args(argv)
 
@@ -133,7 +137,7 @@ def pack_list(path: Path, args: argparse.Namespace) -> None:
         )
         for number, record in made:
             writer.write(number, record)
-            if count % SAID_EVERY == 0:
+            if count % LOG_EVERY == 0:
                 begin, before = time.time(), begin
                 print(f"time: {begin - before}  count: {count}")
             count += 1

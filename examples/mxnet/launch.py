@@ -1,11 +1,11 @@
-"""MXNet's launch.py on heturun: the same flags; servers and workers on the hosts of a file.
+"""MXNet's launch.py on heturun, with the same flags: start servers and workers on the hosts of a hostfile.
 
     launch.py -n 4 -s 4 --hostfile Hosts --sync-dst-dir ~/sync python3 train_imagenet.py --kv-store dist_sync ...
     launch.py -n 2 --launcher local python3 train_imagenet.py --kv-store dist_sync ...
-    launch.py -n 4 --launcher pbs python3 train_imagenet.py ...        writes heturun-pbs.sh, and qsub takes it
+    launch.py -n 4 --launcher pbs python3 train_imagenet.py ...        writes heturun-pbs.sh and submits it with qsub
 
-Lines begin with who says them. A worker that fails, Ctrl-C, and the end of this process end everything on all hosts, so
-that nothing is left for a kill-mxnet.py.
+Output lines are prefixed with their process. A failed worker, Ctrl-C or the end of this process stops the job on all
+hosts, so no kill-mxnet.py is needed.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from pipeline.core.io.text_files import UnreadableFile, read_text
 from pipeline.core.limits import MAX_WORKERS, check_limit
 from pipeline.errors import UserError
 
-GPUS_THERE = "ls -d /dev/nvidia[0-9]* 2>/dev/null | wc -l"
+COUNT_GPUS = "ls -d /dev/nvidia[0-9]* 2>/dev/null | wc -l"
 SHELL_JAR = "hadoop-yarn-applications-distributedshell*.jar"
 
 
 def main(argv: Sequence[str]) -> int:
-    """The exit status: that of the worker that failed first, 128 + signal, or 2 for a mistake, said in one line."""
+    """Run the job. Return the status of the first failed worker, 128 + signal, or 2 for a usage error."""
     args = parse(argv)
     try:
         check(args)
         if args.launcher in BATCH_SCHEDULERS:
-            return hand_in(args)
-        return start_here(args) if args.hostfile is None else start_there(args)
+            return submit(args)
+        return start_locally(args) if args.hostfile is None else start_on_hosts(args)
     except UserError as error:
         print(f"launch.py: {error}", file=sys.stderr)
         return 2
-    except KeyboardInterrupt:  # before there was a job, which takes it otherwise
+    except KeyboardInterrupt:  # before the job started; afterwards heturun handles it
         return 130
 
 
@@ -55,11 +55,18 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("-n", "--num-workers", type=int, required=True, metavar="N", help="workers")
     add("-s", "--num-servers", type=int, metavar="N", help="servers (default: as many as workers)")
-    add("-H", "--hostfile", type=Path, metavar="FILE", help="hosts, one a line; $PBS_NODEFILE is such a file")
-    add("--sync-dst-dir", type=Path, metavar="DIR", help="copy this folder there on all hosts, and run there")
+    add("-H", "--hostfile", type=Path, metavar="FILE", help="one host per line; $PBS_NODEFILE is such a file")
+    add(
+        "--sync-dst-dir", type=Path, metavar="DIR", help="copy the working directory to DIR on all hosts, and run there"
+    )
     add("--launcher", choices=("local", "ssh", "mpi", *BATCH_SCHEDULERS), default="ssh", help="default: ssh")
-    add("-i", "--identity", type=Path, metavar="KEYFILE", help="new here: ssh key for the other hosts")
-    add("--queue-options", default="", metavar="WORDS", help="new here: for qsub, sbatch or yarn, as in '-q gpu'")
+    add("-i", "--identity", type=Path, metavar="KEYFILE", help="not in MXNet: ssh key for the other hosts")
+    add(
+        "--queue-options",
+        default="",
+        metavar="WORDS",
+        help="not in MXNet: options for qsub, sbatch or yarn, as in '-q gpu'",
+    )
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what to run, with its own options")
     args = parser.parse_args(argv)
     args.num_servers = args.num_workers if args.num_servers is None else args.num_servers
@@ -67,34 +74,36 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def check(args: argparse.Namespace) -> None:
-    """Raises `UserError` for flags that make no sense together."""
+    """Raise `UserError` for invalid or conflicting flags."""
     launcher, files = args.launcher, args.hostfile is not None
     if args.num_workers < 1 or args.num_servers < 0:
-        raise UserError(f"-n {args.num_workers} -s {args.num_servers}: expected a worker or more, and no less than 0")
+        raise UserError(
+            f"-n {args.num_workers} -s {args.num_servers}: expected at least 1 worker and at least 0 servers"
+        )
     check_limit("-n", args.num_workers, MAX_WORKERS)
     check_limit("-s", args.num_servers, MAX_WORKERS)
     if not args.command:
         raise UserError("nothing to run; put the command after the flags, e.g. python3 train_imagenet.py")
     if launcher == "ssh" and not files:
-        raise UserError("on which hosts? give --hostfile FILE with one a line, or --launcher local")
+        raise UserError("no hosts given; give --hostfile FILE with one per line, or --launcher local")
     if files and launcher not in ("ssh", "mpi"):
-        who = "runs on this machine" if launcher == "local" else "has its hosts from the queue"
+        who = "runs on this machine" if launcher == "local" else "gets its hosts from the scheduler"
         raise UserError(f"--hostfile {args.hostfile}: --launcher {launcher} {who}; leave one of them out")
     if args.sync_dst_dir is not None and (launcher in ("local", "yarn") or (launcher == "mpi" and not files)):
         raise UserError(f"--sync-dst-dir {args.sync_dst_dir}: --launcher {launcher} copies nothing; leave it out")
 
 
-# ---------------------------------------------------------------- here, and on other hosts
+# ---------------------------------------------------------------- local and remote jobs
 
 
-def start_here(args: argparse.Namespace) -> int:
+def start_locally(args: argparse.Namespace) -> int:
     processes = args.num_workers * max(1, min(count_requested_gpus(args.command), num_gpus(os.environ)))
     sizes = ["-w", str(processes), "-s", str(args.num_servers)]
     return heturun([*sizes, "--launcher", args.launcher, *args.command])
 
 
-def start_there(args: argparse.Namespace) -> int:
-    """Writes a cluster file, brings the folder to its hosts if that is asked for, and runs heturun."""
+def start_on_hosts(args: argparse.Namespace) -> int:
+    """Write a cluster file, copy the working directory to its hosts if requested, and run heturun."""
     try:
         turns = read_hosts(read_text(args.hostfile, option="--hostfile"))
     except UnreadableFile as error:
@@ -104,46 +113,50 @@ def start_there(args: argparse.Namespace) -> int:
     identity = [] if args.identity is None else ["-i", str(args.identity.absolute())]
     with tempfile.TemporaryDirectory(prefix="heturun-") as folder:
         config, file = Path(folder, "ssh_config"), Path(folder, "cluster.yml")
-        far = [node for node in nodes if not is_here(node.host, node.address)]
-        ssh.write_config(config, far, identity=args.identity)
+        remote = [node for node in nodes if not is_here(node.host, node.address)]
+        ssh.write_config(config, remote, identity=args.identity)
         if args.sync_dst_dir is not None:
-            bring(args.sync_dst_dir.absolute(), far, config)
-        processes = of_workers(count_requested_gpus(args.command), nodes, far, config)
+            sync_directory(args.sync_dst_dir.absolute(), remote, config)
+        processes = processes_per_worker(count_requested_gpus(args.command), nodes, remote, config)
         file.write_text(cluster_file(cluster_of(turns, processes=processes, **jobs)), encoding="utf-8")
         return heturun(["-c", str(file), "--launcher", args.launcher, *identity, *args.command])
 
 
-def of_workers(named: int, nodes: Sequence[Node], far: Sequence[Node], config: Path) -> dict[str, int]:
-    """Host -> processes of each of its workers: one for every GPU that is named and there."""
+def processes_per_worker(named: int, nodes: Sequence[Node], remote: Sequence[Node], config: Path) -> dict[str, int]:
+    """Return host -> processes per worker: one for each requested GPU that the host has."""
     if named < 2:
         return {}
-    told = on_all({node.host: ssh.command(config, node, GPUS_THERE) for node in far}, "asking for GPUs over ssh")
-    there = {node.host: int(told[node.host]) if node.host in told else num_gpus(os.environ) for node in nodes}
-    return {host: max(1, min(named, gpus)) for host, gpus in there.items()}
+    output = run_on_hosts(
+        {node.host: ssh.command(config, node, COUNT_GPUS) for node in remote}, "asking for GPUs over ssh"
+    )
+    gpus_by_host = {
+        node.host: int(output[node.host]) if node.host in output else num_gpus(os.environ) for node in nodes
+    }
+    return {host: max(1, min(named, gpus)) for host, gpus in gpus_by_host.items()}
 
 
-def bring(target: Path, far: Sequence[Node], config: Path) -> None:
-    """Copies the working folder to `target` on these hosts and on this one, and goes there."""
+def sync_directory(target: Path, remote: Sequence[Node], config: Path) -> None:
+    """Copy the working directory to `target` on the remote hosts and on this one, and change into it."""
     source = Path.cwd()
     inside = [f"--exclude=/{target.relative_to(source)}"] if target != source and target.is_relative_to(source) else []
     copy = ["rsync", "-az", "--protect-args", *inside]
     over_ssh = ["--rsh", f"ssh -F {shlex.quote(str(config))}"]
     made = f"--rsync-path=mkdir -p {shlex.quote(str(target))} && rsync"
-    copies = {node.host: [*copy, *over_ssh, made, f"{source}/", f"{ssh.alias(node)}:{target}/"] for node in far}
+    copies = {node.host: [*copy, *over_ssh, made, f"{source}/", f"{ssh.alias(node)}:{target}/"] for node in remote}
     target.mkdir(parents=True, exist_ok=True)
     if not target.samefile(source):
         copies["this machine"] = [*copy, f"{source}/", f"{target}/"]
     for host in copies:
         print(f"rsync {source}/ -> {host}:{target}", flush=True)
-    on_all(copies, "--sync-dst-dir")
+    run_on_hosts(copies, "--sync-dst-dir")
     os.chdir(target)
 
 
-def on_all(commands: Mapping[str, Sequence[str]], what: str) -> dict[str, str]:
-    """What each host's command prints; all run at the same time.
+def run_on_hosts(commands: Mapping[str, Sequence[str]], what: str) -> dict[str, str]:
+    """Run one command per host in parallel, and return each one's output.
 
     Raises:
-        UserError: some have failed, which they have said themselves, or the program is not here.
+        UserError: a command failed, or its program is not installed.
     """
     try:
         running = {
@@ -151,20 +164,20 @@ def on_all(commands: Mapping[str, Sequence[str]], what: str) -> dict[str, str]:
             for host, argv in commands.items()
         }
     except FileNotFoundError as error:
-        raise UserError(f"{what}: there is no {error.filename} here; install it") from None
-    said = {host: process.communicate()[0] for host, process in running.items()}
+        raise UserError(f"{what}: {error.filename} was not found; install it") from None
+    outputs = {host: process.communicate()[0] for host, process in running.items()}
     failed = [host for host, process in running.items() if process.returncode]
     if failed:
-        raise UserError(f"{what}: it failed with {', '.join(failed)}, as is said above; correct that, and start again")
-    return said
+        raise UserError(f"{what}: failed on {', '.join(failed)}; see the errors above, then try again")
+    return outputs
 
 
-# ---------------------------------------------------------------- queues
+# ---------------------------------------------------------------- batch schedulers
 
 
-def hand_in(args: argparse.Namespace) -> int:
-    """Writes the queue's script, and hands it in where that is possible."""
-    queue, file = BATCH_SCHEDULERS[args.launcher], Path(f"heturun-{args.launcher}.sh")
+def submit(args: argparse.Namespace) -> int:
+    """Write the scheduler's job script, and submit it if the scheduler is installed here."""
+    scheduler, file = BATCH_SCHEDULERS[args.launcher], Path(f"heturun-{args.launcher}.sh")
     if args.launcher == "yarn" and count_requested_gpus(args.command) > 1:
         raise UserError(
             "--launcher yarn: a worker is one process, with one GPU; give -n as many as GPUs, and no --gpus"
@@ -173,20 +186,22 @@ def hand_in(args: argparse.Namespace) -> int:
     flags += [] if args.identity is None else ["-i", str(args.identity.absolute())]
     flags += [] if args.sync_dst_dir is None else ["--sync-dst-dir", str(args.sync_dst_dir.absolute())]
     launcher = [sys.executable, str(Path(__file__).resolve()), *flags]
-    text = script(queue, args.command, launcher=launcher, hosts=args.num_workers, folder=os.getcwd())
+    text = script(scheduler, args.command, launcher=launcher, hosts=args.num_workers, folder=os.getcwd())
     file.write_text(text, encoding="utf-8")
-    if shutil.which(queue.program) is None:
-        raise UserError(f"--launcher {args.launcher}: no {queue.program} here; hand {file} in where there is one")
+    if shutil.which(scheduler.program) is None:
+        raise UserError(
+            f"--launcher {args.launcher}: {scheduler.program} was not found; submit {file} on a host that has it"
+        )
     options, jar = shlex.split(args.queue_options), shell_jar() if args.launcher == "yarn" else ""
     return subprocess.run(
-        submission(queue, options=options, file=str(file), hosts=args.num_workers, jar=jar)
+        submission(scheduler, options=options, file=str(file), hosts=args.num_workers, jar=jar)
     ).returncode
 
 
 def shell_jar() -> str:
-    """Hadoop's program that runs a script in containers."""
-    told = subprocess.run(["yarn", "classpath"], stdout=subprocess.PIPE, text=True).stdout.strip()
-    found = [str(jar) for entry in told.split(":") for jar in Path(entry).parent.glob(SHELL_JAR)]
+    """Return the jar of Hadoop's distributed shell, which runs a script in containers."""
+    output = subprocess.run(["yarn", "classpath"], stdout=subprocess.PIPE, text=True).stdout.strip()
+    found = [str(jar) for entry in output.split(":") for jar in Path(entry).parent.glob(SHELL_JAR)]
     if not found:
         raise UserError(f"--launcher yarn: no {SHELL_JAR} on its classpath; install Hadoop's distributed shell")
     return found[0]

@@ -1,9 +1,9 @@
-"""MXNet's tools/bandwidth/measure.py on heturun: how fast gradients are added up, and how exactly.
+"""MXNet's tools/bandwidth/measure.py on heturun: measure how fast and how accurately a kvstore sums gradients.
 
     python3 examples/mxnet/measure.py --kv-store device --gpus 0,1 --network resnet --num-layers 200
     python3 examples/mxnet/launch.py -H Hosts -n 2 -s 4 python3 examples/mxnet/measure.py --kv-store dist_sync
 
-A process stands for each GPU; without GPUs processes exchange from the memory of the CPU, over the same ways.
+One process runs per GPU. Without GPUs, the processes exchange CPU tensors through the same code.
 """
 
 from __future__ import annotations
@@ -34,17 +34,19 @@ from pipeline.train.run import deadline, say_on_rank_zero, use_threads
 
 
 def main(argv: Sequence[str]) -> None:
-    """One process among those that exchange."""
+    """Run one process of the benchmark."""
     args = parse(argv)
     with report_failures():
-        settings, pictures = settings_of(args), parse_image_shape(vars(args))
+        settings, image_shape = settings_of(args), parse_image_shape(vars(args))
         named = len([word for word in args.gpus.split(",") if word.strip()])
         me = identify(os.environ, hostname=socket.gethostname())
         if me.launcher == "nobody" and (named > 1 or settings.synchroniser != ALLREDUCE):
             begin = [sys.executable, "-m", "heturun", "-w", str(max(1, named))]
             os.execv(sys.executable, [*begin, sys.executable, os.path.abspath(__file__), *argv])
-        name = model_of(args.network, args.num_layers, side=pictures.height)
-        model = make_model(name, num_classes=args.num_classes, image_size=pictures.height, channels=pictures.channels)
+        name = model_of(args.network, args.num_layers, side=image_shape.height)
+        model = make_model(
+            name, num_classes=args.num_classes, image_size=image_shape.height, channels=image_shape.channels
+        )
         gpus = min(named, torch.cuda.device_count())
         world = World(me, replicas(me, gpus=gpus), timeout_s=deadline(settings), control=control_channel())
         use_threads(world)
@@ -52,24 +54,24 @@ def main(argv: Sequence[str]) -> None:
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = OneLineParser(prog="measure.py", description="How fast a kvstore adds up a network's gradients.")
+    parser = OneLineParser(prog="measure.py", description="Measure how fast a kvstore sums a network's gradients.")
     add = parser.add_argument
-    add("--network", default="resnet", help="whose gradients")
-    add("--gpus", default="0,1", help="a process for each")
-    add("--num-layers", type=int, default=152, help="of the network")
+    add("--network", default="resnet", help="network that determines the gradient shapes")
+    add("--gpus", default="0,1", help="GPU indices; one process is started for each")
+    add("--num-layers", type=int, default=152, help="depth of the network")
     add("--kv-store", default="device", help="local, device, nccl, dist_sync, dist_async ...")
-    add("--num-batches", type=int, default=5, help="exchanges, after one that warms up")
-    add("--disp-batches", type=int, default=1, help="exchanges between lines")
-    add("--test-results", type=int, default=1, help="0: nobody looks whether sums are right")
+    add("--num-batches", type=int, default=5, help="timed exchanges, after one warm-up")
+    add("--disp-batches", type=int, default=1, help="exchanges between log lines")
+    add("--test-results", type=int, default=1, help="0: do not check the sums")
     add("--image-shape", default="3,224,224", help="channels, height, width")
     add("--num-classes", type=int, default=1000)
-    add("--optimizer", default="None", help="only None: train_imagenet.py has updates")
-    add("--gc-type", default="none", help="or 2bit, whose sums are far from right after one exchange")
+    add("--optimizer", default="None", help="only None is supported")
+    add("--gc-type", default="none", help="or 2bit, which has a large error after a single exchange")
     return parser.parse_args(argv)
 
 
 def settings_of(args: argparse.Namespace) -> Settings:
-    """A training that exchanges in this way, whose updates are w <- w - g."""
+    """Return training settings that select the requested kvstore, with the update rule w <- w - g."""
     if args.optimizer != "None":
         raise UserError(f"--optimizer {args.optimizer}: only exchanges are measured; leave it out")
     if args.num_batches < 1 or args.disp_batches < 1:

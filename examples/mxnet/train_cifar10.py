@@ -1,4 +1,4 @@
-"""MXNet's train_cifar10.py on heturun: train_imagenet.py with a resnet of 110 layers for images of 28 pixels.
+"""MXNet's train_cifar10.py on heturun: train_imagenet.py with a ResNet-110 for 28 x 28 images.
 
 python3 examples/mxnet/train_cifar10.py --data-train cifar10_train.rec --data-val cifar10_val.rec --gpus 0
 """

@@ -1,10 +1,9 @@
-"""MXNet's train_imagenet.py on heturun: the same flags, the same lines; the engine is that of train_resnet.py.
+r"""MXNet's train_imagenet.py on heturun's trainer, with the same flags and log lines.
 
-    python3 examples/mxnet/train_imagenet.py --data-train imagenet1k-train.rec --data-val imagenet1k-val.rec \\
+    python3 examples/mxnet/train_imagenet.py --data-train imagenet1k-train.rec --data-val imagenet1k-val.rec \
         --batch-size 128 --network resnet --num-layers 50 --kv-store local --data-nthreads 8
 
-Every process has the whole network, whoever starts them: heturun, torchrun, mpirun, srun, or nobody. Read from top to
-bottom: what was asked, who this process is, data, network, training.
+Every process holds the whole network. Start it with heturun, torchrun, mpirun or srun, or directly.
 """
 
 from __future__ import annotations
@@ -54,21 +53,21 @@ from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, print_line, train, use_threads
 
-Say = Callable[[str], None]
+LinePrinter = Callable[[str], None]
 BENCHMARK_BATCHES = 500
 
 
 def main(argv: Sequence[str], *, script: str = "train_imagenet.py") -> None:
-    """One process of the job."""
+    """Run one process of the job."""
     args = parse(argv, script=script)
-    with report_failures(), complaining_as_mxnet():
+    with report_failures(), translated_errors():
         me = identify(os.environ, hostname=socket.gethostname())
         gpus = num_usable_gpus(args, gpus=torch.cuda.device_count())
         if me.launcher == "nobody" and (gpus > 1 or needs_servers(args)):
-            start_for_each(max(1, gpus), argv)
+            relaunch_under_heturun(max(1, gpus), argv)
         job = translate(args, cores=threads_per_worker(me.local_size), gpus=gpus, processes=me.local_size)
         world = join(me, job, gpus=gpus)
-        say = teller(args["log_file"])
+        say = make_line_printer(args["log_file"])
         say(f"start with arguments {args.arguments()}")
         for remark in job.remarks if world.rank == 0 else ():
             say(remark)
@@ -82,15 +81,15 @@ def main(argv: Sequence[str], *, script: str = "train_imagenet.py") -> None:
 
 
 @contextmanager
-def complaining_as_mxnet() -> Iterator[None]:
+def translated_errors() -> Iterator[None]:
     try:
         yield
     except UserError as error:
         raise UserError(translate_error(str(error))) from error
 
 
-def start_for_each(gpus: int, argv: Sequence[str]) -> None:
-    """Begins anew under heturun, with a process for each GPU, and servers where --kv-store wants them."""
+def relaunch_under_heturun(gpus: int, argv: Sequence[str]) -> None:
+    """Re-execute this script under heturun, with one process per GPU and the servers that --kv-store needs."""
     launcher = [sys.executable, "-m", "heturun", "-w", str(gpus)]
     os.execv(sys.executable, [*launcher, sys.executable, os.path.abspath(sys.argv[0]), *argv])
 
@@ -101,15 +100,16 @@ def join(me: RankInfo, job: MxJob, *, gpus: int) -> World:
     return world
 
 
-def teller(log_file: str | None) -> Say:
-    """Prints a line as MXNet's logger does, but to stdout, and adds it to the log file."""
+def make_line_printer(log_file: str | None) -> LinePrinter:
+    """Return a function that prints a line in MXNet's log format to stdout and appends it to the log file."""
     if log_file is None:
         return lambda line: print_line(PREFIX + line)
     Path(log_file).parent.mkdir(parents=True, exist_ok=True)
 
     def say(line: str) -> None:
         print_line(PREFIX + line)
-        with open(log_file, "a", encoding="utf-8") as file:  # one write, which those of other processes do not cut
+        # a single write, so that processes' lines do not interleave
+        with open(log_file, "a", encoding="utf-8") as file:
             file.write(f"{PREFIX}{line}\n")
 
     return say
@@ -119,33 +119,35 @@ def teller(log_file: str | None) -> Say:
 
 
 def load(args: MxArgs, job: MxJob) -> Splits:
-    """What is trained and validated on."""
+    """Load the training and validation data."""
     if args.script == MNIST:
         folder = Path(args["data_dir"])
         return Splits(*(digits(folder, name, seed=job.settings.seed) for name in ("train", "t10k")))
     if args["benchmark"]:
-        made_up = args["num_examples"] if "num_examples" in args.given else BENCHMARK_BATCHES * args["batch_size"]
+        num_samples = args["num_examples"] if "num_examples" in args.given else BENCHMARK_BATCHES * args["batch_size"]
         size, classes = job.pictures.height, args["num_classes"]
-        return datasets.load("synthetic", samples=made_up, image_size=size, num_classes=classes, validation=False)
+        return datasets.load("synthetic", samples=num_samples, image_size=size, num_classes=classes, validation=False)
     if args["data_train"] is None:
-        raise UserError("--data-train: what is trained on? give FILE.rec, which im2rec.py makes, or --benchmark 1")
+        raise UserError("--data-train: no training data; give FILE.rec, which im2rec.py makes, or --benchmark 1")
     train = records(args, job, "data_train", Augmentation(**augmentation.for_training(args)))
     if args["data_val"] is None:
         return Splits(train, None)
     return Splits(train, records(args, job, "data_val", Augmentation(**augmentation.for_validation(args))))
 
 
-def records(args: MxArgs, job: MxJob, name: str, treatment: Augmentation) -> Split:
-    """The images of --data-train or --data-val."""
+def records(args: MxArgs, job: MxJob, name: str, augment: Augmentation) -> Split:
+    """Open the RecordIO files of --data-train or --data-val."""
     index = args[f"{name}_idx"]
     if index and not Path(index).is_file():
-        raise UserError(f"--{name.replace('_', '-')}-idx {index}: no such file; leave it out, for records are found")
+        raise UserError(
+            f"--{name.replace('_', '-')}-idx {index}: no such file; leave it out, since the index is optional"
+        )
     found = open_records(find_files(args[name]))
-    return record_split(found, treatment.chain(), seed=job.settings.seed, num_classes=args["num_classes"])
+    return record_split(found, augment.chain(), seed=job.settings.seed, num_classes=args["num_classes"])
 
 
 def digits(folder: Path, name: str, *, seed: int) -> Split:
-    """MNIST's images, (1, 28, 28) from 0 to 1."""
+    """Load an MNIST split as images of shape (1, 28, 28) with values in [0, 1]."""
     labels = read_idx(folder / f"{name}-labels-idx1-ubyte.gz").long()
     pixels = read_idx(folder / f"{name}-images-idx3-ubyte.gz")[:, None]
     images = Images(TensorImages(pixels), len(labels), from_zero_to_one, seed)
@@ -156,8 +158,8 @@ def from_zero_to_one(pixels: Tensor, generator: torch.Generator) -> Tensor:
     return pixels.float() / 255
 
 
-def read(split: Split, job: MxJob, say: Say) -> None:
-    """--test-io 1: reads all images once."""
+def read(split: Split, job: MxJob, say: LinePrinter) -> None:
+    """Read every image once and log the speed, for --test-io 1."""
     plan = TrainSampler(size=split.size, batch_size=job.settings.batch_size)
     feed = MicrobatchFeed(split.inputs, plan, stop_microbatch=plan.batches_per_epoch, workers=job.settings.workers or 0)
     sizes = {"batch_size": plan.batch_size, "disp_batches": job.settings.disp_batches}
@@ -174,11 +176,11 @@ def network(args: MxArgs, job: MxJob) -> LayeredModel:
     return with_initializer(model, job.initializer) if job.initializer else model
 
 
-def work(args: MxArgs, job: MxJob, splits: Splits, world: World, say: Say) -> None:
-    """Trains, from the weights of --load-epoch if it is given."""
+def work(args: MxArgs, job: MxJob, splits: Splits, world: World, say: LinePrinter) -> None:
+    """Train, starting from the weights of --load-epoch if it is given."""
     criterion = Classification(
         top_k=(1, args["top_k"] or 1), wording=NO_LOG_LINES, ignore_index=None
-    )  # `MxLogger` say it
+    )  # `MxLogger` logs
     settings, model = job.settings, network(args, job)
     monitor = Monitor(args["monitor"], say=say) if args["monitor"] else None
     if settings.optimizer == "lbsgd":

@@ -1,4 +1,4 @@
-"""A training loop of one's own with local SGD's optimiser, as its README shows it.
+"""A plain training loop with the local SGD optimiser, as in the README of Distributed SGD for Computer Vision.
 
 python -m torch.distributed.run --nproc_per_node=2 examples/references/own_loop.py
 """
@@ -17,7 +17,7 @@ from distributed_optimization import get_distributed_optimizer
 
 distributed.init_process_group("gloo")
 rank, world_size = distributed.get_rank(), distributed.get_world_size()
-torch.manual_seed(rank)  # other weights, and other samples
+torch.manual_seed(rank)  # different initial weights and samples on each rank
 model = nn.Linear(4, 1)
 local_optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9, weight_decay=1e-4)
 arg_dict = {"local_steps": 4, "initial_steps": 8, "initial_step_method": "single_process"}

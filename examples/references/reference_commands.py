@@ -1,10 +1,10 @@
-r"""The commands of five systems as their READMEs have them, and the flags that make each short.
+"""The commands from the READMEs of five other systems, with extra flags that shorten each run.
 
     python $LOCAL/cifar.py $path --epochs 5 --batch-size 256 $SHORT | tee cifar.log
            ------          -----                             ------
-           where our scripts and the data lie                at the end, where the last flag wins
+           paths of our scripts and of the data              appended, because the last flag wins
 
-These are the only edits. They are for bash, each in an empty folder; `run_references.py` gives them the variables.
+These are the only edits. `run_references.py` sets the variables and runs each command with bash in an empty directory.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ from typing import NamedTuple
 
 
 class Reference(NamedTuple):
-    """A command of a reference.
+    """A command from another system's README.
 
     Attributes:
-        name: its system, then what it is about. short: stands for $SHORT. says: regular expressions, each of which
-            has to be found in what it prints. always: the one of its system that `make test` runs.
+        name: SYSTEM/CASE.
+        short: the flags that replace $SHORT.
+        says: regular expressions that must all match the output.
+        always: whether `make test` runs it; true for one command per system.
     """
 
     name: str
@@ -33,7 +35,7 @@ class Reference(NamedTuple):
 
     @property
     def line(self) -> str:
-        """What bash is given."""
+        """The command line passed to bash."""
         return self.command.replace("$SHORT", self.short)
 
 
@@ -56,7 +58,7 @@ $SHORT --data shards"""
 
 
 def sdpipe() -> Iterator[Reference]:
-    """Its README: without --preduce, with --adpsgd, with --pipeline hetpipe, with --hetero 0.1."""
+    """Yield SDPipe's README commands: with and without --preduce, --adpsgd, --pipeline hetpipe and --hetero 0.1."""
     short, says = (
         "--data $DATA/imagenet --epochs 1 --batch-size 2 --max-steps 4",
         ("TRAIN loss", "EVAL  loss", "Summary"),
@@ -67,7 +69,7 @@ def sdpipe() -> Iterator[Reference]:
     yield Reference("sdpipe/resnet50-adpsgd", alone, f"--adpsgd {short}", says)
     yield Reference("sdpipe/resnet50-hetpipe", alone.replace("pipedream", "hetpipe"), short, says)
     yield Reference("sdpipe/resnet50-uneven", SDPIPE, f"--hetero 0.1 {short}", says)
-    brief = "--epochs 1 --batch-size 2 --max-steps 2 --validate-every 0"  # a BERT takes minutes to be tested on a CPU
+    brief = "--epochs 1 --batch-size 2 --max-steps 2 --validate-every 0"  # validating BERT takes minutes on a CPU
     yield Reference("sdpipe/bert", SDPIPE_BERT, brief, ("TRAIN loss", "Summary"))
 
 
@@ -108,7 +110,7 @@ CHOCO_EXPERIMENTS = {
 }
 
 
-CHOCO_READS = """python3 $CHOCO/run.py \\
+CHOCO_LANGUAGE_MODEL = """python3 $CHOCO/run.py \\
     --arch rnn_lm --rnn_n_hidden 650 --rnn_n_layers 3 --rnn_bptt_len 30 --rnn_clip 0.4 \\
     --rnn_use_pretrained_emb False --rnn_tie_weights True --drop_rate 0.40 \\
     --optimizer parallel_choco_v --comm_op sign --consensus_stepsize 0.5 --graph_topology social \\
@@ -118,7 +120,7 @@ CHOCO_READS = """python3 $CHOCO/run.py \\
 
 
 def chocosgd() -> Iterator[Reference]:
-    """The command of its README, and those of its exps/: for ResNet-20, and for the language model."""
+    """Yield ChocoSGD's README command, and those in its exps/ for ResNet-20 and the language model."""
     says = (r"runtime: \{'time'.*'split': 'train'", r"runtime: \{'time'.*'split': 'test'")
     short = "--num_epochs 1 --batch_size 5 --n_mpi_process 4 --world 0,0,0,0"
     sent = r"'n_bits_to_transmit': 0\.0327"
@@ -126,7 +128,7 @@ def chocosgd() -> Iterator[Reference]:
     for name, flags in CHOCO_EXPERIMENTS.items():
         yield Reference(f"chocosgd/{name}", f"{CHOCO_EXPERIMENT} {flags} $SHORT", "--num_epochs 1 --batch_size 1", says)
     brief = "--num_epochs 1 --n_mpi_process 4 --world 0,0,0,0 --graph_topology ring --batch_size 4 --rnn_n_hidden 64"
-    yield Reference("chocosgd/rnn_lm", CHOCO_READS, brief, (*says, "'ppl': "))
+    yield Reference("chocosgd/rnn_lm", CHOCO_LANGUAGE_MODEL, brief, (*says, "'ppl': "))
 
 
 # ---------------------------------------------------------------- Distributed SGD for Computer Vision
@@ -160,17 +162,19 @@ LOCAL_OWN_LOOP = "python -m torch.distributed.run --nproc_per_node=2 $REFERENCES
 
 
 def local_sgd() -> Iterator[Reference]:
-    """The three samples of its README, both ways to begin, all-reduce, and a test of what was saved."""
+    """Yield local SGD's three README samples, both initial-step methods, all-reduce, and a checkpoint evaluation."""
     port, tested = "--dist-url tcp://127.0.0.1:$PORT", r"\*Acc@1 \d+\.\d+ Acc@5"
-    said = (r"Epoch: \[4\]\[", tested, "Final Statistics. GPU 1", "Best top1 accuracy")
+    patterns = (r"Epoch: \[4\]\[", tested, "Final Statistics. GPU 1", "Best top1 accuracy")
     brief = f"--batch-size 8 -p 1 {port}"
     several = LOCAL_CIFAR.replace("=single_process", "=multiple_processes")
-    yield Reference("local-sgd/cifar", LOCAL_CIFAR, brief, said, always=True)
-    yield Reference("local-sgd/cifar-multiple-processes", several, brief, said)
-    short, said = f"--epochs 1 --batch-size 8 {port}", (r"Epoch: \[0\]\[", r"Acc@1 \d+\.\d+ Acc@5")
-    yield Reference("local-sgd/imagenet", LOCAL_IMAGENET, short, said)
-    yield Reference("local-sgd/imagenet-allreduce", LOCAL_IMAGENET.replace("--local-sgd ", ""), short, said)
-    yield Reference("local-sgd/imagenet-tested-again", LOCAL_TESTED, short, ("loading checkpoint 'checkpoint", *said))
+    yield Reference("local-sgd/cifar", LOCAL_CIFAR, brief, patterns, always=True)
+    yield Reference("local-sgd/cifar-multiple-processes", several, brief, patterns)
+    short, patterns = f"--epochs 1 --batch-size 8 {port}", (r"Epoch: \[0\]\[", r"Acc@1 \d+\.\d+ Acc@5")
+    yield Reference("local-sgd/imagenet", LOCAL_IMAGENET, short, patterns)
+    yield Reference("local-sgd/imagenet-allreduce", LOCAL_IMAGENET.replace("--local-sgd ", ""), short, patterns)
+    yield Reference(
+        "local-sgd/imagenet-tested-again", LOCAL_TESTED, short, ("loading checkpoint 'checkpoint", *patterns)
+    )
     yield Reference("local-sgd/loop-of-ones-own", LOCAL_OWN_LOOP, "", ("the same weights on 2 processes",))
 
 
@@ -213,7 +217,7 @@ ZOO_COMMANDS = {  # name -> its flags, and the millions of parameters for 10 and
 
 
 def zoo() -> Iterator[Reference]:
-    """The launcher, horovodrun, and ten networks on both data sets."""
+    """Yield the CIFAR zoo's launcher, horovodrun, and ten networks on both data sets."""
     epoch = r"Rank:{} Epoch\[1/1\]: LR: 0\.100, Train loss: \d+\.\d+, Test loss: "
     both = (epoch.format(0), epoch.format(1))
     launcher = "EPOCHS=1 MASTER_PORT=$PORT $ZOO/launcher.sh -m alexnet -n 4 -g 0,1,2,3 -d cifar100 -f dist"
@@ -249,21 +253,21 @@ MXNET_VARIANTS = {
 
 
 def mxnet() -> Iterator[Reference]:
-    """The command of its README, with the flags that it explains."""
+    """Yield MXNet's README command, and a variant for each flag that the README explains."""
     short = "--num-epochs 1 --batch-size 8 --num-layers 18 --disp-batches 1"
     line = r"INFO:root:Epoch\[0\] Batch \[\d+\]\tSpeed: \d+\.\d+ samples/sec\taccuracy="
-    said = (line, r"Epoch\[0\] Train-accuracy=", r"Epoch\[0\] Time cost=", r"Epoch\[0\] Validation-accuracy=")
+    patterns = (line, r"Epoch\[0\] Train-accuracy=", r"Epoch\[0\] Time cost=", r"Epoch\[0\] Validation-accuracy=")
     saved = 'Saved checkpoint to "m/m-0001.params"'
-    yield Reference("mxnet/train_imagenet", MXNET, f"{short} --model-prefix m/m", (*said, saved), always=True)
+    yield Reference("mxnet/train_imagenet", MXNET, f"{short} --model-prefix m/m", (*patterns, saved), always=True)
     again = f"{MXNET} &&\n{MXNET} --load-epoch 1 --num-epochs 2"
-    went_on = (saved, "Loaded model m/m_0001.params", r"Epoch\[1\] Validation-accuracy=")
-    yield Reference("mxnet/load-epoch", again, f"{short} --model-prefix m/m", went_on)
+    resumed = (saved, "Loaded model m/m_0001.params", r"Epoch\[1\] Validation-accuracy=")
+    yield Reference("mxnet/load-epoch", again, f"{short} --model-prefix m/m", resumed)
     for name, (flags, also) in MXNET_VARIANTS.items():
-        yield Reference(f"mxnet/{name}", MXNET, f"{short} {flags}", (*said, *also))
+        yield Reference(f"mxnet/{name}", MXNET, f"{short} {flags}", (*patterns, *also))
     yield Reference("mxnet/test-io", MXNET, f"{short} --test-io 1", (r"Batch \[1\]\tSpeed: \d+\.\d+ samples/sec",))
-    made_up = f"{short} --benchmark 1 --num-examples 32 --image-shape 3,64,64"
-    yield Reference("mxnet/benchmark", MXNET, made_up, said[:1])
-    yield Reference("mxnet/launch", MXNET_LAUNCH, short, said)
+    synthetic = f"{short} --benchmark 1 --num-examples 32 --image-shape 3,64,64"
+    yield Reference("mxnet/benchmark", MXNET, synthetic, patterns[:1])
+    yield Reference("mxnet/launch", MXNET_LAUNCH, short, patterns)
     measured = (r"num of arrays = 205, total size = 257\.991328 MB", r"error 0\.000000")
     yield Reference("mxnet/measure", MXNET_MEASURE, "--num-batches 2", measured)
     yield Reference("mxnet/im2rec", MXNET_RECORDS, "", (r"mydata_train\.rec", r"mydata_val\.idx"))

@@ -1,10 +1,11 @@
-"""Runs the references' commands one after the other, says a line of each, and goes on where it was interrupted.
+"""Run the commands of `reference_commands.py` one by one and print a result line for each.
 
     python examples/references/run_references.py                     all of them
-    python examples/references/run_references.py zoo mxnet/top-k     those of a system, or one
+    python examples/references/run_references.py zoo mxnet/top-k     those of one system, or a single command
     python examples/references/run_references.py --data DIR          with other inputs: see small_data.py
 
-What was said is in out/references/NAME/output.txt. What went well is not run again until that folder is removed.
+Output goes to out/references/NAME/output.txt. A command that has passed is skipped until that directory is removed, so
+an interrupted run continues where it stopped.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from reference_commands import REFERENCES, Reference
 
 EXAMPLES = Path(__file__).resolve().parents[1]
 ROOT = EXAMPLES.parent
-FOLDERS = {  # what the commands call the places of scripts
+FOLDERS = {  # environment variable -> directory
     "ROOT": ROOT,
     "CHOCO": EXAMPLES / "chocosgd",
     "LOCAL": EXAMPLES / "local_sgd",
@@ -44,11 +45,11 @@ FOLDERS = {  # what the commands call the places of scripts
     "BW_DIR": EXAMPLES / "mxnet",
 }
 MARK = "REFERENCE_RUN"  # a variable that every process of a command inherits
-GONE_S = 10.0  # in which these have to be gone when it is over
+EXIT_TIMEOUT_S = 10.0  # time allowed for those processes to exit after the command
 
 
 class Outcome(NamedTuple):
-    """status: None if the time was up. left: processes that outlived the command."""
+    """How a command ended. `status` is None after a timeout; `left` counts the processes that outlived it."""
 
     status: int | None
     left: int
@@ -57,17 +58,17 @@ class Outcome(NamedTuple):
 
 
 def main(argv: Sequence[str]) -> int:
-    """0 if all that was asked for went well, now or earlier; 130 when interrupted."""
+    """Return 0 if every selected command has passed, now or earlier; 1 if one failed; 130 if interrupted."""
     args = parse(argv)
     chosen = [each for each in REFERENCES if not args.names or {each.name, each.system} & set(args.names)]
     data = (args.data or args.out / "data").resolve()
     if not data.is_dir():
         if args.data is not None:
-            print(f"--data {data}: no such folder; without --data one is made", file=sys.stderr)
+            print(f"--data {data}: no such directory; without --data, one is generated", file=sys.stderr)
             return 2
         small_data.make(data)
     try:
-        failed = [each.name for each in chosen if not went_well(each, data, args.out / each.name, args.limit)]
+        failed = [each.name for each in chosen if not run_unless_passed(each, data, args.out / each.name, args.limit)]
     except KeyboardInterrupt:
         print("interrupted; the same command goes on from here")
         return 130
@@ -89,31 +90,31 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def went_well(reference: Reference, data: Path, folder: Path, limit_s: float) -> bool:
-    """Runs it, unless it went well before, and says a line."""
+def run_unless_passed(reference: Reference, data: Path, folder: Path, limit_s: float) -> bool:
+    """Run a command unless it has passed before, print its result line, and return whether it passed."""
     passed, ran = folder / "passed", f"{data}: {reference.line}"
     if passed.is_file() and passed.read_text(encoding="utf-8") == ran:
-        say("earlier", "", reference.name)
+        print_result("earlier", "", reference.name)
         return True
     shutil.rmtree(folder, ignore_errors=True)
     outcome = run(reference, data, folder, limit_s)
-    wrong = complaint(reference, outcome)
+    failure = complaint(reference, outcome)
     took = f"{outcome.seconds:.0f} s"
-    if wrong:
-        say("FAILED", took, f"{reference.name}: {wrong}; see {folder / 'output.txt'}")
+    if failure:
+        print_result("FAILED", took, f"{reference.name}: {failure}; see {folder / 'output.txt'}")
         return False
     shutil.rmtree(folder / "files")  # weights, mostly
     passed.write_text(ran, encoding="utf-8")
-    say("ok", took, reference.name)
+    print_result("ok", took, reference.name)
     return True
 
 
-def say(result: str, took: str, rest: str) -> None:
+def print_result(result: str, took: str, rest: str) -> None:
     print(f"{result:<8}{took:>6}  {rest}", flush=True)
 
 
 def complaint(reference: Reference, outcome: Outcome) -> str | None:
-    """What is wrong with how a command ended; None: nothing."""
+    """Return why a command failed, or None if it passed."""
     if outcome.status is None:
         return f"had not ended after {outcome.seconds:.0f} s"
     if outcome.status:
@@ -125,7 +126,7 @@ def complaint(reference: Reference, outcome: Outcome) -> str | None:
 
 
 def run(reference: Reference, data: Path, folder: Path, limit_s: float) -> Outcome:
-    """Runs a command in `folder`/files; whatever happens, none of its processes stays."""
+    """Run a command in `folder`/files, and make sure that none of its processes survives."""
     (folder / "files").mkdir(parents=True)
     mark, started, status = secrets.token_hex(8), perf_counter(), None
     with (folder / "output.txt").open("wb") as output:
@@ -145,12 +146,12 @@ def run(reference: Reference, data: Path, folder: Path, limit_s: float) -> Outco
         finally:
             seconds = perf_counter() - started
             left = end(mark, at_once=status is None)
-    said = (folder / "output.txt").read_text(encoding="utf-8", errors="replace")
-    return Outcome(status, left, said, seconds)
+    text = (folder / "output.txt").read_text(encoding="utf-8", errors="replace")
+    return Outcome(status, left, text, seconds)
 
 
 def environment(data: Path) -> dict[str, str]:
-    """Ours, with the paths that commands name, this Python as `python`, and a port that nobody uses."""
+    """Return this process's environment plus the paths that commands use, this Python as `python`, and a free port."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = str(free.getsockname()[1])
@@ -165,32 +166,32 @@ def environment(data: Path) -> dict[str, str]:
 
 
 def end(mark: str, *, at_once: bool) -> int:
-    """Waits until no process with this mark is left; the number of those that had to be killed."""
+    """Wait for the processes with this mark to exit, kill the rest, and return how many were killed."""
     processes = marked(mark)
     if at_once:
         for process in processes:
-            tell(process, signal.SIGTERM)
-    psutil.wait_procs(processes, timeout=GONE_S)
+            send_signal(process, signal.SIGTERM)
+    psutil.wait_procs(processes, timeout=EXIT_TIMEOUT_S)
     left = marked(mark)
     for process in left:
-        tell(process, signal.SIGKILL)
-    psutil.wait_procs(left, timeout=GONE_S)
+        send_signal(process, signal.SIGKILL)
+    psutil.wait_procs(left, timeout=EXIT_TIMEOUT_S)
     return len(left)
 
 
-def tell(process: psutil.Process, what: signal.Signals) -> None:
+def send_signal(process: psutil.Process, what: signal.Signals) -> None:
     with suppress(psutil.NoSuchProcess):
         process.send_signal(what)
 
 
 def marked(mark: str) -> list[psutil.Process]:
-    """Processes that are alive and have inherited the mark."""
+    """Return the live processes that inherited the mark."""
     found = []
     for process in psutil.process_iter():
         try:
             if process.environ().get(MARK) == mark and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process)
-        except (psutil.Error, OSError):  # gone, a zombie, or somebody else's
+        except (psutil.Error, OSError):  # exited, a zombie, or another user's
             continue
     return found
 

@@ -1,9 +1,9 @@
-"""Small inputs for the references' commands, in their formats: scikit-learn's digits, photographs and descriptions.
+"""Generate small inputs for the reference commands, in their formats, from data bundled with scikit-learn.
 
-cifar-10-batches-py/, cifar-100-python/     digits as torchvision's pickles; cifar10/ and cifar100/ lead there, too
-imagenet/{train,val}/CLASS/                 pieces of two photographs
-imagenet1k-{train,val}.{rec,idx}            the same pieces as MXNet's records
-wikitext-2/wikitext-2/wiki.*.tokens         what scikit-learn says of its data sets, as an encyclopaedia
+cifar-10-batches-py/, cifar-100-python/     digits as torchvision's pickles; cifar10/ and cifar100/ link to them
+imagenet/{train,val}/CLASS/                 crops of two sample images
+imagenet1k-{train,val}.{rec,idx}            the same crops as MXNet records
+wikitext-2/wikitext-2/wiki.*.tokens         scikit-learn's data set descriptions, as articles
 Hosts, hostfile                             this machine, for MXNet's launcher and for Open MPI
 """
 
@@ -25,31 +25,31 @@ from pipeline.datasets.recordio.files import RecordWriter
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.datasets.vision.cifar import CIFAR10, CIFAR100, Variant
 
-TRAIN, VAL = 40, 20  # pictures of 32 pixels
-PIECES, SIDE = {"train": 16, "val": 4}, 256  # photographs of each class, and their pixels
+TRAIN, VAL = 40, 20  # images of 32 x 32 pixels
+CROPS, SIDE = {"train": 16, "val": 4}, 256  # crops per class, and their side in pixels
 
 
 def make(folder: Path) -> None:
-    """Makes all of it in `folder`, which has its name only once it is whole."""
-    unfinished = folder.with_name(f"{folder.name}.{os.getpid()}")
-    unfinished.mkdir(parents=True)
+    """Generate everything in a temporary directory, then rename that to `folder`."""
+    temporary = folder.with_name(f"{folder.name}.{os.getpid()}")
+    temporary.mkdir(parents=True)
     try:
         for variant, link in ((CIFAR10, "cifar10"), (CIFAR100, "cifar100")):
-            write_cifar(unfinished, variant)
-            (unfinished / link).mkdir()
-            (unfinished / link / variant.folder).symlink_to(Path("..", variant.folder))
-        for split in PIECES:
-            write_photographs(unfinished, split)
-        write_text(unfinished / "wikitext-2" / "wikitext-2")
-        (unfinished / "Hosts").write_text("127.0.0.1\n")
-        (unfinished / "hostfile").write_text("localhost slots=32")
-        unfinished.rename(folder)
+            write_cifar(temporary, variant)
+            (temporary / link).mkdir()
+            (temporary / link / variant.folder).symlink_to(Path("..", variant.folder))
+        for split in CROPS:
+            write_crops(temporary, split)
+        write_text(temporary / "wikitext-2" / "wikitext-2")
+        (temporary / "Hosts").write_text("127.0.0.1\n")
+        (temporary / "hostfile").write_text("localhost slots=32")
+        temporary.rename(folder)
     finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
 def write_cifar(folder: Path, variant: Variant) -> None:
-    """Digits, the first to train on, in as many files as CIFAR has."""
+    """Write digits in the file layout of a CIFAR variant."""
     digits = load_digits()
     pixels = np.stack([planes(image) for image in digits.images[: TRAIN + VAL]])
     labels = digits.target[: TRAIN + VAL].tolist()
@@ -62,30 +62,30 @@ def write_cifar(folder: Path, variant: Variant) -> None:
 
 
 def planes(digit: NDArray[np.float64]) -> NDArray[np.uint8]:
-    """A digit of (8, 8) numbers up to 16 as CIFAR's (3072,): red plane, green, blue."""
+    """Convert an (8, 8) digit with values up to 16 to CIFAR's (3072,) layout: red, green and blue planes."""
     large = np.kron(digit * 255 / 16, np.ones((4, 4))).astype(np.uint8)
     return np.tile(large.reshape(-1), 3)
 
 
-def write_photographs(folder: Path, split: str) -> None:
-    """Pieces of each photograph, drawn at random, as files and as records."""
-    random = np.random.default_rng(list(PIECES).index(split))
-    photographs = load_sample_images()
+def write_crops(folder: Path, split: str) -> None:
+    """Write random crops of each sample image, as JPEG files and as records."""
+    random = np.random.default_rng(list(CROPS).index(split))
+    samples = load_sample_images()
     with RecordWriter(folder / f"imagenet1k-{split}") as writer:
-        for label, (file, pixels) in enumerate(zip(photographs.filenames, photographs.images, strict=True)):
-            home = folder / "imagenet" / split / Path(file).stem
-            home.mkdir(parents=True)
-            for piece in range(PIECES[split]):
+        for label, (file, pixels) in enumerate(zip(samples.filenames, samples.images, strict=True)):
+            class_directory = folder / "imagenet" / split / Path(file).stem
+            class_directory.mkdir(parents=True)
+            for piece in range(CROPS[split]):
                 top, left = (int(random.integers(length - SIDE)) for length in pixels.shape[:2])
                 jpeg = BytesIO()
                 Image.fromarray(pixels[top : top + SIDE, left : left + SIDE]).save(jpeg, "JPEG")
-                (home / f"{piece}.jpg").write_bytes(jpeg.getvalue())
-                number = label * PIECES[split] + piece
+                (class_directory / f"{piece}.jpg").write_bytes(jpeg.getvalue())
+                number = label * CROPS[split] + piece
                 writer.write(number, pack(ImageRecord(float(label), number, jpeg.getvalue())))
 
 
 def write_text(folder: Path) -> None:
-    """Articles under headings, as WikiText has them: the last two to validate and to test on."""
+    """Write articles in WikiText's format; the last two are the validation and test splits."""
     folder.mkdir(parents=True)
     sources = sorted(
         (each for each in files("sklearn.datasets.descr").iterdir() if each.name.endswith(".rst")), key=str

@@ -1,0 +1,1 @@
+"""Offline analysis behind `heturun simulate`, `plan`, `trace` and `tune-consensus`."""

@@ -1,7 +1,7 @@
-"""How fast a run would be: its settings, layout and costs made into a job on a virtual clock.
+"""`heturun simulate`: predict a run's throughput by executing it on a virtual clock.
 
 command line ─► Settings ─┐
-layout, cluster ──────────┼─► TimedJob ─► TimedRun ─► Forecast ─► table, JSON, picture
+layout, cluster ──────────┼─► TimedJob ─► TimedRun ─► Prediction ─► table, JSON or plot
 profile, or --emulate ────┘
 """
 
@@ -44,14 +44,14 @@ from pipeline.train.plan import NO_SLOWDOWNS
 from pipeline.train.profiling.memory_check import num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
-STEPS = 100  # updates, unless --max-steps says
-INSIDE = LinkSpeed(1e-4, 2e9)  # a host, where the profile says nothing
-BETWEEN = LinkSpeed(2e-4, 1.25e9)  # hosts: 10 Gbit/s
+STEPS = 100  # simulated updates, unless --max-steps is given
+INTRA_HOST_LINK = LinkSpeed(1e-4, 2e9)  # default within a host
+INTER_HOST_LINK = LinkSpeed(2e-4, 1.25e9)  # default between hosts: 10 Gbit/s
 
 
 def simulate(
     script: str | Path,
-    words: Sequence[str],
+    argv: Sequence[str],
     placement: Placement,
     *,
     servers: Sequence[str],
@@ -59,15 +59,18 @@ def simulate(
     as_json: bool,
     plot: Path | None = None,
 ) -> str:
-    """What is predicted of `script` with these options on this layout: a table, or as JSON if `plain`.
+    """Simulate a training command on a layout, and return the report.
 
-    servers: the hosts of those that the cluster file has. profile: the file of measured costs; default --profile's.
-    plot: a picture of the speed of more and more pipelines, with every synchroniser.
+    Args:
+        servers: the host of each parameter server in the cluster file.
+        profile: the file of measured costs; defaults to the command's --profile.
+        as_json: return JSON instead of a table.
+        plot: if given, plot every synchroniser's throughput against the number of pipelines to this file instead.
 
     Raises:
-        UserError: settings, layout and profile do not go together, or there is no profile.
+        UserError: the settings, layout and profile conflict, or there is no profile.
     """
-    settings = settings_of(script, words)
+    settings = settings_of(script, argv)
     if plot is not None:
         return _draw(settings, placement, plot, lambda *given: predict(*given, servers=servers, profile=profile))
     found = predict(settings, placement, servers=servers, profile=profile, trace=settings.trace)
@@ -81,24 +84,24 @@ def simulate(
 
 
 def _draw(settings: Settings, placement: Placement, path: Path, predicted: Callable[..., Prediction]) -> str:
-    """Writes the picture; what is to be said of it."""
+    """Write the scaling plot, and return the text to print."""
     check_outputs_writable([Output("plot", path, "whole file")])
-    said: list[str] = []
+    notes: list[str] = []
 
     def speed(settings: Settings, placement: Placement) -> float:
         _progress(f"simulating {settings.synchroniser}, {placement.num_pipelines} pipelines")
         return predicted(settings, placement).samples_per_s
 
-    found = scaling_curves(settings, placement, speed, say=said.append)
+    found = scaling_curves(settings, placement, speed, say=notes.append)
     _progress("")
     if not found:
-        raise UserError("; ".join(said))
+        raise UserError("; ".join(notes))
     draw_scaling(path, found, title=f"{placement.num_stages} stage(s), {settings.pipeline}: predicted")
-    return "\n".join([*said, f"picture: {path}"])
+    return "\n".join([*notes, f"plot: {path}"])
 
 
 def _progress(text: str) -> None:
-    """A line that the next one replaces, where somebody looks."""
+    """Show a transient status line if stderr is a terminal."""
     if sys.stderr.isatty():
         print(f"\r{text:60}\r", end="", file=sys.stderr, flush=True)
 
@@ -116,10 +119,10 @@ def predict(
     profile: Path | None,
     trace: str | None = None,
 ) -> Prediction:
-    """The same from settings; `trace`: where every worker leaves what it did, as under --trace."""
+    """Simulate a run with these settings. If `trace` is a directory, write a trace there as --trace would."""
     batches = (settings.max_steps or STEPS) * settings.accumulate
     check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
-    measured = _profile_of(settings, profile)
+    measured = _read_profile_file(settings, profile)
     costs = emulated_costs(settings, placement) if measured is None else profiled_costs(settings, placement, measured)
     job = build_job(settings, placement, costs, servers=servers, pace=partial(link_speed, settings, measured))
     needed = [memory.total for memory in worker_memories(settings, job, costs, placement)]
@@ -132,30 +135,30 @@ def predict(
     return predict_job(job, placement, memory_bytes=needed, run=run)
 
 
-def _profile_of(settings: Settings, given: Path | None) -> Profile | None:
-    """The profile; with --emulate its links at most."""
+def _read_profile_file(settings: Settings, given: Path | None) -> Profile | None:
+    """Read the profile; return None under --emulate, which needs none."""
     path = given or (Path(settings.profile) if settings.profile else None)
     if settings.emulate:
         return None
     if path is None:
         raise UserError(
-            "how long does a micro-batch take? give --profile FILE, which heturun profile or a run with --profile FILE "
+            "no block timings; give --profile FILE, which heturun profile or a run with --profile FILE "
             "--partition balanced measures, or --emulate FORWARD_MS,BACKWARD_MS"
         )
     return read_profile_file(path)
 
 
 def link_speed(settings: Settings, profile: Profile | None, source: str, to: str) -> LinkSpeed:
-    """How long messages take: as measured, else what --bandwidth says of links between hosts, else as usual."""
-    like = (kind_of(source), kind_of(to))
-    known = source == to or like[0] != like[1]  # else two machines that are alike
-    link = profile.link(*like) if profile is not None and known else None
+    """Return the speed of the link between two hosts: from the profile, else --bandwidth, else a default."""
+    hosts = (kind_of(source), kind_of(to))
+    known = source == to or hosts[0] != hosts[1]  # the profile has no link between a host and its clone
+    link = profile.link(*hosts) if profile is not None and known else None
     if link is not None:
-        most = max(link.sizes[-1], 1 << 20)
-        return LinkSpeed(link.seconds[0], most / max(1e-9, link.time_s(most) - link.seconds[0]))
+        largest_bytes = max(link.sizes[-1], 1 << 20)
+        return LinkSpeed(link.seconds[0], largest_bytes / max(1e-9, link.time_s(largest_bytes) - link.seconds[0]))
     if source == to:
-        return INSIDE
-    return BETWEEN if settings.bandwidth is None else LinkSpeed(BETWEEN.latency_s, settings.bandwidth)
+        return INTRA_HOST_LINK
+    return INTER_HOST_LINK if settings.bandwidth is None else LinkSpeed(INTER_HOST_LINK.latency_s, settings.bandwidth)
 
 
 def build_job(
@@ -166,7 +169,7 @@ def build_job(
     servers: Sequence[str] = (),
     pace: Callable[[str, str], LinkSpeed],
 ) -> TimedJob:
-    """The run as a job on a virtual clock: one epoch of --max-steps updates, or 100, without validation."""
+    """Describe the run as a simulated job: one epoch of --max-steps updates (default 100), without validation."""
     pipelines, workers = placement.num_pipelines, placement.num_stages
     settings = with_macrobatch(settings, pipelines=pipelines, say=lambda line: None)
     if settings.pipeline == "dp" and workers > 1:
@@ -177,7 +180,7 @@ def build_job(
     server_hosts = tuple(servers) or (hosts[0][0],)
     rules = vars(make_job_rules(settings, hosts, servers=len(server_hosts))) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
     if settings.host_steps is None:
-        rules["hosts"] = None  # every worker tells them, and nobody asks
+        rules["hosts"] = None  # only hierarchical averaging needs them, and every worker would send them
     return TimedJob(
         sync=lambda: make_synchroniser(settings),
         fixed=not elastic,
@@ -202,7 +205,7 @@ def build_job(
         cores=costs.cores,
         hosts=hosts,
         activation_bytes=costs.output_bytes,
-        weight_bytes=_of_workers(costs.parameter_bytes, workers),
+        weight_bytes=_sum_by_worker(costs.parameter_bytes, workers),
         link_bytes=costs.link_bytes(workers),
         vectors=1 + sync.updates_elsewhere + (num_moments(settings) if settings.sync_momentum == "average" else 0),
         pace=pace,
@@ -216,7 +219,7 @@ def build_job(
 
 
 def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowdowns:
-    """What --hetero does to this layout."""
+    """Return the slowdowns that --hetero applies to this layout."""
     hetero = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
     places = [Place(each.pipeline, each.stage, each.device.host) for each in placement.workers()]
     check_places(hetero, places)
@@ -228,13 +231,13 @@ def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowd
     return hetero.on(places, seed=settings.seed)
 
 
-def _of_workers(of_stages: Sequence[int], workers: int) -> tuple[int, ...]:
-    """Sums over the stages that each worker holds."""
-    return tuple(sum(of_stages[worker::workers]) for worker in range(workers))
+def _sum_by_worker(by_stage: Sequence[int], workers: int) -> tuple[int, ...]:
+    """Sum per-stage values over the stages that each worker holds."""
+    return tuple(sum(by_stage[worker::workers]) for worker in range(workers))
 
 
 def may_use_nccl(settings: Settings) -> bool:
-    """Whether stages on GPUs of their own would send over NCCL, and so receive messages ahead of their use."""
+    """Return whether stages on separate GPUs would use NCCL, which buffers messages ahead of their use."""
     return settings.backend in ("auto", "nccl") and settings.emulate is None and settings.device != "cpu"
 
 
@@ -246,7 +249,7 @@ def _on_own_gpus(placement: Placement) -> bool:
 def worker_memories(
     settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement
 ) -> tuple[WorkerMemory, ...]:
-    """What each worker of a pipeline needs, above what an idle process does."""
+    """Estimate the memory of each worker of a pipeline, above that of an idle process."""
     moments = num_moments(settings)
     footprint = sync_footprint(settings, job.pipelines, moments=moments)
     spec = replace(job.shape(), ordered=job.stages > 1 and may_use_nccl(settings) and _on_own_gpus(placement))

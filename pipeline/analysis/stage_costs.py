@@ -1,4 +1,4 @@
-"""What each stage of a cut model costs, by a profile of its blocks or as --emulate says."""
+"""Per-stage time and size costs of a partitioned model, from a profile of its blocks or from --emulate."""
 
 from __future__ import annotations
 
@@ -29,18 +29,23 @@ from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
 from pipeline.train.plan import microbatch_size
 
-EMULATED_BYTES = 8  # of a sample between two emulated stages
-CLONE_SEPARATOR = "+"  # w0+1 is a machine like w0
-Seconds = Mapping[Op, float]  # of a micro-batch, and of an update
+EMULATED_BYTES = 8  # per sample sent between two emulated stages
+CLONE_SEPARATOR = "+"  # host w0+1 is a clone of w0
+Seconds = Mapping[Op, float]  # forward and backward per micro-batch, update per step
 
 
 @dataclass(frozen=True, kw_only=True)
 class StageCosts:
-    """Of a micro-batch.
+    """The costs of one micro-batch in each stage.
 
-    blocks: of the whole model. counts: blocks per stage. seconds: by host, of each stage. input_bytes: as the first
-    stage gets it. tied: the parameters that blocks share.
-    recompute: forwards are run again, which `seconds` do not include. cores: of hosts whose workers share them.
+    Attributes:
+        blocks: the cost of every block of the model.
+        counts: the number of blocks in each stage.
+        seconds: host -> compute times of each stage, without recomputation.
+        input_bytes: size of the first stage's input.
+        tied: the parameters that blocks share.
+        recompute: whether forwards run again during the backward pass.
+        cores: the hosts whose workers share CPU cores.
     """
 
     blocks: Sequence[BlockCost]
@@ -53,25 +58,25 @@ class StageCosts:
 
     @property
     def output_bytes(self) -> tuple[int, ...]:
-        """Of each stage."""
+        """The size of each stage's output."""
         return tuple(self.blocks[end - 1].output_bytes for _, end in stage_ranges(self.counts))
 
     @property
     def parameter_bytes(self) -> tuple[int, ...]:
-        """That each stage trains, and its replicas exchange: a tied parameter is its owner's."""
-        own = [
+        """The bytes that each stage trains and synchronises; a tied parameter counts only for its owner."""
+        owned = [
             block.parameter_bytes - sum(each.nbytes for each in self.tied if each.borrower == block.name)
             for block in self.blocks
         ]
-        return tuple(sum(own[first:end]) for first, end in stage_ranges(self.counts))
+        return tuple(sum(owned[first:end]) for first, end in stage_ranges(self.counts))
 
     def link_bytes(self, workers: int) -> dict[TieLink, int]:
-        """What so many workers lend to each other of tied parameters."""
+        """Return the bytes of tied parameters exchanged between each pair of workers."""
         return bytes_by_link(self.tied, [block.name for block in self.blocks], self.counts, workers=workers)
 
 
 def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
-    """Those of a run with --emulate."""
+    """Return the stage costs that --emulate specifies."""
     emulation = parse_emulate(settings.emulate or "")
     stages = placement.num_stages * settings.num_stages_per_worker
     output, weights = EMULATED_BYTES * settings.batch_size // settings.num_microbatches, round(emulation.param_mb * 1e6)
@@ -86,10 +91,10 @@ def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
 
 
 def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -> StageCosts:
-    """Those that follow from the costs of blocks, cut as a run would cut them.
+    """Return the stage costs from a profile, partitioning the model as a real run would.
 
     Raises:
-        UserError: the profile is of another model, or of other micro-batches.
+        UserError: the profile is for another model or micro-batch size.
     """
     model = check_model(settings, profile)
     several, rows = settings.num_stages_per_worker, placement.rows_per_stage
@@ -98,17 +103,18 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
         model, settings.partition, rows, profile.costs, bandwidth_bytes_per_s=bandwidth, stages_per_worker=several
     )
     measured = {device.host: device for device in reversed(profile.all_devices)}
-    of_host = {host: measured.get(kind_of(host), profile.all_devices[0]) for host in placement.hosts}
-    for device in (profile.all_devices[0], *of_host.values()):
+    profile_of_host = {host: measured.get(kind_of(host), profile.all_devices[0]) for host in placement.hosts}
+    for device in (profile.all_devices[0], *profile_of_host.values()):
         _check_batch(settings, device.conditions.batch)
     ranges = stage_ranges(counts)
     return StageCosts(
         blocks=profile.costs,
         counts=counts,
         seconds={
-            host: tuple(stage_seconds(on.costs[first:end]) for first, end in ranges) for host, on in of_host.items()
+            host: tuple(stage_seconds(on.costs[first:end]) for first, end in ranges)
+            for host, on in profile_of_host.items()
         },
-        cores={host: on.cores for host, on in of_host.items() if on.cores is not None},
+        cores={host: on.cores for host, on in profile_of_host.items() if on.cores is not None},
         input_bytes=input_bytes(settings, profile.conditions.inputs, profile.data) // settings.num_microbatches,
         tied=tied_size(model),
         recompute=settings.recompute,
@@ -116,12 +122,12 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
 
 
 def kind_of(host: str) -> str:
-    """The host of the profile that it is like."""
+    """Return the profiled host that `host` is, or is a clone of."""
     return host.partition(CLONE_SEPARATOR)[0]
 
 
 def stage_seconds(blocks: Sequence[BlockCost]) -> Seconds:
-    """Of a stage of these blocks."""
+    """Return the forward, backward and update times of a stage made of these blocks."""
     return {
         Op.FORWARD: sum(block.forward_s for block in blocks),
         Op.BACKWARD: sum(block.backward_s for block in blocks),
@@ -130,12 +136,12 @@ def stage_seconds(blocks: Sequence[BlockCost]) -> Seconds:
 
 
 def input_bytes(settings: TrainingConfig, inputs: str, data: ProfiledData | None = None) -> int:
-    """Bytes of a batch as the first stage gets it; `inputs` ("3x32x32") and `data` are a profile's."""
+    """Return the size of one input batch; `inputs` (such as "3x32x32") and `data` come from a profile."""
     return settings.batch_size * sum(tensor.nbytes for tensor in _example(settings, inputs, data))
 
 
 def _example(settings: Config, inputs: str, data: ProfiledData | None) -> tuple[torch.Tensor, ...]:
-    """The inputs of one sample, as zeros that take no memory. Without `data` they are tokens or images."""
+    """Return one sample's inputs as zeros that take no memory. Without `data`, assume tokens or images."""
     shapes = shapes_of(inputs)
     names = data.dtypes if data else ["int64" if settings.task == "bert" else "float32"] * len(shapes)
     example = []
@@ -165,7 +171,7 @@ def _model_of(settings: Settings, profile: Profile) -> LayeredModel:
 
 
 def _guessed_data(settings: Settings, profile: Profile) -> ProfiledData:
-    """Stand in for the data of a profile that has none: only the size of a tied parameter depends on it."""
+    """Guess the data description that an old profile lacks; only the size of a tied parameter depends on it."""
     known = find_model(settings.model)
     is_stateful = known.is_stateful if known else settings.dataset in ("wikitext2", "ptb")
     if settings.task != "bert" or not is_stateful:
@@ -183,14 +189,15 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
     """
     model, measured = _model_of(settings, profile), profile.conditions.model
     if measured != model.name:
-        raise UserError(f"the profile is of {shorten(measured)}, and --model is {settings.model}: measure that")
+        raise UserError(f"the profile is of {shorten(measured)}, and --model is {settings.model}; profile that model")
     names = [block.name for block in model.blocks]
     for device in profile.all_devices:
-        for index, (theirs, ours) in enumerate(zip_longest((cost.name for cost in device.costs), names)):
-            if theirs != ours:
-                found, expected = ("missing" if name is None else quoted(name) for name in (theirs, ours))
+        for index, (profiled, actual) in enumerate(zip_longest((cost.name for cost in device.costs), names)):
+            if profiled != actual:
+                found, expected = ("missing" if name is None else quoted(name) for name in (profiled, actual))
                 raise UserError(
-                    f"block {index} is {found} in the profile, and {expected} in --model {settings.model}: measure that"
+                    f"block {index} is {found} in the profile, and {expected} in --model {settings.model}; "
+                    "profile that model"
                 )
     return model
 

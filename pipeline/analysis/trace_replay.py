@@ -1,9 +1,12 @@
-"""A recorded run whose replicas mix weights, lived again at another pace: they find partners and share the work anew.
+"""What-if analysis for recorded runs whose replicas average weights.
 
-    what each worker's micro-batches took ─► TimedJob with the run's own synchroniser and coordinator ─► speed
+If a worker's speed changed, such replicas would form other groups and split the work differently, so the trace cannot
+simply be rescaled. The run is simulated again instead:
 
-Messages and averages last as long as they usually did. What else a simulation leaves out is left out of both speeds of
-which a gain is the ratio.
+    recorded micro-batch times ─► TimedJob with the run's synchroniser and coordinator ─► throughput
+
+Messages and averages take their typical recorded time. A predicted gain is the ratio of two simulated throughputs, so
+costs that the simulation omits are omitted from both.
 """
 
 from __future__ import annotations
@@ -32,36 +35,39 @@ from pipeline.timelines.wait_analysis import History, TimedAction
 from pipeline.timelines.what_if import Resimulate, Scenario, scaled_costs
 from pipeline.train.checkpointing.migrations import restore_settings
 
-MOST_UPDATES, LEAST_UPDATES, BATCHES = 200, 20, 4000  # that are simulated for a speed
+MAX_UPDATES, MIN_UPDATES, BATCHES = 200, 20, 4000  # bounds on the length of a simulation
 
 Costs = dict[Op, list[float]]
 
 
 def tell(folders: Sequence[Path]) -> str:
-    """`timelines.tell.tell`, with replicas that decide anew."""
+    """Return the report of `heturun trace`, using simulation for the what-if scenarios of elastic runs."""
     return telling.tell(folders, resimulator=resimulator)
 
 
 def resimulator(run: RecordedRun) -> Resimulate | None:
-    """The speed of this run at any pace; None where replicas do not mix weights, or its settings are not known."""
-    history = _whole(run.history)
+    """Return a function from a what-if scenario to simulated throughput.
+
+    Return None if the run's replicas are not elastic, or its settings cannot be restored.
+    """
+    history = _complete_pipelines(run.history)
     if run.settings is None or len({pipeline for pipeline, _ in history}) < 2:
         return None
     try:
         settings = restore_settings(run.settings)
         if not settings.elastic:
             return None
-        again = partial(replay_throughput, settings, history, run.hosts)
-        again(Scenario(), updates=1)
-    except UserError:  # settings of another version, or a file of the user's that is not here
+        replay = partial(replay_throughput, settings, history, run.hosts)
+        replay(Scenario(), updates=1)
+    except UserError:  # settings of another version, or a missing plugin file
         return None
-    return again
+    return replay
 
 
-def _whole(history: History) -> History:
-    """Without pipelines of which a worker has left nothing."""
-    there = Counter(pipeline for pipeline, _ in history)
-    return {worker_id: entries for worker_id, entries in history.items() if there[worker_id[0]] == max(there.values())}
+def _complete_pipelines(history: History) -> History:
+    """Drop the pipelines for which some worker has no trace."""
+    traced = Counter(pipeline for pipeline, _ in history)
+    return {worker: entries for worker, entries in history.items() if traced[worker[0]] == max(traced.values())}
 
 
 def replay_throughput(
@@ -72,19 +78,24 @@ def replay_throughput(
     *,
     updates: int | None = None,
 ) -> float:
-    """Samples per second of so many updates (by default as many as are soon done)."""
+    """Simulate `updates` updates (by default as many as simulate quickly), and return samples per second."""
     pipelines, workers = sorted({pipeline for pipeline, _ in history}), 1 + max(worker for _, worker in history)
     rows = [
         tuple(Device(hosts[pipeline, worker], "cpu", number) for number, pipeline in enumerate(pipelines, start=first))
         for worker, first in zip(range(workers), range(0, workers * len(pipelines), len(pipelines)), strict=True)
     ]
     placement = Placement("recorded", tuple(rows))
-    updates = updates or max(LEAST_UPDATES, min(MOST_UPDATES, BATCHES // len(history)))
+    updates = updates or max(MIN_UPDATES, min(MAX_UPDATES, BATCHES // len(history)))
     settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
     stages, pace = workers * settings.num_stages_per_worker, partial(link_speed, settings, None)
-    leaving, mixed = _messages(history, hosts, settings, stages), _averages(history, hosts, settings)
+    activation_bytes, weight_bytes = (
+        _activation_sizes(history, hosts, settings, stages),
+        _weight_sizes(history, hosts, settings),
+    )
     blocks = [
-        BlockCost(f"stage {stage}", 0.0, 0.0, leaving[stage], mixed[stage % workers] if stage < workers else 0)
+        BlockCost(
+            f"stage {stage}", 0.0, 0.0, activation_bytes[stage], weight_bytes[stage % workers] if stage < workers else 0
+        )
         for stage in range(stages)
     ]
     costs = StageCosts(blocks=blocks, counts=(1,) * stages, seconds={}, input_bytes=0)
@@ -98,7 +109,7 @@ def replay_throughput(
 
 
 def _costs(entries: Sequence[TimedAction], worker: int, stages: int, pace: float) -> list[Costs]:
-    """Of each stage, what one micro-batch after another took, an update with the backward before it."""
+    """Return each stage's recorded times per micro-batch; an update counts towards the backward before it."""
     seconds, last = scaled_costs(entries, pace), list[float]()
     found = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
     for entry in entries:
@@ -110,8 +121,10 @@ def _costs(entries: Sequence[TimedAction], worker: int, stages: int, pace: float
     return [{op: times or [0.0] for op, times in stage.items()} for stage in found]
 
 
-def _messages(history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int) -> list[int]:
-    """The bytes that each stage would have to give the next one for a message to last as long as it usually did."""
+def _activation_sizes(
+    history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig, stages: int
+) -> list[int]:
+    """Return, per stage, the message size at which a simulated transfer takes the median recorded time."""
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), entries in history.items():
         for entry in entries:
@@ -121,8 +134,11 @@ def _messages(history: History, hosts: Mapping[WorkerId, str], settings: Placeme
     return [round(median(found[stage])) if found[stage] else 0 for stage in range(stages)]
 
 
-def _averages(history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
-    """The same of the weights that each worker mixes: of the shortest times, in which nobody was waited for."""
+def _weight_sizes(history: History, hosts: Mapping[WorkerId, str], settings: PlacementConfig) -> list[int]:
+    """Return, per worker, the weight size at which a simulated average takes the recorded time.
+
+    The 10th percentile is used, because slower averages include waiting for other replicas.
+    """
     found = defaultdict[int, list[float]](list)
     for (pipeline, worker), entries in history.items():
         host = hosts[pipeline, worker]

@@ -1,4 +1,4 @@
-"""Processes whose tensors meet over torch.distributed: a mean in one flat buffer, a copy of the leader's, a gather."""
+"""Collectives over torch.distributed for the local SGD optimiser: flat all-reduce, broadcast and gather."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 
 class AveragingGroup:
-    """The processes whose models meet; a team of one (`handle` None) needs no messages.
+    """The processes that average their models. A group of one has no `handle` and does not communicate.
 
-    `ranks` ascend and are those of the whole job; the first is the leader. Only torch.distributed keeps their group:
-    an optimizer lives as long as the script, and Python can abort if it ends before a group's threads.
+    `ranks` are global ranks in ascending order, and the first is the leader. The process group is held by weak
+    reference: an optimiser lives as long as the script, and Python can abort if it exits before the group's threads
+    end.
     """
 
     def __init__(self, rank: int, ranks: tuple[int, ...], group: dist.ProcessGroup | None) -> None:
@@ -36,47 +37,47 @@ class AveragingGroup:
         return group
 
     def average(self, tensors: Sequence[Tensor], what: str) -> None:
-        """Every floating point tensor becomes its mean over the team: one all-reduce per device and type.
+        """Average the floating-point tensors in place, with one all-reduce per device and dtype.
 
-        Half precision is summed in float32.
+        Half precision is summed in float32. `what` names the tensors in an error message.
         """
         if self.handle is None:
             return
-        kinds: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
+        buckets: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for tensor in tensors:
             if tensor.is_floating_point() or tensor.is_complex():
-                kinds.setdefault((tensor.device, torch.promote_types(tensor.dtype, torch.float32)), []).append(tensor)
-        for (_, dtype), alike in kinds.items():
-            flat = torch.cat([tensor.detach().reshape(-1).to(dtype) for tensor in alike])
-            with self._waiting(what):
+                buckets.setdefault((tensor.device, torch.promote_types(tensor.dtype, torch.float32)), []).append(tensor)
+        for (_, dtype), bucket in buckets.items():
+            flat = torch.cat([tensor.detach().reshape(-1).to(dtype) for tensor in bucket])
+            with self._reporting_lost_peers(what):
                 dist.all_reduce(flat, group=self.handle)
             flat.div_(len(self.ranks))
-            for tensor, piece in zip(alike, torch.split(flat, [t.numel() for t in alike]), strict=True):
+            for tensor, piece in zip(bucket, torch.split(flat, [t.numel() for t in bucket]), strict=True):
                 tensor.detach().copy_(piece.view(tensor.shape))
 
     def copy_from_leader(self, tensors: Sequence[Tensor], what: str) -> None:
-        """Every tensor becomes the leader's, bit for bit: one broadcast of bytes per device."""
+        """Overwrite the tensors with the leader's, bit for bit, with one broadcast per device."""
         if self.handle is None:
             return
-        kinds: dict[torch.device, list[Tensor]] = {}
+        buckets: dict[torch.device, list[Tensor]] = {}
         for tensor in tensors:
-            kinds.setdefault(tensor.device, []).append(tensor.detach())
-        for alike in kinds.values():
-            flat = torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in alike])
-            with self._waiting(what):
+            buckets.setdefault(tensor.device, []).append(tensor.detach())
+        for bucket in buckets.values():
+            flat = torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in bucket])
+            with self._reporting_lost_peers(what):
                 dist.broadcast(flat, src=self.ranks[0], group=self.handle)
             if self.rank != self.ranks[0]:
-                for tensor, piece in zip(alike, torch.split(flat, [t.nbytes for t in alike]), strict=True):
+                for tensor, piece in zip(bucket, torch.split(flat, [t.nbytes for t in bucket]), strict=True):
                     tensor.copy_(piece.clone().view(tensor.dtype).view(tensor.shape))
 
     def gather(self, value: Any, device: torch.device) -> list[Any]:
-        """What each process gave, as JSON, in the order of `ranks`; sent over `device` if NCCL needs one."""
+        """All-gather a JSON-serialisable value in the order of `ranks`; it travels through `device` under NCCL."""
         by_gpu = self.handle is not None and "cpu:" not in dist.get_backend_config(self.handle)
-        with self._waiting("its settings"):
+        with self._reporting_lost_peers("its settings"):
             return gather_values(value, self.handle, device=device if by_gpu else torch.device("cpu"))
 
     def check_devices(self, tensors: Sequence[Tensor]) -> None:
-        """Raises `UserError` where the process group has no backend for a tensor's device."""
+        """Raise `UserError` if the process group has no backend for a tensor's device."""
         for kind in {tensor.device.type for tensor in tensors} if self.handle is not None else ():
             backends = dist.get_backend_config(self.handle)
             if f"{kind}:" not in backends:
@@ -86,7 +87,7 @@ class AveragingGroup:
                 )
 
     @contextmanager
-    def _waiting(self, what: str) -> Iterator[None]:
+    def _reporting_lost_peers(self, what: str) -> Iterator[None]:
         try:
             yield
         except UntrustedMessage:
@@ -96,23 +97,25 @@ class AveragingGroup:
 
 
 def make_averaging_group(rank: int, world_size: int, group: Sequence[int] | dist.ProcessGroup | None) -> AveragingGroup:
-    """The team of `get_distributed_optimizer`'s arguments.
+    """Build the group described by the arguments of `get_distributed_optimizer`.
 
     Raises:
-        UserError: the arguments and torch.distributed do not say the same.
+        UserError: the arguments contradict the state of torch.distributed.
     """
     if not dist.is_initialized():
         if world_size != 1:
-            raise UserError(f"world_size is {world_size} without connections; call init_process_group first")
+            raise UserError(f"world_size is {world_size} but there is no process group; call init_process_group first")
         return AveragingGroup(rank, (rank,), None)
-    here, ranks = dist.get_rank(), _ranks(group)
-    if here not in ranks:
-        raise UserError(f"group {list(ranks)} is without this process, rank {here}; only its members may call this")
+    global_rank, ranks = dist.get_rank(), _ranks(group)
+    if global_rank not in ranks:
+        raise UserError(
+            f"group {list(ranks)} does not contain this process, rank {global_rank}; only its members may call this"
+        )
     if world_size != len(ranks):
         raise UserError(f"world_size is {world_size}, but the group has {len(ranks)} processes: {list(ranks)}")
-    if rank not in (here, ranks.index(here)):
-        raise UserError(f"rank is {rank}, but torch.distributed knows this process as {here}")
-    return AveragingGroup(here, ranks, group if isinstance(group, dist.ProcessGroup) else connect(ranks))
+    if rank not in (global_rank, ranks.index(global_rank)):
+        raise UserError(f"rank is {rank}, but torch.distributed knows this process as {global_rank}")
+    return AveragingGroup(global_rank, ranks, group if isinstance(group, dist.ProcessGroup) else connect(ranks))
 
 
 def _ranks(group: Sequence[int] | dist.ProcessGroup | None) -> tuple[int, ...]:
@@ -129,7 +132,7 @@ def _ranks(group: Sequence[int] | dist.ProcessGroup | None) -> tuple[int, ...]:
 
 
 def connect(ranks: tuple[int, ...]) -> dist.ProcessGroup | None:
-    """A process group of these ranks, among whom this process is; only they take part in making it."""
+    """Create a process group of these ranks, which include this process. Only its members take part in the call."""
     if len(ranks) == 1:
         return None
     if len(ranks) == dist.get_world_size():

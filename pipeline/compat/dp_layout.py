@@ -1,4 +1,4 @@
-"""A layout for scripts whose launcher only starts processes: each has the whole model, and they are replicas."""
+"""Data-parallel placement for scripts whose launcher only starts processes: every process holds the whole model."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pipeline.placement import Device, Placement
 
 
 def replicas(me: RankInfo, *, gpus: int) -> Placement:
-    """One row of as many devices as there are processes; `gpus`: of each host, which its processes take in turn.
+    """Return a one-stage placement with a device per process; a host's processes take its `gpus` GPUs round-robin.
 
-    Of the others a process only knows how many are on its own host, and not which: they stand in any order.
+    A process knows only how many others share its host, not which ranks they are, so only its own position is exact.
     """
     kind, shared = ("gpu" if gpus else "cpu"), me.local_size > gpus
     here = [Device(me.host, kind, number % max(1, gpus), shared) for number in range(me.local_size)]
     mine = here.pop(me.local_rank)
-    elsewhere = [Device(f"host of another {number}", kind, 0) for number in range(me.size - me.local_size)]
+    elsewhere = [Device(f"other host {number}", kind, 0) for number in range(me.size - me.local_size)]
     row = [*here, *elsewhere]
     return Placement("replicas", ((*row[: me.rank], mine, *row[me.rank :]),))

@@ -1,4 +1,4 @@
-"""The flags of another system's script as a table: what each is called there, and which of our settings takes it.
+"""Declarative tables of another system's command-line flags, and how each maps to a `Settings` field.
 
 "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate")
 """
@@ -20,13 +20,16 @@ NO_RENAMES: Mapping[str, str] = MappingProxyType({})
 
 @dataclass(frozen=True, kw_only=True)
 class CompatFlag:
-    """What is known of a flag.
+    """One flag of another system's script.
 
     Attributes:
-        names: all that it is called, a dash or two before each.
-        field: of our settings, which takes the same value. choices: what may be given.
-        least: the smallest number.
-        refused: why no other value than the default can be. said: what is said of another one, for it changes nothing.
+        names: every spelling of the flag, with its dashes.
+        field: the `Settings` field that takes the value unchanged, if any.
+        choices: the allowed values; empty allows any.
+        multiple: whether the flag takes one or more values.
+        minimum: the smallest allowed number.
+        unsupported: if set, any value but the default is an error, with this explanation.
+        ignored: if set, the flag has no effect, and any value but the default prints this warning.
     """
 
     names: tuple[str, ...]
@@ -34,15 +37,15 @@ class CompatFlag:
     kind: Callable[[str], Any] = str
     field: str = ""
     choices: tuple[str, ...] = ()
-    several: bool = False
-    least: int | None = None
-    refused: str = ""
-    said: str = ""
+    multiple: bool = False
+    minimum: int | None = None
+    unsupported: str = ""
+    ignored: str = ""
     help: str = ""
 
     @property
     def long(self) -> str:
-        """The first name with two dashes."""
+        """The first spelling that starts with two dashes."""
         return next(name for name in self.names if name.startswith("--"))
 
 
@@ -51,7 +54,7 @@ FlagTable = Mapping[str, CompatFlag]
 
 @dataclass(frozen=True)
 class ParsedArgs:
-    """What a command line asks for: the value of every flag, and which were given."""
+    """A parsed command line: the value of every flag, and the names of the flags that were given explicitly."""
 
     values: Mapping[str, Any]
     given: frozenset[str] = frozenset()
@@ -60,65 +63,68 @@ class ParsedArgs:
         return self.values[name]
 
 
-def compat_flag(names: str, default: Any = None, **known: Any) -> CompatFlag:
-    """A row; values are of the default's type unless `kind` says otherwise."""
+def compat_flag(names: str, default: Any = None, **attributes: Any) -> CompatFlag:
+    """Build a table entry from space-separated names; the value type is that of the default unless `kind` is given."""
     kind = type(default) if isinstance(default, bool | int | float) else str
-    return CompatFlag(names=tuple(names.split()), default=default, **{"kind": kind, **known})
+    return CompatFlag(names=tuple(names.split()), default=default, **{"kind": kind, **attributes})
 
 
 def with_both_spellings(flag: CompatFlag) -> CompatFlag:
-    """--local-steps is --local_steps, too, and the other way round."""
+    """Return the flag with both its dashed and underscored spellings, such as --local-steps and --local_steps."""
     long = [name[2:] for name in flag.names if name.startswith("--")]
     other = [f"--{name.replace(*pair)}" for name in long for pair in ("-_", "_-")]
     return replace(flag, names=tuple(dict.fromkeys((*flag.names, *other))))
 
 
 def default_values(table: FlagTable) -> dict[str, Any]:
-    """What every flag is that is not given."""
+    """Return the default of every flag."""
     return {name: flag.default for name, flag in table.items()}
 
 
 def add_flags(parser: argparse.ArgumentParser, table: FlagTable) -> None:
-    """The rows as options; those that are not given leave nothing behind."""
+    """Add the table's flags to a parser. Flags that are not given are absent from the parsed namespace."""
     for name, flag in table.items():
-        known: dict[str, Any] = {"dest": name, "default": argparse.SUPPRESS}
+        options: dict[str, Any] = {"dest": name, "default": argparse.SUPPRESS}
         if flag.kind is bool:
-            known["action"] = "store_true"
+            options["action"] = "store_true"
         else:
-            known |= {"type": flag.kind, "choices": flag.choices or None, "nargs": "+" if flag.several else None}
+            options |= {"type": flag.kind, "choices": flag.choices or None, "nargs": "+" if flag.multiple else None}
         ours = option(flag.field) if flag.field else ""
         meaning = (
-            flag.help or flag.refused or flag.said or ("" if ours in ("", *flag.names) else f"as {ours} elsewhere")
+            flag.help
+            or flag.unsupported
+            or flag.ignored
+            or ("" if ours in ("", *flag.names) else f"same as heturun's {ours}")
         )
         shown = "" if flag.default in (None, False, "") else f"(default: {flag.default})"
-        parser.add_argument(*flag.names, **known, help=f"{meaning} {shown}".strip())
+        parser.add_argument(*flag.names, **options, help=f"{meaning} {shown}".strip())
 
 
 def check_flags(table: FlagTable, args: Mapping[str, Any]) -> list[str]:
-    """What is said once about flags that change nothing.
+    """Validate flag values, and return a warning for each ignored flag that was changed from its default.
 
     Raises:
-        UserError: the first flag whose value asks for what is not done here.
+        UserError: a value is unsupported or below its minimum.
     """
-    said = []
+    warnings = []
     for name, flag in table.items():
         value = args[name]
         shown = flag.long if flag.kind is bool else f"{flag.long} {value}"
-        if flag.refused and value != flag.default:
-            raise UserError(f"{shown}: {flag.refused}")
-        if flag.least is not None and value < flag.least:
-            raise UserError(f"{shown}: expected {flag.least} or more; give e.g. {flag.default}")
-        if flag.said and value != flag.default:
-            said.append(f"{flag.long}: {flag.said}")
-    return said
+        if flag.unsupported and value != flag.default:
+            raise UserError(f"{shown}: {flag.unsupported}")
+        if flag.minimum is not None and value < flag.minimum:
+            raise UserError(f"{shown}: expected {flag.minimum} or more; give e.g. {flag.default}")
+        if flag.ignored and value != flag.default:
+            warnings.append(f"{flag.long}: {flag.ignored}")
+    return warnings
 
 
 def settings_fields(table: FlagTable, args: Mapping[str, Any]) -> dict[str, Any]:
-    """The values of our settings that flags give as they are."""
+    """Return the `Settings` keyword arguments that flags supply unchanged."""
     return {flag.field: args[name] for name, flag in table.items() if flag.field}
 
 
 def rename_options(table: FlagTable, text: str, more: Mapping[str, str] = NO_RENAMES) -> str:
-    """A complaint with our options called as they are there; `more`: those that no flag simply has as its field."""
+    """Replace heturun's option names in a message with the other system's; `more` adds pairs that the table lacks."""
     theirs = {**{option(flag.field): flag.long for flag in table.values() if flag.field}, **more}
     return re.sub(r"--[a-z][a-z-]*", lambda found: theirs.get(found[0], found[0]), text)

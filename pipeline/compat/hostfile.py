@@ -20,9 +20,10 @@ _LONGEST_LINE = 1000
 
 
 class HostEntry(NamedTuple):
-    """A line of a hostfile; None for what it does not say.
+    """One line of a hostfile; a field is None if the line omits it.
 
-    suffix: the number in HOST:NUMBER, which is a port to MXNet and the slots to MPICH.
+    Attributes:
+        suffix: the number in HOST:NUMBER, which MXNet reads as a port and MPICH as the slot count.
     """
 
     host: str
@@ -37,14 +38,16 @@ def parse_hostfile(text: str) -> list[HostEntry]:
     [HostEntry(host='w0', suffix=None, slots=4), HostEntry(host='w1', suffix=22, slots=None)]
 
     Raises:
-        UserError: a line is no host, there is no slot, or there are too many.
+        UserError: a line is malformed, or the file has no slots or too many.
     """
     entries, total = [], 0
     try:
         for number, line in content_lines(text):
             entry = _entry(line.strip()) if len(line) <= _LONGEST_LINE else None
             if entry is None:
-                raise ValueError(f"line {number}: {quoted(line)} is no host; write one a line, as in w0 or w0 slots=4")
+                raise ValueError(
+                    f"line {number}: {quoted(line)} is not a host entry; write one per line, as in w0 or w0 slots=4"
+                )
             total += entry.slots or 1
             if max(total, entry.suffix or 0) > MAX_HOSTFILE_SLOTS:
                 raise ValueError(
@@ -54,7 +57,7 @@ def parse_hostfile(text: str) -> list[HostEntry]:
     except ValueError as error:
         raise UserError(f"--hostfile: {error}") from None
     if all(entry.slots == 0 for entry in entries):
-        raise UserError("--hostfile: there is no host with a slot in it; write one a line, as in localhost slots=4")
+        raise UserError("--hostfile: no host has a slot; write one per line, as in localhost slots=4")
     return entries
 
 

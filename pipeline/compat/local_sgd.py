@@ -1,16 +1,16 @@
-"""Local SGD for people with a loop of their own: a torch optimiser that averages the model every few steps.
+"""Local SGD for a custom training loop: a torch optimiser that averages the model every few steps.
 
     optimizer = get_distributed_optimizer("local_sgd", torch.optim.SGD(...), rank, world_size, None, {"local_steps": 3})
 
-    step c                          1 2 3 4 5 6 7 8 9 ...     local_steps 3, initial_steps 4
-    no initial steps                . . A . . A . . A         A   the mean of all models
-    initially multiple_processes    A A A A . A . . A         C   a copy of the leader's, the lowest rank's
+    step                            1 2 3 4 5 6 7 8 9 ...     local_steps 3, initial_steps 4
+    no initial steps                . . A . . A . . A         A   average all models
+    initially multiple_processes    A A A A . A . . A         C   copy the model of the leader, the lowest rank
     initially single_process        . . . C . A . . A
-    hierarchical, every 2nd for all . . n . . A . . n         n   the mean of those on one node
+    hierarchical, every 2nd global  . . n . . A . . n         n   average within each node
 
-All models begin as a copy of the leader's. (Lin, Stich, Patel, Jaggi: Don't Use Large Mini-Batches, Use Local SGD,
-arXiv:1808.07217.) On top of the mean: SlowMo (Wang, Tantia, Ballas, Rabbat, arXiv:1910.00643) or DiLoCo's Nesterov
-(Douillard et al., arXiv:2311.08105).
+All models start as a copy of the leader's (Lin, Stich, Patel, Jaggi: Don't Use Large Mini-Batches, Use Local SGD,
+arXiv:1808.07217). An outer optimiser can be applied to the average: SlowMo (Wang, Tantia, Ballas, Rabbat,
+arXiv:1910.00643) or DiLoCo's Nesterov step (Douillard et al., arXiv:2311.08105).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _SHARED_ARGUMENTS = frozenset(
     {"initial_steps", "initial_step_method", "init_step_method", "momentum", "buffers"}
     | {"slowmo_beta", "slowmo_alpha", "outer_learning_rate", "outer_momentum"}
 )
-ALGORITHMS: Mapping[str, frozenset[str]] = MappingProxyType(  # name -> what may be in arg_dict
+ALGORITHMS: Mapping[str, frozenset[str]] = MappingProxyType(  # algorithm -> allowed keys of arg_dict
     {
         "local_sgd": _SHARED_ARGUMENTS | {"local_steps"},
         "post_local_sgd": _SHARED_ARGUMENTS | {"local_steps"},
@@ -57,55 +57,55 @@ def get_distributed_optimizer(
     group: Sequence[int] | dist.ProcessGroup | None = None,
     arg_dict: Mapping[str, Any] | None = None,
 ) -> LocalSGD:
-    """The local optimiser, wrapped: use it as it was used, and the models of the group stay together.
+    """Wrap a torch optimiser so that its `step` also averages the model across processes periodically.
 
-    Every process of the group calls this at the same place of its program, after its model is where it will be
-    trained: the leader's parameters are copied to all before it returns. Where a param group says
-    `allow_data_parallelism: False`, its parameters stay each process's own.
+    This is a collective call: every process of the group makes it at the same point, after moving its model to its
+    device. The leader's parameters are broadcast before it returns. A param group with `allow_data_parallelism: False`
+    stays local to each process.
 
     Args:
-        alg: "local_sgd" and "post_local_sgd", which are the same, or "hierarchical_local_sgd".
+        alg: "local_sgd", its synonym "post_local_sgd", or "hierarchical_local_sgd".
         local_optimizer: any torch optimiser; it stays available as `.local_optimizer`.
-        rank: of this process.
-        world_size: how many processes the group has.
-        group: their ranks, a process group, or None for all processes.
-        arg_dict: any of
+        rank: the rank of this process.
+        world_size: the number of processes in the group.
+        group: a list of ranks, a process group, or None for all processes.
+        arg_dict: any of the following, with defaults in parentheses.
             local_steps (4): steps between two averages.
-            initial_steps (0): steps before that, counted in c as well.
-            initial_step_method, or init_step_method ("single_process"): "multiple_processes" averages after each of
-                them; "single_process" takes the leader's model after the last one, whatever the others did so far.
-            momentum ("keep"): what becomes of the optimiser's state with the shape of a parameter when models are
-                averaged: "keep", "average" (a copy takes the leader's), or "reset" to zero, its step counts too.
+            initial_steps (0): steps before local SGD starts; they count towards the step counter.
+            initial_step_method: also spelt init_step_method. "single_process" (the default) copies the leader's model
+                after the last initial step; "multiple_processes" averages after each initial step.
+            momentum ("keep"): what happens to parameter-shaped optimiser state at an average: "keep", "average" (where
+            the leader's model is copied, so is its state), or "reset", which also zeroes step counts.
             buffers: tensors to average with the parameters, such as `model.buffers()`; integers are only copied.
-            slowmo_beta (0.5), slowmo_alpha (1): either one switches SlowMo on.
-            outer_learning_rate (0.7), outer_momentum (0.9): either one switches DiLoCo's outer step on.
-            local_sync_freq (4), global_sync_freq (4): hierarchical only: steps between two averages, all but every
-                global_sync_freq-th of them inside the node.
-            node_size or node_id: who shares a node: neighbours in the order of ranks, or those who give the same
-                number; by default those on one host.
+            slowmo_beta (0.5), slowmo_alpha (1): giving either enables SlowMo.
+            outer_learning_rate (0.7), outer_momentum (0.9): giving either enables DiLoCo's outer step.
+            local_sync_freq (4): hierarchical only; steps between two averages within a node.
+            global_sync_freq (4): hierarchical only; every N-th average spans all nodes.
+            node_size: hierarchical only; each run of this many consecutive ranks is a node.
+            node_id: hierarchical only; processes with equal values form a node. By default a node is a host.
 
     Raises:
-        UserError: a ValueError; an unknown algorithm, a value out of range, or processes that do not agree.
-        PeerLost: a process of the group did not come before the process group's own deadline.
+        UserError: a ValueError; the algorithm is unknown, a value is out of range, or the processes disagree.
+        PeerLost: a process of the group did not arrive within the process group's timeout.
     """
     if alg not in ALGORITHMS:
         raise UserError(f"unknown algorithm {alg!r}; choose from {', '.join(ALGORITHMS)}")
     if not isinstance(local_optimizer, torch.optim.Optimizer):
         raise UserError(f"local_optimizer is a {type(local_optimizer).__name__}; give a torch.optim.Optimizer")
     arguments = _known_arguments(alg, arg_dict or {})
-    team = make_averaging_group(rank, world_size, group)
-    return LocalSGD(local_optimizer, team, _calendar(alg, arguments), arguments)
+    peers = make_averaging_group(rank, world_size, group)
+    return LocalSGD(local_optimizer, peers, _schedule(alg, arguments), arguments)
 
 
 class LocalSGD(torch.optim.Optimizer):
-    """Steps a local optimiser and lets its parameters meet those of the team; made by `get_distributed_optimizer`.
+    """Optimiser that steps a local optimiser and periodically averages parameters; see `get_distributed_optimizer`.
 
-    It is the local optimiser to whoever looks: param groups, state, defaults and hooks are the local one's own, so
-    learning rate schedulers work bound to either. All processes step equally often; under a GradScaler a step that
-    only one process skips is counted by all.
+    Param groups, state, defaults and hooks are those of the local optimiser, so a learning-rate scheduler can be bound
+    to either. All processes must call `step` equally often; under a GradScaler, a step that one process skips still
+    counts on every process.
 
-    `state_dict` is the local optimiser's with the counter and the settings beside it. Loading takes all but rank,
-    world_size and group from it, so any process may load any other's.
+    `state_dict` adds the step counter and the settings to the local optimiser's. Loading ignores rank, world_size and
+    group, so any process can load the state of any other.
     """
 
     _step_supports_amp_scaling = True  # a GradScaler calls `step` even where a gradient overflowed
@@ -113,23 +113,25 @@ class LocalSGD(torch.optim.Optimizer):
     def __init__(
         self,
         local_optimizer: torch.optim.Optimizer,
-        team: AveragingGroup,
-        calendar: LocalSteps,
+        peers: AveragingGroup,
+        schedule: LocalSteps,
         arguments: Mapping[str, Any],
     ) -> None:
         # No super().__init__(): it would make param groups and hooks of its own.
         self.local_optimizer = local_optimizer
         self.step_counter = 0
-        self._team, self._calendar = team, calendar
+        self._group, self._schedule = peers, schedule
         self._momentum = _choice(arguments, "momentum", MOMENTUM_POLICIES)
         self._buffers = tuple(arguments.get("buffers", ()))
         self._outer = _outer_rule(arguments)
-        self._names: tuple[str, ...] = ()
-        team.check_devices([*self._shared(), *self._buffers])
-        facts = team.gather(self._facts(arguments), self._device())
-        _check_agreement(team.ranks, facts)
-        self._node = _node(team, [fact["node"] for fact in facts], arguments) if calendar.host_steps else team
-        self._team.copy_from_leader([*self._shared(), *self._buffers], "the leader's first model")
+        self._momentum_names: tuple[str, ...] = ()
+        peers.check_devices([*self._shared(), *self._buffers])
+        summaries = peers.gather(self._config_summary(arguments), self._device())
+        _check_agreement(peers.ranks, summaries)
+        self._node_group = (
+            _node_group(peers, [summary["node"] for summary in summaries], arguments) if schedule.host_steps else peers
+        )
+        self._group.copy_from_leader([*self._shared(), *self._buffers], "the leader's first model")
         self._anchors: list[Tensor] = []  # x_prev and u of the outer step, taken at the first step
         self._velocities: list[Tensor] = []
 
@@ -139,70 +141,70 @@ class LocalSGD(torch.optim.Optimizer):
         return getattr(self.local_optimizer, name)
 
     def __reduce__(self) -> str:
-        raise TypeError("connections cannot be pickled or copied; save optimizer.state_dict()")
+        raise TypeError("a distributed optimizer cannot be pickled or copied; save optimizer.state_dict()")
 
     @property
     def rank(self) -> int:
-        return self._team.rank
+        return self._group.rank
 
     @property
     def world_size(self) -> int:
-        return len(self._team.ranks)
+        return len(self._group.ranks)
 
     @property
     def group(self) -> list[int]:
-        return list(self._team.ranks)
+        return list(self._group.ranks)
 
     @property
     def local_steps(self) -> int:
         """Steps between two averages of the whole group."""
-        return self._calendar.local_steps
+        return self._schedule.local_steps
 
     @property
     def initial_steps(self) -> int:
-        return self._calendar.initial_steps
+        return self._schedule.initial_steps
 
     @property
     def initial_step_method(self) -> str:
-        return INITIAL_STEP_METHODS[0 if self._calendar.single_process else 1]
+        return INITIAL_STEP_METHODS[0 if self._schedule.single_process else 1]
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """One step of the local optimiser, then what the calendar has for it; returns what the local step returns.
+        """Step the local optimiser, then synchronise if it is due. Return the local step's result.
 
         Raises:
-            PeerLost: a process of the group did not come to average.
+            PeerLost: a process of the group did not take part in the average.
         """
         if self._outer and not self._anchors:
             self._anchors = self._snapshot()
             self._velocities = [torch.zeros_like(anchor) for anchor in self._anchors]
         loss = self._local_step(closure)
         self.step_counter += 1
-        meeting = self._calendar.after(self.step_counter)
-        if meeting:
-            self._meet(meeting)
+        sync_kind = self._schedule.after(self.step_counter)
+        if sync_kind:
+            self._synchronise(sync_kind)
         return loss
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.local_optimizer.zero_grad(set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Every process adds the group at the same step; the leader's parameters are copied."""
+        """Add a param group and broadcast the leader's values. Every process must call this at the same step."""
         before = len(self._shared())
         self.local_optimizer.add_param_group(param_group)
         new = self._shared()[before:]
-        self._team.copy_from_leader(new, "the leader's added parameters")
+        self._group.copy_from_leader(new, "the leader's added parameters")
         if self._anchors:
             self._anchors += [parameter.detach().clone() for parameter in new]
             self._velocities += [torch.zeros_like(parameter) for parameter in new]
 
     def state_dict(self) -> dict[str, Any]:
-        """The local optimiser's, which a plain optimiser can load, and where local SGD is."""
+        """Return the local optimiser's state plus that of local SGD; a plain optimiser can load the result."""
         mine: dict[str, Any] = {
             "step_counter": self.step_counter,
             "local_steps": self.local_steps,
             "initial_steps": self.initial_steps,
             "initial_step_method": self.initial_step_method,
-            "host_steps": self._calendar.host_steps,
+            "host_steps": self._schedule.host_steps,
             "rank": self.rank,
             "world_size": self.world_size,
             "group": self.group,
@@ -212,7 +214,10 @@ class LocalSGD(torch.optim.Optimizer):
         return {**self.local_optimizer.state_dict(), **mine}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Also a plain optimiser's: then the counter stays. Opting out of averages is not loaded, it stays as it is."""
+        """Load the state of a `LocalSGD`, or of a plain optimiser, which leaves the step counter unchanged.
+
+        The `allow_data_parallelism` of each param group is not loaded.
+        """
         opted = [group.get(OPT_OUT, True) for group in self.param_groups]
         self.local_optimizer.load_state_dict({name: state_dict[name] for name in ("state", "param_groups")})
         for group, allowed in zip(self.param_groups, opted, strict=True):
@@ -221,13 +226,13 @@ class LocalSGD(torch.optim.Optimizer):
                 group[OPT_OUT] = False
         self.step_counter = state_dict.get("step_counter", self.step_counter)
         if "step_counter" in state_dict:
-            self._calendar = LocalSteps(
+            self._schedule = LocalSteps(
                 local_steps=state_dict["local_steps"],
                 initial_steps=state_dict["initial_steps"],
                 single_process=state_dict["initial_step_method"] == INITIAL_STEP_METHODS[0],
                 host_steps=state_dict.get("host_steps"),
             )
-        self._names = ()
+        self._momentum_names = ()
         outer = state_dict.get("outer", {}) if self._outer else {}
         self._anchors, self._velocities = (
             [saved.to(p, copy=True) for saved, p in zip(outer[name], self._shared(), strict=True)] if outer else []
@@ -235,7 +240,7 @@ class LocalSGD(torch.optim.Optimizer):
         )
 
     def _local_step(self, closure: Callable[[], Any] | None) -> Any:
-        """The local step, or none where a GradScaler (which sets the two attributes) found an overflow."""
+        """Step the local optimiser, unless a GradScaler (which sets `found_inf` and `grad_scale`) saw an overflow."""
         overflow, scale = (self.__dict__.get(name) for name in ("found_inf", "grad_scale"))
         if overflow is not None and overflow.item():
             return None
@@ -246,19 +251,19 @@ class LocalSGD(torch.optim.Optimizer):
         return self.local_optimizer.step() if closure is None else self.local_optimizer.step(closure)
 
     @torch.no_grad()
-    def _meet(self, meeting: str) -> None:
+    def _synchronise(self, sync_kind: str) -> None:
         what = f"the models of step {self.step_counter}"
         tensors = [*self._shared(), *self._buffers]
         momenta = self._momenta() if self._momentum == "average" else []
-        tensors += [lent for _, lent in momenta]
-        if meeting == "adopt":
-            self._team.copy_from_leader(tensors, what)
+        tensors += [copy for _, copy in momenta]
+        if sync_kind == "adopt":
+            self._group.copy_from_leader(tensors, what)
         else:
-            (self._node if meeting == "host" else self._team).average(tensors, what)
-        for own, lent in momenta:
+            (self._node_group if sync_kind == "host" else self._group).average(tensors, what)
+        for own, copy in momenta:
             if own is not None:
-                own.copy_(lent)
-        if self._outer and meeting != "host":
+                own.copy_(copy)
+        if self._outer and sync_kind != "host":
             if self.step_counter > self.initial_steps:
                 self._step_outer(self._outer)
             self._anchors = self._snapshot()
@@ -272,27 +277,27 @@ class LocalSGD(torch.optim.Optimizer):
             parameter.copy_(x)
 
     def _momenta(self) -> list[tuple[Tensor | None, Tensor]]:
-        """The state tensors of a parameter's shape with a copy of each, as many and of the same types everywhere.
+        """Return (state tensor, copy to average) for each parameter-shaped state, in the same layout on every process.
 
-        Where this process has none, as for a parameter that never had a gradient here, the copy is of a zero.
+        If this process lacks a state, as for a parameter that never had a gradient here, the pair is (None, zeros).
         """
         state = self.local_optimizer.state
-        if not self._names:
+        if not self._momentum_names:
             here = {
                 name for p in self._shared() for name, value in state.get(p, {}).items() if is_momentum(name, value, p)
             }
-            found = self._team.gather(sorted(here), self._device())
-            self._names = tuple(sorted({name for names in found for name in names}))
+            found = self._group.gather(sorted(here), self._device())
+            self._momentum_names = tuple(sorted({name for names in found for name in names}))
         pairs = []
-        for parameter, name in product(self._shared(), self._names):
+        for parameter, name in product(self._shared(), self._momentum_names):
             own = state.get(parameter, {}).get(name)
             own = own if is_momentum(name, own, parameter) else None
-            lent = torch.zeros_like(parameter) if own is None else own.clone()
-            pairs.append((own, lent.to(torch.promote_types(parameter.dtype, torch.float32))))
+            copy = torch.zeros_like(parameter) if own is None else own.clone()
+            pairs.append((own, copy.to(torch.promote_types(parameter.dtype, torch.float32))))
         return pairs
 
     def _shared(self) -> list[Tensor]:
-        """The parameters that meet, in the order of the param groups."""
+        """Return the parameters that are averaged, in param-group order."""
         return _parameters(self.param_groups, shared=True)
 
     def _snapshot(self) -> list[Tensor]:
@@ -301,52 +306,53 @@ class LocalSGD(torch.optim.Optimizer):
     def _device(self) -> torch.device:
         return next(iter([*self._shared(), *self._buffers]), torch.empty(0)).device
 
-    def _facts(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """What all processes must have in common, and the name of this one's node."""
+    def _config_summary(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the configuration that must match across processes, and the name of this process's node."""
         kinds = [(tuple(t.shape), str(t.dtype), t.device.type) for t in (*self._shared(), *self._buffers)]
         return {
-            "node": _named(arguments.get("node_id", socket.gethostname())),
-            "settings": f"{self._calendar}, momentum={self._momentum}, outer={self._outer}",
-            "node_size": _named(arguments.get("node_size")),
+            "node": _to_json_value(arguments.get("node_id", socket.gethostname())),
+            "settings": f"{self._schedule}, momentum={self._momentum}, outer={self._outer}",
+            "node_size": _to_json_value(arguments.get("node_size")),
             "shared tensors": f"{len(kinds)} (check sum {zlib.crc32(repr(kinds).encode()):08x})",
         }
 
 
-def _named(value: Any) -> Any:
-    """Something that may be sent as JSON and compares like the value."""
+def _to_json_value(value: Any) -> Any:
+    """Return a JSON-serialisable stand-in that compares like `value`."""
     return value if value is None or isinstance(value, bool | int | float | str) else str(value)
 
 
-def _node(team: AveragingGroup, names: Sequence[Any], arguments: Mapping[str, Any]) -> AveragingGroup:
-    """Those of the team who share this process's node, `names` telling by default which that is."""
+def _node_group(peers: AveragingGroup, node_names: Sequence[Any], arguments: Mapping[str, Any]) -> AveragingGroup:
+    """Return the subgroup on this process's node, by the members' `node_names` unless `node_size` is given."""
     size = arguments.get("node_size")
     if size is not None:
-        _whole(arguments, "node_size", None, at_least=1)
+        _int_argument(arguments, "node_size", None, at_least=1)
         if "node_id" in arguments:
             raise UserError("both node_size and node_id are given; give one")
-        if len(team.ranks) % size:
-            raise UserError(f"node_size is {size}, which does not divide the group's {len(team.ranks)} processes")
-        names = [place // size for place in range(len(team.ranks))]
-    mine = names[team.ranks.index(team.rank)]
-    ranks = tuple(rank for rank, name in zip(team.ranks, names, strict=True) if name == mine)
-    return team if ranks == team.ranks else AveragingGroup(team.rank, ranks, connect(ranks))
+        if len(peers.ranks) % size:
+            raise UserError(f"node_size is {size}, which does not divide the group's {len(peers.ranks)} processes")
+        node_names = [place // size for place in range(len(peers.ranks))]
+    mine = node_names[peers.ranks.index(peers.rank)]
+    ranks = tuple(rank for rank, name in zip(peers.ranks, node_names, strict=True) if name == mine)
+    return peers if ranks == peers.ranks else AveragingGroup(peers.rank, ranks, connect(ranks))
 
 
-def _check_agreement(ranks: Sequence[int], facts: Sequence[Mapping[str, Any]]) -> None:
-    """Processes with different calendars or parameters would wait for each other for ever."""
-    for rank, fact in zip(ranks, facts, strict=True):
+def _check_agreement(ranks: Sequence[int], summaries: Sequence[Mapping[str, Any]]) -> None:
+    """Raise `UserError` if processes differ in schedule or parameters, which would deadlock them."""
+    for rank, summary in zip(ranks, summaries, strict=True):
         for name in ("settings", "node_size", "shared tensors"):
-            if fact[name] != facts[0][name]:
+            if summary[name] != summaries[0][name]:
                 raise UserError(
-                    f"{name} of rank {rank}: {fact[name]}; of rank {ranks[0]}: {facts[0][name]}; give all the same"
+                    f"{name} of rank {rank}: {summary[name]}; of rank {ranks[0]}: {summaries[0][name]}; "
+                    "use the same on every rank"
                 )
 
 
 def _known_arguments(alg: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """What was given, with the reference's other name for initial_step_method taken as that."""
-    strange = sorted(set(given) - ALGORITHMS[alg])
-    if strange:
-        raise UserError(f"{alg} has no argument {strange[0]!r}; choose from {', '.join(sorted(ALGORITHMS[alg]))}")
+    """Reject unknown keys of `arg_dict`, and normalise the alias init_step_method to initial_step_method."""
+    unknown = sorted(set(given) - ALGORITHMS[alg])
+    if unknown:
+        raise UserError(f"{alg} has no argument {unknown[0]!r}; choose from {', '.join(sorted(ALGORITHMS[alg]))}")
     arguments = dict(given)
     if "init_step_method" in arguments:
         method = arguments.pop("init_step_method")
@@ -357,18 +363,18 @@ def _known_arguments(alg: str, given: Mapping[str, Any]) -> dict[str, Any]:
     return arguments
 
 
-def _calendar(alg: str, arguments: Mapping[str, Any]) -> LocalSteps:
+def _schedule(alg: str, arguments: Mapping[str, Any]) -> LocalSteps:
     method = _choice(arguments, "initial_step_method", INITIAL_STEP_METHODS)
-    calendar = LocalSteps(
-        local_steps=_whole(arguments, "local_steps", 4, at_least=1),
-        initial_steps=_whole(arguments, "initial_steps", 0, at_least=0),
+    schedule = LocalSteps(
+        local_steps=_int_argument(arguments, "local_steps", 4, at_least=1),
+        initial_steps=_int_argument(arguments, "initial_steps", 0, at_least=0),
         single_process=method == "single_process",
     )
     if alg != "hierarchical_local_sgd":
-        return calendar
-    inside = _whole(arguments, "local_sync_freq", 4, at_least=1)
-    across = _whole(arguments, "global_sync_freq", 4, at_least=1)
-    return replace(calendar, local_steps=inside * across, host_steps=inside if across > 1 else None)
+        return schedule
+    inside = _int_argument(arguments, "local_sync_freq", 4, at_least=1)
+    across = _int_argument(arguments, "global_sync_freq", 4, at_least=1)
+    return replace(schedule, local_steps=inside * across, host_steps=inside if across > 1 else None)
 
 
 def _outer_rule(arguments: Mapping[str, Any]) -> OuterRule | None:
@@ -376,22 +382,22 @@ def _outer_rule(arguments: Mapping[str, Any]) -> OuterRule | None:
     if slow and outer:
         raise UserError(f"{min(slow)} means SlowMo and {min(outer)} means DiLoCo; give one of the two")
     if slow:
-        beta = _real(arguments, "slowmo_beta", 0.5, below=1.0)
-        return SlowMo(beta=beta, alpha=_real(arguments, "slowmo_alpha", 1.0))
+        beta = _float_argument(arguments, "slowmo_beta", 0.5, below=1.0)
+        return SlowMo(beta=beta, alpha=_float_argument(arguments, "slowmo_alpha", 1.0))
     if outer:
-        momentum = _real(arguments, "outer_momentum", 0.9, below=1.0)
-        return DiLoCo(momentum=momentum, outer_learning_rate=_real(arguments, "outer_learning_rate", 0.7))
+        momentum = _float_argument(arguments, "outer_momentum", 0.9, below=1.0)
+        return DiLoCo(momentum=momentum, outer_learning_rate=_float_argument(arguments, "outer_learning_rate", 0.7))
     return None
 
 
-def _whole(arguments: Mapping[str, Any], name: str, default: Any, *, at_least: int) -> int:
+def _int_argument(arguments: Mapping[str, Any], name: str, default: Any, *, at_least: int) -> int:
     value = arguments.get(name, default)
     if not isinstance(value, int) or isinstance(value, bool) or value < at_least:
         raise UserError(f"{name} is {value!r}; give a whole number of at least {at_least}")
     return value
 
 
-def _real(arguments: Mapping[str, Any], name: str, default: float, *, below: float = float("inf")) -> float:
+def _float_argument(arguments: Mapping[str, Any], name: str, default: float, *, below: float = float("inf")) -> float:
     value = arguments.get(name, default)
     if not isinstance(value, int | float) or isinstance(value, bool) or not 0 <= value < below:
         raise UserError(f"{name} is {value!r}; give a number of at least 0" + (" and below 1" if below == 1 else ""))
@@ -399,7 +405,7 @@ def _real(arguments: Mapping[str, Any], name: str, default: float, *, below: flo
 
 
 def _choice(arguments: Mapping[str, Any], name: str, choices: Sequence[str]) -> str:
-    """The first choice is the default."""
+    """Return a validated choice; the first of `choices` is the default."""
     value = arguments.get(name, choices[0])
     if value not in choices:
         raise UserError(f"{name} is {value!r}; choose from {', '.join(choices)}")

@@ -373,37 +373,52 @@ def test_the_warm_up_of_dgc_drops_what_it_is_told_to() -> None:
 def test_the_two_families_of_flags_decay_alike() -> None:
     divided = settings("--lr_schedule_scheme custom_multistep --lr_change_epochs 2,3 --lr_decay 10")
     assert divided == settings("--lr_scheduler MultiStepLR --lr_milestones 2,3 --lr_decay 0.1")
-    with pytest.raises(UserError, match="the rate would rise"):
+    with pytest.raises(UserError, match="the learning rate would rise"):
         job("--lr_schedule_scheme custom_multistep --lr_change_epochs 2,3 --lr_decay 0.1")
 
 
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--arch lenet", "--arch lenet: not here for --data cifar10; give resnet20, any of 6n + 2; or wideresnet28"),
-        ("--arch resnet21", "--arch resnet21: there is none of so many layers; give resnet20, any of 6n + 2"),
-        ("--arch densenet100", "--densenet_bc_mode False: only DenseNet-BC is here, which halves; give True"),
-        ("--arch resnet20 --data imagenet", "--arch resnet20: not here for --data imagenet; give resnet18, 34, 50"),
+        (
+            "--arch lenet",
+            "--arch lenet: not supported for --data cifar10; give resnet20, any of 6n + 2; or wideresnet28",
+        ),
+        ("--arch resnet21", "--arch resnet21: unsupported depth; give resnet20, any of 6n + 2"),
+        (
+            "--arch densenet100",
+            "--densenet_bc_mode False: only DenseNet-BC with compression 0.5 is supported; give True",
+        ),
+        (
+            "--arch resnet20 --data imagenet",
+            "--arch resnet20: not supported for --data imagenet; give resnet18, 34, 50",
+        ),
         (
             "--data svhn",
-            "--data svhn: not here; give one of cifar10, cifar100, fashion-mnist, imagenet, wiki",
+            "--data svhn: not supported; give one of cifar10, cifar100, fashion-mnist, imagenet, wiki",
         ),
-        ("--arch rnn_lm", "--arch rnn_lm: not here for --data cifar10; give resnet20, any of 6n + 2"),
-        (f"{READS} --n_sub_process 2", "--n_sub_process 2: a worker reads its text alone; give 1"),
+        ("--arch rnn_lm", "--arch rnn_lm: not supported for --data cifar10; give resnet20, any of 6n + 2"),
+        (f"{READS} --n_sub_process 2", "--n_sub_process 2: not supported for language models; give 1"),
         ("--partition_data other", "--partition_data other: expected random, sorted or dirichlet:ALPHA; give random"),
         ("--optimizer lion", "--optimizer lion: expected sgd, ef_sign_sgd, allreduce, "),
         ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 exchanges after every step; give 1"),
         (f"{STRICT},1", "--lr_schedule_scheme strict: expected two rates and 0, 1 or 2 for each of the 1 parts"),
         ("--lr_scheduler CyclicLR", "--lr_scheduler CyclicLR: expected MultiStepLR, ExponentialLR"),
-        ("--lr_scheduler ReduceLROnPlateau --lr_milestones 3", "--lr_milestones: on a plateau the validation loss"),
-        ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the learning rate would not fall"),
+        (
+            "--lr_scheduler ReduceLROnPlateau --lr_milestones 3",
+            "--lr_milestones: a plateau schedule decays by the validation loss",
+        ),
+        ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the learning rate would not decay"),
         ("--lr_scheduler ReduceLROnPlateau --eval_freq 0", "--eval_freq 0: a plateau is counted in validations"),
         ("--optimizer adam --local_adam_memory_treatment x", "expected keep, average, reset"),
-        (f"{WARMING} 0.5,1", "--compress_warmup_values 0.5,1: expected parts of 1"),
-        ("--optimizer dgc --graph_topology ring", "--optimizer dgc: all hear all; give --graph_topology complete"),
+        (f"{WARMING} 0.5,1", "--compress_warmup_values 0.5,1: expected the fractions to drop"),
+        (
+            "--optimizer dgc --graph_topology ring",
+            "--optimizer dgc: needs all-to-all communication; give --graph_topology complete",
+        ),
         ("--optimizer parallel_choco", "--comm_op None: --optimizer parallel_choco expects one of sign"),
         (f"{CHOCO} top-k", "--comm_op top-k: neither was given; give one"),
-        (f"{CHOCO} top-k --compress_ratio 1", "--compress_ratio 1: nothing, or too much"),
+        (f"{CHOCO} top-k --compress_ratio 1", "--compress_ratio 1: the fraction kept must be in"),
         ("--graph_topology rng", "--graph_topology rng: choose from "),
         ("--graph_topology margulis_expander", "--graph_topology margulis-expander"),
     ],
@@ -563,7 +578,7 @@ def test_workers_that_gossip_read_a_text_each(tmp_path: Path) -> None:
 def test_a_mistake_is_one_line_and_status_2(tmp_path: Path) -> None:
     for flags, expected in (
         (("--optimizr", "sgd"), "run.py: error: unknown option --optimizr; did you mean --optimizer?"),
-        (("--data_dir", "nowhere"), "run.py: error: --data_dir nowhere: no such folder"),
+        (("--data_dir", "nowhere"), "run.py: error: --data_dir nowhere: no such directory"),
         (("--arch", "rnn_lm", "--data", "epsilon"), "run.py: error: --data epsilon: not here; give one of"),
     ):
         done = subprocess.run(

@@ -112,9 +112,12 @@ def test_a_bare_name_is_the_network_of_the_readme_and_a_recipe_all_of_its_comman
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("-a resnet --depth 57", "--depth 57: expected that of a resnet, 6n + 2"),
-        ("-a resnet --depth 50", "--depth 50: resnet50 is ImageNet's here, another network; give 44 or 56"),
-        ("-a resnext --widen-factor 8", "--widen-factor 8: a resnext here ends 256, 512 and 1024 wide; give 4"),
+        ("-a resnet --depth 57", "--depth 57: expected a valid resnet depth, 6n + 2"),
+        ("-a resnet --depth 50", "--depth 50: resnet50 names the ImageNet architecture in heturun; give 44 or 56"),
+        (
+            "-a resnext --widen-factor 8",
+            "--widen-factor 8: only resnext widths of 256, 512 and 1024 are supported; give 4",
+        ),
         ("--drop 0.3", "--drop with --model alexnet, which has no such option"),
         ("--train-batch 0", "--train-batch 0: expected 1 or more"),
         ("--schedule 0 5", "--schedule 0,5: expected increasing epochs from 1 on"),
@@ -188,7 +191,7 @@ def test_a_new_run_puts_an_earlier_one_aside_and_nothing_else(tmp_path: Path) ->
 
 def test_processes_fill_the_slots_of_one_host_after_the_other() -> None:
     assert hosts_of("a:2,b:2", 3) == ["a", "a", "b"] and hosts_of(None, 2) == ["localhost"] * 2
-    for given, expected in (("a:2", "-np 3: -H a:2 has 2 slots"), ("a:x", "-H a:x: 'a:x' is no host with its slots")):
+    for given, expected in (("a:2", "-np 3: -H a:2 has 2 slots"), ("a:x", "-H a:x: 'a:x' is not HOST:SLOTS")):
         with pytest.raises(UserError, match=expected):
             hosts_of(given, 3)
 

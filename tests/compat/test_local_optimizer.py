@@ -419,7 +419,7 @@ def a_wrong_place_in_the_world_is_an_error() -> None:
         make(rank, 3, None, {})
     with pytest.raises(ValueError, match="rank is 7, but"):
         make(7, WORLD, None, {})
-    with pytest.raises(ValueError, match="without this process"):
+    with pytest.raises(ValueError, match="does not contain this process"):
         make(rank, 1, [(rank + 1) % WORLD], {})
     with pytest.raises(ValueError, match=r"group is \[0, 9\]; give different ranks from 0 to 3"):
         make(rank, 2, [0, 9], {})

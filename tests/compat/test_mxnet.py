@@ -109,14 +109,14 @@ def test_every_flag_has_an_example() -> None:
 @pytest.mark.parametrize(
     ("line", "complaint"),
     [
-        ("--network inception-bn", "--network inception-bn: is not here; give one of resnet, resnet-v1"),
-        ("--network resnett", "--network resnett: is no network; .* did you mean resnet"),
-        ("--network vgg", "--num-layers 50: no vgg has so many"),
+        ("--network inception-bn", "--network inception-bn: not supported; give one of resnet, resnet-v1"),
+        ("--network resnett", "--network resnett: unknown network; .* did you mean resnet"),
+        ("--network vgg", "--num-layers 50: unsupported depth for vgg"),
         ("--optimizer lbnag", "--optimizer lbnag: expected one of sgd, "),
         ("--initializer xavir", "--initializer xavir: expected one of default, xavier"),
-        ("--top-k 1", "--top-k 1: expected 2 or more, for 1 is the accuracy"),
+        ("--top-k 1", "--top-k 1: expected 2 or more, since top-1 is always reported"),
         ("--kv-store local --gc-type 2bit", "--gc-type 2bit: not supported for --kv-store local"),
-        ("--load-epoch 3", "--load-epoch 3: of which model"),
+        ("--load-epoch 3", "--load-epoch 3: needs --model-prefix"),
         ("--load-epoch 80 --model-prefix m", "--load-epoch 80 with --num-epochs 80"),
         ("--image-shape 3,224", "--image-shape 3,224: expected channels"),
         ("--lr-step-epochs soon", "--lr-step-epochs soon: expected epochs"),
@@ -162,7 +162,7 @@ def test_the_gpus_of_a_machine_share_its_batch_and_there_may_be_none() -> None:
 def test_an_epoch_has_as_many_images_as_there_are() -> None:
     assert not [*num_examples_warnings(parse([]), 200), *num_examples_warnings(parse(["--num-examples", "200"]), 200)]
     assert list(num_examples_warnings(parse(["--num-examples", "100"]), 200)) == [
-        "--num-examples 100: there are 200, which make an epoch"
+        "--num-examples 100: there are 200; an epoch uses all of them"
     ]
 
 

@@ -70,13 +70,13 @@ def test_the_gpus_of_a_worker_are_those_that_the_last_flag_names() -> None:
 @pytest.mark.parametrize(
     ("line", "complaint"),
     [
-        ("-n 2 true", "on which hosts"),
-        ("-n 0 --launcher local true", "-n 0 -s 0: expected a worker"),
+        ("-n 2 true", "no hosts given"),
+        ("-n 0 --launcher local true", "-n 0 -s 0: expected at least 1 worker"),
         ("-n 2 --launcher local", "nothing to run"),
         ("-n 2 --launcher local -H hosts true", "runs on this machine"),
         ("-n 2 --launcher local --sync-dst-dir x true", "copies nothing"),
         ("-n 2 -H nowhere true", "--hostfile nowhere: cannot be read"),
-        ("-n 2 --launcher sge true", "no qsub here; hand heturun-sge.sh in"),
+        ("-n 2 --launcher sge true", "qsub was not found; submit heturun-sge.sh"),
         ("-n 2 --launcher yarn train --gpus 0,1", "one GPU"),
     ],
 )

@@ -81,7 +81,7 @@ def test_a_run_goes_on_with_what_has_not_gone_well(
 
 @pytest.mark.integration
 def test_nothing_of_a_command_outlives_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_references, "GONE_S", 0.5)
+    monkeypatch.setattr(run_references, "EXIT_TIMEOUT_S", 0.5)
     outcome = run_references.run(
         made_up("setsid sleep 100 & trap '' TERM; while :; do sleep 1; done"), tmp_path, tmp_path, 1
     )

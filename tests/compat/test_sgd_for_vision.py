@@ -137,8 +137,8 @@ def test_a_command_starts_a_process_for_every_gpu_or_is_one_process_itself() -> 
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--world-size 2 --dist-url tcp://w0:80", "--world-size 2 --rank -1: which of them is this?"),
-        ("--world-size 2 --rank 2 --dist-url tcp://w0:80", "--world-size 2 --rank 2: which of them is this?"),
+        ("--world-size 2 --dist-url tcp://w0:80", "--world-size 2 --rank -1: invalid rank"),
+        ("--world-size 2 --rank 2 --dist-url tcp://w0:80", "--world-size 2 --rank 2: invalid rank"),
         ("--world-size 2 --rank 0", "--world-size 2 needs --dist-url tcp://HOST:PORT"),
         ("--dist-url file:///x", "--dist-url file:///x: expected tcp://HOST:PORT"),
     ],

@@ -1,6 +1,7 @@
-"""The command line of ChocoSGD's run.py, told to train_resnet.py; `examples/chocosgd/run.py` starts it.
+"""The command line of ChocoSGD's run.py, translated to heturun's training scripts; see examples/chocosgd/run.py.
 
-flags.py      every flag of theirs: its default, and what it means to us
-translate.py  what they asked for -> our options, and where it runs (places.py)
-lines.py      what our run says -> the lines that theirs prints
+flags.py           every ChocoSGD flag with its default
+translate.py       flags -> heturun options, using architectures.py, lr_options.py and sync_options.py
+hostfile.py        hostfile and --world -> cluster file and placement
+log_format.py      heturun's metrics -> ChocoSGD's log lines, with message sizes from model_size.py
 """

@@ -1,4 +1,4 @@
-"""ChocoSGD's architectures and data sets in one table: what each is called here, or that it is not here.
+"""Tables that map ChocoSGD's architectures and data sets to heturun's.
 
 --arch wideresnet28 --wideresnet_widen_factor 10    ──►    --model wrn-28-10
 """
@@ -15,36 +15,47 @@ from pipeline.models.registry import find_model
 
 
 class Architecture(NamedTuple):
-    """A family of --arch.
+    """A family of --arch values.
 
-    pattern: of its names. model: ours, made of the groups of that and of flags; "" = it is not here. says: what
-    docs/coming-from.md tells of it. flags: that it has; others have no effect. of: the kind of data that it is for.
+    Attributes:
+        pattern: regular expression for its names.
+        model: format string for heturun's --model, filled from the pattern's groups and the flags; "" if unsupported.
+        doc: its entry in the manual's table.
+        flags: the architecture flags that apply to it.
+        domain: the kind of data it is for.
     """
 
     pattern: str
     model: str
     doc: str
     flags: tuple[str, ...] = ()
-    of: str = "small pictures"
+    domain: str = "small images"
 
 
 class Data(NamedTuple):
-    """A data set: our --dataset, "" = it is not here; `of` as of a network; `in_lmdb`: with --use_lmdb_data."""
+    """A --data value.
+
+    Attributes:
+        dataset: heturun's --dataset; "" if unsupported.
+        doc: its entry in the manual's table.
+        domain: the kind of data, as in `Architecture`.
+        in_lmdb: heturun's --dataset under --use_lmdb_data, if there is one.
+    """
 
     dataset: str
     doc: str
-    of: str = "small pictures"
+    domain: str = "small images"
     in_lmdb: str = ""
 
 
-UNSUPPORTED = "not here"
-LARGE, TEXT = "large pictures", "text"
+UNSUPPORTED = "not supported"
+LARGE, TEXT = "large images", "text"
 NETWORKS: dict[str, Architecture] = {
     "resnet20, any of 6n + 2": Architecture(
-        r"resnet(\d+)", "choco-resnet{0}", "`choco-resnet20`; `--norm group` suits unequal data", ("norm",)
+        r"resnet(\d+)", "choco-resnet{0}", "`choco-resnet20`; `--norm group` suits non-IID data", ("norm",)
     ),
     "resnet18, 34, 50, 101, 152": Architecture(
-        r"resnet(18|34|50|101|152)", "resnet{0}", "`resnet50`, with `--data imagenet`", of=LARGE
+        r"resnet(18|34|50|101|152)", "resnet{0}", "`resnet50`, with `--data imagenet`", domain=LARGE
     ),
     "wideresnet28, any of 6n + 4": Architecture(
         r"wideresnet(\d+)",
@@ -59,7 +70,10 @@ NETWORKS: dict[str, Architecture] = {
         ("densenet_growth_rate", "densenet_bc_mode", "densenet_compression", "drop_rate"),
     ),
     "vgg11, 13, 16, 19, and _bn": Architecture(
-        r"vgg(11|13|16|19)(_bn|)", "choco-vgg{0}{1}", "`choco-vgg16_bn`; `--drop_rate`, of its head", ("drop_rate",)
+        r"vgg(11|13|16|19)(_bn|)",
+        "choco-vgg{0}{1}",
+        "`choco-vgg16_bn`; `--drop_rate` applies to its classifier",
+        ("drop_rate",),
     ),
     "rnn_lm": Architecture(
         "rnn_lm",
@@ -69,7 +83,7 @@ NETWORKS: dict[str, Architecture] = {
             *("drop_rate", "rnn_n_layers", "rnn_n_hidden", "rnn_bptt_len", "rnn_clip", "rnn_tie_weights"),
             "rnn_use_pretrained_emb",
         ),
-        of=TEXT,
+        domain=TEXT,
     ),
     "lenet, mlp": Architecture("lenet|mlp", "", UNSUPPORTED),
 }
@@ -77,62 +91,69 @@ DATA: dict[str, Data] = {
     "cifar10": Data("cifar10", "the same"),
     "cifar100": Data("cifar100", "the same"),
     "fashion-mnist": Data("fashion-mnist", "new"),
-    "imagenet": Data("imagenet", "the same, as folders of pictures or with `--use_lmdb_data`", LARGE, "imagenet-lmdb"),
-    "wikitext2": Data("wikitext2", "the same, in torchtext's folder or alone; nothing is downloaded", of=TEXT),
-    "ptb": Data("ptb", "the same, in torchtext's folder or alone; nothing is downloaded", of=TEXT),
+    "imagenet": Data("imagenet", "the same, as image folders or with `--use_lmdb_data`", LARGE, "imagenet-lmdb"),
+    "wikitext2": Data(
+        "wikitext2", "the same, in torchtext's directory layout or as plain files; nothing is downloaded", domain=TEXT
+    ),
+    "ptb": Data(
+        "ptb", "the same, in torchtext's directory layout or as plain files; nothing is downloaded", domain=TEXT
+    ),
     **dict.fromkeys(("mnist", "svhn", "stl10", "epsilon", "rcv1"), Data("", UNSUPPORTED)),
 }
 
 
 def find_architecture(args: ParsedArgs) -> Architecture:
-    """The family that --arch is of, among those for such data.
+    """Return the family of --arch among those that suit --data.
 
     Raises:
-        UserError: there is none of that name, or it is not here.
+        UserError: the architecture is unknown or unsupported.
     """
-    arch, of = args["arch"], find_dataset(args).of
+    arch, domain = args["arch"], find_dataset(args).domain
     for network in NETWORKS.values():
-        if network.of == of and network.model and re.fullmatch(network.pattern, arch):
+        if network.domain == domain and network.model and re.fullmatch(network.pattern, arch):
             return network
-    here = [name for name, network in NETWORKS.items() if network.model and network.of == of]
+    supported = [name for name, network in NETWORKS.items() if network.model and network.domain == domain]
     known = any(re.fullmatch(network.pattern, arch) for network in NETWORKS.values())
     raise UserError(
-        f"--arch {arch}: {UNSUPPORTED if known else 'unknown'} for --data {args['data']}; give {'; or '.join(here)}"
+        f"--arch {arch}: {UNSUPPORTED if known else 'unknown'} for --data {args['data']}; "
+        f"give {'; or '.join(supported)}"
     )
 
 
 def find_dataset(args: ParsedArgs) -> Data:
-    """What --data is; raises as `find_architecture`."""
-    data, here = args["data"], ", ".join(name for name, each in DATA.items() if each.dataset)
+    """Return the table entry of --data; raise `UserError` if it is unknown or unsupported."""
+    data, supported = args["data"], ", ".join(name for name, each in DATA.items() if each.dataset)
     if data not in DATA or not DATA[data].dataset:
-        raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; give one of {here}")
+        raise UserError(f"--data {data}: {UNSUPPORTED if data in DATA else 'unknown'}; give one of {supported}")
     return DATA[data]
 
 
 def dataset_name(args: ParsedArgs) -> str:
-    """Our --dataset; raises as `find_architecture`."""
+    """Return heturun's --dataset for --data."""
     data = find_dataset(args)
     return data.in_lmdb if args["use_lmdb_data"] and data.in_lmdb else data.dataset
 
 
 def is_text(args: ParsedArgs) -> bool:
-    """Whether a text is read; raises as `find_architecture`."""
-    return find_dataset(args).of == TEXT
+    """Return whether --data is a language-modelling corpus."""
+    return find_dataset(args).domain == TEXT
 
 
 def model_argv(args: ParsedArgs) -> Iterator[str]:
-    """Our options that say what is trained on what; raises as `find_architecture`."""
+    """Yield heturun's options for the model and the data set; raise `UserError` for unsupported ones."""
     network = find_architecture(args)
     if "densenet_bc_mode" in network.flags:
         for name, expected in (("densenet_bc_mode", True), ("densenet_compression", 0.5)):
             if args[name] != expected:
-                raise UserError(f"--{name} {args[name]}: only DenseNet-BC is here, which halves; give {expected}")
+                raise UserError(
+                    f"--{name} {args[name]}: only DenseNet-BC with compression 0.5 is supported; give {expected}"
+                )
     match = re.fullmatch(network.pattern, args["arch"])
     assert match is not None
     model = network.model.format(*match.groups(), **args.values)
     if find_model(model) is None:
-        (near,) = (name for name, other in NETWORKS.items() if other is network)
-        raise UserError(f"--arch {args['arch']}: there is none of so many layers; give {near}")
+        (family,) = (name for name, other in NETWORKS.items() if other is network)
+        raise UserError(f"--arch {args['arch']}: unsupported depth; give {family}")
     yield from ("--model", model, "--dataset", dataset_name(args))
     if "norm" in network.flags:
         if args["norm"] not in ("batch", "group"):

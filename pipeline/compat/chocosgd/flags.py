@@ -1,7 +1,7 @@
-"""The flags of ChocoSGD's run.py in one table, with their defaults and what each means to us.
+"""Table of the flags of ChocoSGD's run.py, with their defaults.
 
-Those without a field of our settings that are not remarked on are read together, in `translate.py`.
-Some come from its sibling LocalSGD-Code, whose flags ChocoSGD's own README uses.
+A flag with a `field` maps directly to a setting; the others are combined in `translate.py`. Some flags come from the
+sibling project LocalSGD-Code, because ChocoSGD's README uses them.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ BOOLEANS: Mapping[str, bool] = {
 
 
 def parse_bool(text: str) -> bool:
-    """yes, true, t, y, 1, or no, false, f, n, 0, in any case."""
+    """Parse yes, true, t, y, 1 or no, false, f, n, 0, ignoring case."""
     if text.lower() not in BOOLEANS:
         raise argparse.ArgumentTypeError("Boolean value expected.")
     return BOOLEANS[text.lower()]
 
 
 def epochs(text: str) -> tuple[int, ...]:
-    """Numbers of epochs, as in 150,225."""
+    """Parse a comma-separated list of epochs, such as 150,225."""
     try:
         return parse_milestones(text)
     except ValueError:
         raise argparse.ArgumentTypeError(f"{text!r}: expected epochs, as in 150,225") from None
 
 
-def _text(default: str | None = None, short: str = "", **known: Any) -> CompatFlag:
-    """A row, whose key is its long name; `kind` unless it is text."""
-    return CompatFlag(names=(f"-{short}",) if short else (), default=default, **known)
+def _text(default: str | None = None, short: str = "", **attributes: Any) -> CompatFlag:
+    """Build a table entry, by default of a string flag. Its long name is added from its key in `_ROWS`."""
+    return CompatFlag(names=(f"-{short}",) if short else (), default=default, **attributes)
 
 
-def _number(default: float | None = None, **known: Any) -> CompatFlag:
-    return replace(_text(**known), default=default, kind=float)
+def _number(default: float | None = None, **attributes: Any) -> CompatFlag:
+    return replace(_text(**attributes), default=default, kind=float)
 
 
-def _count(default: int | None = None, **known: Any) -> CompatFlag:
-    return replace(_text(**known), default=default, kind=int)
+def _count(default: int | None = None, **attributes: Any) -> CompatFlag:
+    return replace(_text(**attributes), default=default, kind=int)
 
 
-def _switch(default: bool = False, **known: Any) -> CompatFlag:
-    return replace(_text(**known), default=default, kind=parse_bool)
+def _switch(default: bool = False, **attributes: Any) -> CompatFlag:
+    return replace(_text(**attributes), default=default, kind=parse_bool)
 
 
 _ROWS: FlagTable = {
@@ -67,14 +67,14 @@ _ROWS: FlagTable = {
     "rnn_clip": _number(0.25),
     "rnn_use_pretrained_emb": _switch(True),
     "rnn_tie_weights": _switch(True),
-    "rnn_weight_norm": _switch(said="ChocoSGD reads it, and does nothing with it"),
+    "rnn_weight_norm": _switch(ignored="ignored, as in ChocoSGD"),
     # data
     "data": _text("cifar10"),
     "data_dir": _text("./data/"),
     "use_lmdb_data": _switch(),
     "partition_data": _text(),
     "reshuffle_per_epoch": _switch(),
-    "pin_memory": _switch(True, said="memory is pinned wherever a GPU computes"),
+    "pin_memory": _switch(True, ignored="ignored: memory is pinned whenever a GPU is used"),
     "num_workers": _count(4, short="j"),
     # length
     "stop_criteria": _text("epoch"),
@@ -96,7 +96,7 @@ _ROWS: FlagTable = {
     "lr_change_epochs": _text(kind=epochs),
     "lr_scheduler": _text(),
     "lr_milestones": _text(kind=epochs),
-    "lr_decay": _number(),  # 10, by which --lr_schedule_scheme divides; 0.1, with which --lr_scheduler multiplies
+    "lr_decay": _number(),  # default: --lr_schedule_scheme divides by 10, --lr_scheduler multiplies by 0.1
     "lr_patience": _count(10),
     "lr_fields": _text(),
     "lr_scale_indicators": _text(),
@@ -117,10 +117,10 @@ _ROWS: FlagTable = {
     "adam_beta_2": _number(0.999),
     "adam_eps": _number(1e-8),
     "local_adam_memory_treatment": _text(),
-    # how workers stay together
+    # synchronisation
     "optimizer": _text("sgd"),
     "graph_topology": _text("complete"),
-    "comm_algo": _text(said="ChocoSGD has no values for it; --optimizer says how workers talk"),
+    "comm_algo": _text(ignored="ignored, as in ChocoSGD; --optimizer chooses the algorithm"),
     "comm_op": _text(),
     "compress_ratio": _number(),
     "keep_ratio": _number(),
@@ -134,15 +134,15 @@ _ROWS: FlagTable = {
     "mask_momentum": _switch(),
     "local_step": _count(1),
     "turn_on_local_step_from": _count(0),
-    # what is measured and kept
-    "avg_model": _switch(True, said="the mean of all workers is what is validated and saved"),
-    "evaluate_avg": _switch(True, said="the mean of all workers is what is validated and saved"),
+    # evaluation, logging and checkpoints
+    "avg_model": _switch(True, ignored="ignored: the average model is always validated and saved"),
+    "evaluate_avg": _switch(True, ignored="ignored: the average model is always validated and saved"),
     "evaluate": _switch(short="e"),
     "eval_freq": _count(1, field="validate_every"),
     "summary_freq": _count(100, field="trace_steps"),
     "train_fast": _switch(),
     "track_time": _switch(),
-    "track_detailed_time": _switch(said="what is timed is always timed in detail"),
+    "track_detailed_time": _switch(ignored="ignored: timing is always detailed"),
     "display_tracked_time": _switch(),
     "checkpoint": _text("./data/checkpoint", short="c"),
     "resume": _text(),
@@ -163,13 +163,13 @@ _ROWS: FlagTable = {
     "backend": _text("mpi"),
     "launcher": _text(),
     "mpi_env": _text(),
-    "mpi_path": _text(said="the mpirun on PATH is taken"),
-    "use_ipc": _switch(said="the backend decides how GPUs of a host talk"),
-    "comm_device": _text("cuda", said="the backend decides where messages lie"),
-    "local_rank": _text(said="cannot be: this command starts all workers, and numbers them"),
-    "remote_exec": _switch(said="cannot be: hosts of --hostfile are reached by ssh at once, without tmux"),
-    "python_path": _text(said="cannot be: workers run the Python that runs this"),
-    "clean_python": _switch(said="cannot be: no process of others is ended"),
+    "mpi_path": _text(ignored="ignored: the mpirun on PATH is used"),
+    "use_ipc": _switch(ignored="ignored: the backend chooses how a host's GPUs communicate"),
+    "comm_device": _text("cuda", ignored="ignored: the backend chooses the device for messages"),
+    "local_rank": _text(ignored="ignored: this command starts all workers and assigns ranks"),
+    "remote_exec": _switch(ignored="ignored: hosts are reached directly over ssh, without tmux"),
+    "python_path": _text(ignored="ignored: workers use the same Python as this command"),
+    "clean_python": _switch(ignored="ignored: unrelated processes are never killed"),
 }
 
 
@@ -179,14 +179,14 @@ FLAGS: FlagTable = {
 
 
 def parse(argv: Sequence[str]) -> ParsedArgs:
-    """Reads a command line, in which `_` may be written `-`; a mistake prints one line and exits with status 2."""
+    """Parse a command line, accepting `-` for `_` in flags. A usage error prints one line and exits with status 2."""
     parser = OneLineParser(prog="run.py", description="ChocoSGD's run.py, on heturun.", allow_abbrev=False)
     add_flags(parser, FLAGS)
     given = vars(parser.parse_args(list(argv)))
-    alone = {"n_mpi_process": 1, "n_sub_process": 1} if given.get("evaluate") else {}  # who trains nothing
-    return ParsedArgs({**default_values(FLAGS), **given, **alone}, frozenset(given))
+    overrides = {"n_mpi_process": 1, "n_sub_process": 1} if given.get("evaluate") else {}  # evaluation uses one process
+    return ParsedArgs({**default_values(FLAGS), **given, **overrides}, frozenset(given))
 
 
 def format_value(value: float | str) -> str:
-    """As it stands on a command line."""
+    """Format a value for a command line."""
     return value if isinstance(value, str) else f"{value:.12g}"

@@ -1,4 +1,4 @@
-"""Where ChocoSGD's workers run: a hostfile and --world become a cluster file and a layout.
+"""Convert ChocoSGD's hostfile and --world to a cluster file and a placement.
 
 alpha slots=2     --world 0,0,1     rank 0  alpha gpu0     rank 1  alpha gpu0     rank 2  beta gpu1
 beta slots=2
@@ -16,27 +16,27 @@ from pipeline.errors import UserError
 
 
 def read_hostfile(text: str, *, cores: int = 1) -> list[tuple[str, int]]:
-    """(host, slots) of every line of an Open MPI or MPICH hostfile.
+    """Return (host, slots) for every line of an Open MPI or MPICH hostfile.
 
-    As for mpirun, a host without slots has one for each of its lines, or `cores` if it has only one line.
+    As with mpirun, a host without a slot count gets one slot per line, or `cores` slots if it has only one line.
 
     >>> read_hostfile("localhost slots=32")
     [('localhost', 32)]
 
     Raises:
-        UserError: a line that says something else, or none at all.
+        UserError: a line is malformed, or there are no hosts.
     """
     entries = parse_hostfile(text)
     lines = Counter(entry.host for entry in entries)
     found = []
     for host, suffix, slots in entries:
-        told = suffix if slots is None else slots
-        found.append((host, (cores if lines[host] == 1 else 1) if told is None else told))
+        count = suffix if slots is None else slots
+        found.append((host, (cores if lines[host] == 1 else 1) if count is None else count))
     return found
 
 
 def hosts_of(hosts: Sequence[tuple[str, int]], workers: int) -> list[str]:
-    """The host of every worker: as mpirun does, one host is filled after the other.
+    """Return the host of every worker, filling one host after another as mpirun does.
 
     Raises:
         UserError: there are too few slots.
@@ -48,25 +48,26 @@ def hosts_of(hosts: Sequence[tuple[str, int]], workers: int) -> list[str]:
 
 
 def read_world(given: str | None, workers: int) -> list[int] | None:
-    """The GPU of every worker; None: they take turns.
+    """Parse --world into a GPU index per worker; None means round-robin assignment.
 
     Raises:
-        UserError: something else than numbers, or too few.
+        UserError: an entry is not an integer, or there are too few entries.
     """
     if given is None:
         return None
     words = [word.strip() for word in given.split(",")]
     if not all(word.isdecimal() and len(word) < 10 for word in words):
-        raise UserError(f"--world {given}: expected a GPU's number for every worker, as in 0,1,0,1")
+        raise UserError(f"--world {given}: expected a GPU index for every worker, as in 0,1,0,1")
     if len(words) < workers:
         raise UserError(f"--world {given}: {len(words)} GPUs for {workers} workers; give every worker one, as in 0,0")
     return [int(word) for word in words[:workers]]
 
 
 def layout(hosts: Sequence[str], world: Sequence[int] | None, *, gpus: int) -> str:
-    """A file for --placement whose `workers` has one worker after the other, of whole models.
+    """Return the source of a --placement file whose `workers` is a one-stage layout in rank order.
 
-    gpus: on every host, for those who take turns; 0: workers compute on CPUs.
+    Args:
+        gpus: GPUs per host, assigned round-robin if `world` is None; 0 places workers on CPUs.
     """
     seen, places = Counter[str](), list[tuple[str, int]]()
     for rank, host in enumerate(hosts):
@@ -82,6 +83,6 @@ def layout(hosts: Sequence[str], world: Sequence[int] | None, *, gpus: int) -> s
 
 
 def cluster(hosts: Sequence[str]) -> str:
-    """The cluster file of these workers; its first host is chief. (JSON is YAML, too.)"""
+    """Return a cluster file (JSON, which is valid YAML) for these workers. The first host is the chief."""
     nodes = [{"host": host, "workers": number} for host, number in Counter(hosts).items()]
     return json.dumps({"nodes": [nodes[0] | {"chief": True}, *nodes[1:]]}, indent=1)

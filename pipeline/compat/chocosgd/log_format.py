@@ -1,9 +1,9 @@
-"""The lines that ChocoSGD prints, made of what our run writes down while it goes on.
+"""Reproduce ChocoSGD's log lines from the events that a run writes to --metrics.
 
-    --metrics     settings  start  window  window ... train  validation ...        one event after the other
+    --metrics     settings  start  window  window ... train  validation ...        events in order
     ChocoLog      ─────────────────► runtime: {'time': ..., 'epoch': 0.04, ...} ({'split': 'train'})
 
-A worker of theirs speaks for itself; here one line is about what all have done since the last one.
+In ChocoSGD each worker logs its own figures; here one line aggregates all workers since the previous line.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 from pipeline.core.options.piecewise_lr import Piece
 
 MIB = 2**20
-LABELS: Mapping[str, str] = {  # actions of a worker -> what its timer calls them
+LABELS: Mapping[str, str] = {  # action letter -> label in ChocoSGD's timer
     "L": "load_data",
     "F": "forward_pass",
     "B": "backward_pass",
@@ -29,16 +29,20 @@ IMAGE_METRICS: Mapping[str, tuple[str, int]] = {
     "loss": ("loss", 1),
     "top1": ("acc", 100),
     "top5": ("acc5", 100),
-}  # of ours
+}  # ChocoSGD's name -> (heturun's name, scale)
 TEXT_METRICS: Mapping[str, tuple[str, int]] = {"loss": ("loss", 1), "ppl": ("ppl", 1)}
 
 
 @dataclass
 class ChocoLog:
-    """Turns events into lines; `records` keeps what log-1.json gets.
+    """Formatter of metrics events as ChocoSGD log lines.
 
-    message_bytes: that a worker sends in a step. batch_size: of a worker. iterations: of an epoch, for each.
-    tests: batches of a validation, likewise.
+    Attributes:
+        message_bytes: bytes that a worker sends per step.
+        batch_size: batch size per worker.
+        iterations: training batches per worker and epoch.
+        tests: validation batches per worker.
+        records: the entries of log-1.json so far.
     """
 
     message_bytes: int
@@ -51,19 +55,19 @@ class ChocoLog:
     _best: tuple[float, int, float] | None = None  # top1 or perplexity, update, epoch
 
     def lines(self, event: Mapping[str, Any], *, time: str) -> list[str]:
-        """What is printed when this has happened; `time` as in 2020-09-01 12:00:00."""
-        says = {
+        """Return the lines for one event; `time` has the form 2020-09-01 12:00:00."""
+        handlers = {
             "settings": self._settings,
             "start": self._start,
             "window": self._window,
             "validation": self._validation,
             "consensus": self._consensus,
         }
-        tell = says.get(event["event"])
-        return [] if tell is None else list(tell(event, time))
+        handler = handlers.get(event["event"])
+        return [] if handler is None else list(handler(event, time))
 
     def _settings(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
-        """Comes first; a resumed run does not `start`."""
+        """Record the number of epochs, since a resumed run has no `start` event."""
         self._epochs = event["epochs"]
         yield from ()
 
@@ -77,9 +81,9 @@ class ChocoLog:
         yield "=>>>> enter the training.\n"
 
     def _window(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
-        """Means are those of the epoch so far."""
+        """Yield a training line with the running means of the current epoch."""
         epoch, update = event["epoch"], event["update"]
-        self._done = {epoch: self._done.get(epoch, [])}  # others are over
+        self._done = {epoch: self._done.get(epoch, [])}  # drop finished epochs
         rows = self._done[epoch]
         rows.append((event["samples"], _measured(event)))
         total = sum(samples for samples, _ in rows) or 1.0
@@ -91,14 +95,14 @@ class ChocoLog:
             "n_bits_to_transmit": round(self.message_bytes / MIB, 4),
             **{name: sum(samples * row[name] for samples, row in rows) / total for name in rows[-1][1]},
         }
-        yield self._said("runtime", values, {"split": "train"})
+        yield self._record("runtime", values, {"split": "train"})
 
     def _validation(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
         epoch, measured = float(event["epoch"] + 1), _measured(event)
         values = {"time": time, "rank": 0, "epoch": epoch, **measured}
         what, better = ("ppl", lt) if "ppl" in measured else ("top1", gt)
         yield "Enter validation phase."
-        yield self._said("runtime", values, {"split": "test", "type": "averaged_model"})
+        yield self._record("runtime", values, {"split": "test", "type": "averaged_model"})
         if self._best is None or better(measured[what], self._best[0]):
             self._best = (measured[what], event["update"], epoch)
         best, update, when = self._best
@@ -111,30 +115,30 @@ class ChocoLog:
             yield "\nReshuffle the dataset."
 
     def _consensus(self, event: Mapping[str, Any], time: str) -> Iterator[str]:
-        """How far workers are from their mean."""
+        """Yield the consensus distance, which measures how far the workers are from their average."""
         values = {"time": time, "rank": 0, "local_index": event["update"], "distance": event["distance"]}
-        yield self._said("stat", values, {"split": "train", "type": "averaged_model"})
+        yield self._record("stat", values, {"split": "train", "type": "averaged_model"})
 
-    def _said(self, what: str, values: dict[str, Any], tags: dict[str, str]) -> str:
+    def _record(self, what: str, values: dict[str, Any], tags: dict[str, str]) -> str:
         self.records.append({"measurement": what, **values, **tags})
         return f"{what}: {values} ({tags})"
 
 
 def _measured(event: Mapping[str, Any]) -> dict[str, float]:
-    """What an event has measured, by their names."""
+    """Return an event's metrics under ChocoSGD's names and scales."""
     table = TEXT_METRICS if "ppl" in event else IMAGE_METRICS
     return {name: scale * _number(event[ours]) for name, (ours, scale) in table.items() if ours in event}
 
 
 def _number(value: float | None) -> float:
-    """What JSON had no word for is no number."""
+    """Map JSON's null, which stands for a non-finite value, to NaN."""
     return float("nan") if value is None else value
 
 
 def timer_summary(trace: Mapping[str, Any], *, pipeline: int = 0) -> list[str]:
-    """The table of their timer, of one worker, from our trace: what it did, how often, how long on average.
+    """Return ChocoSGD's timer table for one worker: count and mean duration of each action in the trace.
 
-    The last column is the part of the time between the first start and the last end of the same thing.
+    The last column is the action's share of the time between its first start and its last end.
     """
     rows = {label: list(_spans(trace["traceEvents"], letters, pipeline)) for letters, label in LABELS.items()}
     rows = {label: spans for label, spans in rows.items() if spans}
@@ -150,19 +154,19 @@ def timer_summary(trace: Mapping[str, Any], *, pipeline: int = 0) -> list[str]:
 
 
 def _spans(events: Sequence[Mapping[str, Any]], letters: str, pipeline: int) -> Iterator[tuple[float, float]]:
-    """(start, end) in seconds."""
+    """Yield (start, end), in seconds, of the trace events of one action and pipeline."""
     for event in events:
         if event["ph"] == "X" and event["pid"] == pipeline and event["cat"] == letters:
             yield event["ts"] / 1e6, (event["ts"] + event["dur"]) / 1e6
 
 
 def parameter_lines(values: Iterable[tuple[str, Any]]) -> list[str]:
-    """What the run was told, one flag a line."""
+    """Return the lines that list the run's flags."""
     return ["\n\nparameters: ", *(f"\t{name}\t{value}" for name, value in values)]
 
 
 def platform_lines(host: str, *, gpus: Sequence[int], world: Sequence[int], near: Mapping[int, float]) -> list[str]:
-    """Where the first worker is, and how much it takes of whom; `world`: the device of everybody."""
+    """Return the lines on rank 0's host, device and mixing weights (`near`); `world` has every worker's device."""
     known = {
         "n_nodes": len(world),
         "world": ",".join(map(str, world)),
@@ -186,7 +190,7 @@ def scheduler_line(curve: Sequence[Piece]) -> str:
 
 
 def data_lines(data: str, samples: int, *, workers: int, batch_size: int, iterations: int) -> list[str]:
-    """What is read, and the part of a worker."""
+    """Return the lines on the data set and a worker's share of it."""
     part, used = samples // workers, "partitioned data and use subdata" if workers > 1 else "used whole data"
     return [
         f"Create dataset: {data} for rank 0.",
@@ -198,8 +202,8 @@ def data_lines(data: str, samples: int, *, workers: int, batch_size: int, iterat
     ]
 
 
-def model_line(arch: str, numbers: int) -> str:
-    return f"=> creating model '{arch}. total params for process 0: {numbers / 1e6}M"
+def model_line(arch: str, num_parameters: int) -> str:
+    return f"=> creating model '{arch}. total params for process 0: {num_parameters / 1e6}M"
 
 
 def lr_scaling_line(factor: float, rate: float) -> str:

@@ -1,4 +1,4 @@
-"""ChocoSGD's learning rates in our options: how they grow with the job, and when they fall.
+"""Translate ChocoSGD's learning-rate flags (scaling, warm-up and decay) to heturun's options.
 
 --lr  ── --base_batch_size, --lr_scaleup ──► learning_rate ── --lr_warmup ──► --lr_schedule_scheme or --lr_scheduler
 """
@@ -19,7 +19,7 @@ from pipeline.errors import UserError
 
 ONE_CYCLE = ("lr_onecycle_low", "lr_onecycle_high", "lr_onecycle_extra_low", "lr_onecycle_num_epoch")
 CONVEX = ("lr_gamma", "lr_mu", "lr_alpha")
-PIECEWISE_SCHEMES: Mapping[str, tuple[str, ...]] = {  # schemes that say every rate themselves, and the flags that do
+PIECEWISE_SCHEMES: Mapping[str, tuple[str, ...]] = {  # schemes that define the whole schedule -> their flags
     "strict": ("lr_change_epochs", "lr_fields", "lr_scale_indicators", *CONVEX),
     "custom_one_cycle": ONE_CYCLE,
     "custom_convex_decay": CONVEX,
@@ -30,24 +30,25 @@ INDICATORS = {"0": "linear", "1": "poly", "2": "convex"}
 
 
 def lr_argv(args: ParsedArgs) -> Iterator[str]:
+    """Yield heturun's options for the learning rate and its schedule."""
     yield from ("--learning-rate", format_value(learning_rate(args)))
     if args["lr_schedule_scheme"] in PIECEWISE_SCHEMES:
-        yield from ("--warmup-epochs", "0", *_in_pieces(_pieces(args)))
+        yield from ("--warmup-epochs", "0", *_pieces_argv(_pieces(args)))
         return
     warmup = min(args["lr_warmup_epochs"], args["lr_warmup_epochs_upper_bound"]) if args["lr_warmup"] else 0
     yield from ("--warmup-epochs", str(warmup))
     if warmup:
-        begins = args["lr"] if args["lr_scaleup_init_lr"] is None else args["lr_scaleup_init_lr"]
-        yield from ("--warmup-from", format_value(begins))
+        start_lr = args["lr"] if args["lr_scaleup_init_lr"] is None else args["lr_scaleup_init_lr"]
+        yield from ("--warmup-from", format_value(start_lr))
     yield from _decay(args)
 
 
 def learning_rate(args: ParsedArgs) -> float:
-    """The rate after the warm-up: --lr is for --base_batch_size samples, and grows with the batch, and with workers."""
+    """Return the learning rate after warm-up: --lr scaled from --base_batch_size and, optionally, by the workers."""
     batch = args["batch_size"]
     base = args["base_batch_size"] or batch
     if base < 0:
-        raise UserError(f"--base_batch_size {base}: expected 1 or more; give the batch that --lr suits")
+        raise UserError(f"--base_batch_size {base}: expected 1 or more; give the batch size that --lr is tuned for")
     rate: float = args["lr"] * batch / base
     if not args["lr_scaleup"]:
         return rate
@@ -59,7 +60,7 @@ def learning_rate(args: ParsedArgs) -> float:
 
 
 def scale(args: ParsedArgs) -> float:
-    """What --lr_scaleup_factor comes to: whom a worker hears with itself, all of them, or a number."""
+    """Return the value of --lr_scaleup_factor: the mean neighbourhood size, the number of workers, or a number."""
     factor, workers = args["lr_scaleup_factor"], args["n_mpi_process"]
     if factor == "world":
         return float(workers)
@@ -72,12 +73,12 @@ def scale(args: ParsedArgs) -> float:
 
 
 def neighbourhoods(args: ParsedArgs) -> list[int]:
-    """How many each worker hears, itself among them."""
+    """Return the size of each worker's neighbourhood, including the worker itself."""
     return [len({place, *row}) for matrix in graph(args) for place, row in enumerate(matrix)]
 
 
 def graph(args: ParsedArgs) -> Matrices:
-    """How much of whom each worker takes, in every step of a period."""
+    """Return the mixing matrices of --graph_topology, one per step of its period."""
     if args["n_mpi_process"] == 1:
         return (({0: 1.0},),)
     try:
@@ -87,34 +88,36 @@ def graph(args: ParsedArgs) -> Matrices:
 
 
 def neighbourhood_warnings(args: ParsedArgs) -> Iterator[str]:
-    """In some graphs every worker of theirs has a rate of its own."""
+    """Yield a warning if ChocoSGD would give workers different learning rates, as it does on irregular graphs."""
     if args["lr_scaleup"] and args["lr_scaleup_type"] == "linear" and args["lr_scaleup_factor"] == "graph":
         sizes = neighbourhoods(args)
         if min(sizes) < max(sizes):
             yield (
-                f"--lr_scaleup_factor graph: workers have neighbourhoods of {min(sizes)} to {max(sizes)}, and all the "
-                f"rate of their mean, {fmean(sizes):.3g}"
+                f"--lr_scaleup_factor graph: workers have neighbourhoods of {min(sizes)} to {max(sizes)}, but all use "
+                f"the learning rate for the mean size, {fmean(sizes):.3g}"
             )
 
 
 def _decay(args: ParsedArgs) -> Iterator[str]:
-    """Two families of flags: --lr_schedule_scheme divides by --lr_decay, --lr_scheduler multiplies with it."""
+    """Yield the decay options. --lr_schedule_scheme divides by --lr_decay, whereas --lr_scheduler multiplies by it."""
     scheme, scheduler, decay = args["lr_schedule_scheme"], args["lr_scheduler"], args["lr_decay"]
     changes, milestones = args["lr_change_epochs"], args["lr_milestones"]
     divides, multiplies = scheme or changes, scheduler or milestones
     if divides and multiplies:
-        raise UserError("--lr_schedule_scheme and --lr_scheduler both say when the rate falls; give one of them")
+        raise UserError("--lr_schedule_scheme and --lr_scheduler both set the learning-rate decay; give one of them")
     for name, given, known in (("schedule_scheme", scheme, SCHEMES), ("scheduler", scheduler, SCHEDULERS)):
         if given not in (None, *known):
             raise UserError(f"--lr_{name} {given}: expected {', '.join(known)}; give one of them")
     if decay is not None and decay <= 0:
         raise UserError(f"--lr_decay {decay:g}: expected a number above 0; give 10, or 0.1 with --lr_scheduler")
     if decay is not None and decay < 1 and divides:
-        raise UserError(f"--lr_decay {decay:g}: --lr_schedule_scheme divides by it, so the rate would rise; give 10")
+        raise UserError(
+            f"--lr_decay {decay:g}: --lr_schedule_scheme divides by it, so the learning rate would rise; give 10"
+        )
     factor = 1 / (decay or 10) if divides else (decay or 0.1)
     if scheduler == "ExponentialLR":
         rate, epochs = learning_rate(args), args["num_epochs"]
-        yield from _in_pieces([Piece(epochs, rate, rate * factor**epochs, "exponential")])
+        yield from _pieces_argv([Piece(epochs, rate, rate * factor**epochs, "exponential")])
     elif on_plateau(args):
         yield from _plateau(args, factor)
     elif changes or milestones:
@@ -125,26 +128,28 @@ def _decay(args: ParsedArgs) -> Iterator[str]:
 
 
 def on_plateau(args: ParsedArgs) -> bool:
-    """Whether the rate falls when the validation loss does not, as either family says it."""
+    """Return whether either family of flags asks for reduce-on-plateau."""
     return bool(args["lr_schedule_scheme"] == "reduce_on_plateau" or args["lr_scheduler"] == "ReduceLROnPlateau")
 
 
 def _plateau(args: ParsedArgs, factor: float) -> tuple[str, ...]:
     for name in ("lr_change_epochs", "lr_milestones"):
         if args[name]:
-            raise UserError(f"--{name}: on a plateau the validation loss says when the rate falls; leave it out")
+            raise UserError(
+                f"--{name}: a plateau schedule decays by the validation loss, not at fixed epochs; leave it out"
+            )
     if factor >= 1:
         raise UserError(
-            f"--lr_decay {args['lr_decay']:g}: the rate would not fall; give 10, or 0.1 with --lr_scheduler"
+            f"--lr_decay {args['lr_decay']:g}: the learning rate would not decay; give 10, or 0.1 with --lr_scheduler"
         )
-    for name, least in (("lr_patience", 0), ("eval_freq", 1)):
-        if args[name] < least:
-            raise UserError(f"--{name} {args[name]}: a plateau is counted in validations; give {least} or more")
+    for name, minimum in (("lr_patience", 0), ("eval_freq", 1)):
+        if args[name] < minimum:
+            raise UserError(f"--{name} {args[name]}: a plateau is counted in validations; give {minimum} or more")
     return ("--lr-schedule", "plateau", "--lr-factor", format_value(factor), "--lr-patience", str(args["lr_patience"]))
 
 
 def curve(args: ParsedArgs) -> list[Piece]:
-    """All of a schedule in pieces, as ChocoSGD speaks of it."""
+    """Return the whole schedule as pieces, for ChocoSGD's scheduler log line."""
     if args["lr_schedule_scheme"] in PIECEWISE_SCHEMES:
         return _pieces(args)
     rate, epochs, ends = learning_rate(args), args["num_epochs"], args["lr_change_epochs"] or args["lr_milestones"]
@@ -156,13 +161,15 @@ def curve(args: ParsedArgs) -> list[Piece]:
     return [*warmup, *(Piece(end, rate * factor**n, rate * factor**n) for n, end in enumerate((*(ends or ()), epochs)))]
 
 
-def _in_pieces(pieces: list[Piece]) -> tuple[str, ...]:
-    words = (":".join((format_value(end), format_value(a), format_value(b), shape)) for end, a, b, shape in pieces)
-    return ("--lr-schedule", "pieces", "--lr-pieces", "/".join(words))
+def _pieces_argv(pieces: list[Piece]) -> tuple[str, ...]:
+    pieces_text = (
+        ":".join((format_value(end), format_value(a), format_value(b), shape)) for end, a, b, shape in pieces
+    )
+    return ("--lr-schedule", "pieces", "--lr-pieces", "/".join(pieces_text))
 
 
 def _pieces(args: ParsedArgs) -> list[Piece]:
-    """Of one of `PIECEWISE_SCHEMES`."""
+    """Return the pieces of one of the `PIECEWISE_SCHEMES`."""
     scheme, epochs = args["lr_schedule_scheme"], args["num_epochs"]
     if scheme == "custom_one_cycle":
         low, high, lowest, cycle = (args[name] for name in ONE_CYCLE)
@@ -189,7 +196,7 @@ def _pieces(args: ParsedArgs) -> list[Piece]:
 
 
 def _convex(args: ParsedArgs, begin: float, end: float) -> Piece:
-    """gamma / (mu (alpha + epoch))."""
+    """Return a piece that decays as gamma / (mu (alpha + epoch))."""
     gamma, mu, alpha = (args[name] for name in CONVEX)
     if not all(each is not None and each > 0 for each in (gamma, mu, alpha)):
         raise UserError(

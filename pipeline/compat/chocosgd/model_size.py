@@ -1,4 +1,4 @@
-"""How large a model is, and how much of it a worker sends in a step, as ChocoSGD's log tells."""
+"""Model and message sizes for ChocoSGD's log."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from pipeline.sync.compression import make_compressor
 
 
 def parameter_sizes(model: str, **options: Any) -> list[int]:
-    """How many numbers each parameter has; `options` are those that its maker needs."""
+    """Return the number of elements of each parameter; `options` are passed to `make_model`."""
     made = make_model(model, **options)
     return [parameter.numel() for parameter in build_whole(made, seed=0).parameters()]
 
 
 def message_bytes(sizes: Sequence[int], compressor: str | None) -> int:
-    """Bytes of one message about parameters of these sizes; None: as they are."""
+    """Return the bytes of one message for parameters of these sizes; uncompressed float32 if `compressor` is None."""
     if compressor is None:
         return 4 * sum(sizes)
     coder, total = make_compressor(compressor, default_settings("resnet")), 0

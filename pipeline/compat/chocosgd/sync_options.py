@@ -1,8 +1,8 @@
-"""What keeps ChocoSGD's workers together, in our options: --optimizer, --graph_topology, --comm_op and --local_step.
+"""Translate ChocoSGD's --optimizer, --graph_topology, --comm_op and --local_step to a heturun synchroniser.
 
-sgd            all-reduce, or D-PSGD where the graph is not complete; with several local steps local SGD
+sgd            all-reduce; local SGD with several local steps; D-PSGD if the graph is not complete
 adam           the same, with Adam's updates
-any other      the synchroniser that is called so (`pipeline.sync.registry`)
+any other      the synchroniser of that name in `pipeline.sync.registry`
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.registry import did_you_mean
 from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.errors import UserError
-from pipeline.settings import FLAGS as OURS
+from pipeline.settings import FLAGS as HETURUN_FLAGS
 from pipeline.sync.registry import ALLREDUCE, ALSO, EF_SIGN_SGD, LOCAL, SYNCHRONISERS, canonical_sync_name, sync_option
 
 COMPRESSORS: Mapping[str, str] = {
@@ -28,7 +28,7 @@ COMPRESSORS: Mapping[str, str] = {
     "random-k": "random-k",
     "quantize_qsgd": "qsgd",
 }
-USED: Mapping[str, tuple[str, ...]] = {  # by which compressor
+USED: Mapping[str, tuple[str, ...]] = {  # compressor -> the flags that it reads
     "sign": (),
     "qsgd": ("quantize_level", "is_biased"),
     "top-k": ("compress_ratio", "keep_ratio"),
@@ -36,15 +36,15 @@ USED: Mapping[str, tuple[str, ...]] = {  # by which compressor
 }
 FIXED_COMPRESSOR: Mapping[str, str] = {"ef_sign_sgd": "sign", "powersgd": "low-rank:4"}
 ADAM = "adam"
-TREATMENTS = ("keep", "average", "reset")  # of its moments, where weights are averaged
-VOTING = ("signum", "sign_sgd")  # whose votes have a momentum of their own
+TREATMENTS = ("keep", "average", "reset")  # of Adam's moments when weights are averaged
+VOTING = ("signum", "sign_sgd")  # majority-vote synchronisers, which have their own momentum
 
 
 def synchroniser_of(args: ParsedArgs) -> str:
-    """Ours that does what an --optimizer of theirs does.
+    """Return the name of the heturun synchroniser that implements --optimizer.
 
     Raises:
-        UserError: there is none, or it does not go with the other flags.
+        UserError: there is none, or it conflicts with the other flags.
     """
     optimizer, steps = args["optimizer"], args["local_step"]
     complete = canonical_topology_name(args["graph_topology"]) == "complete"
@@ -60,13 +60,14 @@ def synchroniser_of(args: ParsedArgs) -> str:
             f"--optimizer {optimizer}: expected {', '.join(known)}; give one of them{did_you_mean(optimizer, known)}"
         )
     if not SYNCHRONISERS[name].gossips and not complete:
-        raise UserError(f"--optimizer {optimizer}: all hear all; give --graph_topology complete")
+        raise UserError(f"--optimizer {optimizer}: needs all-to-all communication; give --graph_topology complete")
     if steps > 1 and name not in LOCAL:
         raise UserError(f"--local_step {steps}: --optimizer {optimizer} exchanges after every step; give 1")
     return name
 
 
 def sync_argv(args: ParsedArgs) -> Iterator[str]:
+    """Yield heturun's options for the synchroniser, its topology and its compressor."""
     name = synchroniser_of(args)
     if args["n_mpi_process"] == 1:
         return
@@ -77,13 +78,15 @@ def sync_argv(args: ParsedArgs) -> Iterator[str]:
     if args["n_sub_process"] > 1 and name != ALLREDUCE:
         yield from ("--team", str(args["n_sub_process"]))
     given = {"--momentum": {"momentum_factor", "use_nesterov"}, "--topology": {"graph_topology"}}
-    suits = () if sync.beside and given[sync.beside[0]] & args.given and name not in VOTING else sync.beside
-    if sync.gossips and "--topology" not in suits and neighbourhoods(args):  # else it is refused
+    recommended = () if sync.beside and given[sync.beside[0]] & args.given and name not in VOTING else sync.beside
+    if sync.gossips and "--topology" not in recommended and neighbourhoods(args):  # the call validates the topology
         yield from ("--topology", canonical_topology_name(args["graph_topology"]))
-    yield from suits
+    yield from recommended
     if sync.compresses:
         yield from ("--compressor", compressor_of(args) or "none")
-    if name in _of("consensus_stepsize") and ("consensus_stepsize" in args.given or name not in ("beer", "motef")):
+    if name in _synchronisers_using("consensus_stepsize") and (
+        "consensus_stepsize" in args.given or name not in ("beer", "motef")
+    ):
         yield from ("--consensus-stepsize", format_value(args["consensus_stepsize"]))
     if name == "dgc" and not args["mask_momentum"]:
         yield "--unmasked-momentum"
@@ -92,7 +95,7 @@ def sync_argv(args: ParsedArgs) -> Iterator[str]:
 
 
 def adam_argv(args: ParsedArgs) -> Iterator[str]:
-    """Those of --optimizer adam; none of any other."""
+    """Yield heturun's options for --optimizer adam, and nothing for any other optimiser."""
     if args["optimizer"] != ADAM:
         return
     betas, treatment = (args["adam_beta_1"], args["adam_beta_2"]), args["local_adam_memory_treatment"]
@@ -109,11 +112,12 @@ def _mixes(args: ParsedArgs) -> bool:
 
 
 def votes(args: ParsedArgs) -> bool:
+    """Return whether workers aggregate signs by majority vote."""
     return args["n_mpi_process"] > 1 and synchroniser_of(args) in VOTING
 
 
 def epoch_based_argv(args: ParsedArgs, *, iterations: int) -> Iterator[str]:
-    """What they count in epochs and we in updates, of which an epoch has so many."""
+    """Yield the options that ChocoSGD counts in epochs and heturun in updates, at `iterations` updates per epoch."""
     name, begin = synchroniser_of(args), args["turn_on_local_step_from"]
     if args["n_mpi_process"] == 1:
         return
@@ -124,21 +128,21 @@ def epoch_based_argv(args: ParsedArgs, *, iterations: int) -> Iterator[str]:
     if args["compress_warmup_epochs"] and name == "dgc":
         yield from ("--compress-warmup", str(args["compress_warmup_epochs"] * iterations))
         if "compress_warmup_values" in args.given:
-            yield from ("--compress-warmup-parts", ",".join(map(format_value, _kept_at_first(args))))
+            yield from ("--compress-warmup-parts", ",".join(map(format_value, _warmup_keep_ratios(args))))
 
 
-def _kept_at_first(args: ParsedArgs) -> list[float]:
-    """What each of --compress_warmup_values does not drop."""
+def _warmup_keep_ratios(args: ParsedArgs) -> list[float]:
+    """Return the fraction kept in each warm-up phase; --compress_warmup_values gives the fractions dropped."""
     given = args["compress_warmup_values"]
     with suppress(ValueError):
         parts = [1 - float(dropped) for dropped in given.split(",")]
         if all(0 < part <= 1 for part in parts):
             return parts
-    raise UserError(f"--compress_warmup_values {given}: expected parts of 1 that are dropped; give e.g. 0.75,0.9375")
+    raise UserError(f"--compress_warmup_values {given}: expected the fractions to drop; give e.g. 0.75,0.9375")
 
 
 def compressor_of(args: ParsedArgs) -> str | None:
-    """What makes messages small; None: nothing does."""
+    """Return heturun's --compressor, or None if the synchroniser takes none."""
     name, given = synchroniser_of(args), args["comm_op"]
     if not SYNCHRONISERS[name].compresses:
         return None
@@ -160,50 +164,50 @@ def compressor_of(args: ParsedArgs) -> str | None:
 
 
 def equivalent_compressor(args: ParsedArgs) -> str | None:
-    """A compressor whose messages are as large as those of this --optimizer; None: it sends numbers as they are."""
+    """Return a compressor whose messages have the size of this --optimizer's; None if those are uncompressed."""
     return compressor_of(args) or ("sign" if "sign" in synchroniser_of(args) else None)
 
 
 def kept(args: ParsedArgs) -> float:
-    """The part of the numbers that is sent: --keep_ratio, or what --compress_ratio does not drop."""
+    """Return the fraction of elements that is sent: --keep_ratio, or 1 minus --compress_ratio."""
     dropped, keep = args["compress_ratio"], args["keep_ratio"]
     if (dropped is None) == (keep is None):
-        told = "neither was given" if keep is None else f"--keep_ratio {keep:g} and --compress_ratio {dropped:g}"
-        raise UserError(f"--comm_op {args['comm_op']}: {told}; give one, as --keep_ratio 0.01 (or 0.99, dropped)")
+        problem = "neither was given" if keep is None else f"--keep_ratio {keep:g} and --compress_ratio {dropped:g}"
+        raise UserError(f"--comm_op {args['comm_op']}: {problem}; give one, as --keep_ratio 0.01 (or 0.99, dropped)")
     part = float(1 - dropped if keep is None else keep)
     if not 0 < part <= 1:
         name, value = ("compress_ratio", dropped) if keep is None else ("keep_ratio", keep)
-        raise UserError(f"--{name} {value:g}: nothing, or too much, would be sent; give a part of 1, as 0.5")
+        raise UserError(f"--{name} {value:g}: the fraction kept must be in (0, 1]; give e.g. 0.5")
     return part
 
 
 def sync_flag_effects(args: ParsedArgs) -> Iterator[tuple[str, bool, str]]:
-    """(flag, whether it has an effect, beside what it has none) of all that only some --optimizer use."""
+    """Yield (flag, whether it has an effect, what disables it) for the flags that only some optimisers use."""
     name, optimizer = synchroniser_of(args), f"--optimizer {args['optimizer']}"
-    told = SYNCHRONISERS[name].compresses and args["optimizer"] not in FIXED_COMPRESSOR
-    kind = COMPRESSORS.get(args["comm_op"] or "", "") if told else ""
+    reads_comm_op = SYNCHRONISERS[name].compresses and args["optimizer"] not in FIXED_COMPRESSOR
+    kind = COMPRESSORS.get(args["comm_op"] or "", "") if reads_comm_op else ""
     why = f"--comm_op {args['comm_op']}" if kind else optimizer
     yield ("comm_op", bool(kind), why)
     for flag in ("compress_ratio", "keep_ratio", "quantize_level", "is_biased"):
         yield (flag, bool(kind) and flag in USED[kind], why)
-    yield ("consensus_stepsize", name in _of("consensus_stepsize"), optimizer)
-    yield ("majority_vote", args["optimizer"] == "sign_sgd", f"{optimizer}: it is of sign_sgd")
+    yield ("consensus_stepsize", name in _synchronisers_using("consensus_stepsize"), optimizer)
+    yield ("majority_vote", args["optimizer"] == "sign_sgd", f"{optimizer} (sign_sgd only)")
     for flag in ("compress_warmup_epochs", "mask_momentum"):
-        yield (flag, name == "dgc", f"{optimizer}: it is of dgc")
+        yield (flag, name == "dgc", f"{optimizer} (dgc only)")
     warms_up = name == "dgc" and args["compress_warmup_epochs"] > 0
-    yield ("compress_warmup_values", warms_up, "no --compress_warmup_epochs of dgc")
+    yield ("compress_warmup_values", warms_up, "this --optimizer and --compress_warmup_epochs (dgc with warm-up only)")
     adam = args["optimizer"] == ADAM
     for flag in ("adam_beta_1", "adam_beta_2", "adam_eps", "local_adam_memory_treatment"):
-        yield (flag, adam, f"{optimizer}: it is of adam")
-    yield ("local_adam_memory_treatment", not adam or _mixes(args), "workers that always agree")
+        yield (flag, adam, f"{optimizer} (adam only)")
+    yield ("local_adam_memory_treatment", not adam or _mixes(args), "workers whose weights are always identical")
     yield ("turn_on_local_step_from", args["local_step"] > 1, "--local_step 1")
     for flag in ("momentum_factor", "use_nesterov"):
         yield (flag, not votes(args), f"{optimizer}, whose votes have a momentum of 0.9")
         yield (flag, not adam, f"{optimizer}, which has --adam_beta_1")
-    agree = name in (ALLREDUCE, "d_psgd") and args["graph_topology"] == "complete"
-    yield ("evaluate_consensus", not agree, "workers that always agree")
+    always_in_sync = name in (ALLREDUCE, "d_psgd") and args["graph_topology"] == "complete"
+    yield ("evaluate_consensus", not always_in_sync, "workers whose weights are always identical")
 
 
-def _of(field: str) -> Collection[str]:
-    """The synchronisers that have this setting."""
-    return next(flag.requires_sync for flag in OURS if flag.field == field)
+def _synchronisers_using(field: str) -> Collection[str]:
+    """Return the synchronisers to which a `Settings` field applies."""
+    return next(flag.requires_sync for flag in HETURUN_FLAGS if flag.field == field)

@@ -1,8 +1,8 @@
-"""The command lines of the CIFAR zoo (torch_dist_lab on bearpaw's models); `examples/cifar_zoo/` starts them.
+"""The command lines of the CIFAR zoo (torch_dist_lab, with bearpaw's models); see examples/cifar_zoo/.
 
-flags.py      every flag of theirs, and the recipes of its README
-translate.py  what they asked for -> our settings
-lines.py      what our run notes -> the lines that theirs prints, and log.txt
-folder.py     the folder that -c names: checkpoints, the best one, log.txt
-hosts.py      horovodrun's -np and -H -> heturun's command line
+flags.py           every flag of the zoo, and the recipes of its README
+translate.py       flags -> `Settings`
+log_format.py      training events -> the zoo's log lines and log.txt
+checkpoint_dir.py  the directory named by -c: checkpoints, the best checkpoint, log.txt
+hosts.py           horovodrun's -np and -H -> a host per process
 """

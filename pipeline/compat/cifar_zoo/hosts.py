@@ -1,4 +1,4 @@
-"""horovodrun's command line as heturun's: which hosts, and how many processes on each.
+"""Translate horovodrun's -np and -H to a host for each process.
 
 horovodrun -np 4 -H localhost:4 CMD     heturun -w 4 CMD
 horovodrun -np 3 -H a:2,b:2 CMD         heturun -c FILE CMD, with two workers on a and one on b
@@ -13,13 +13,13 @@ from pipeline.errors import UserError
 
 
 def hosts_of(given: str | None, processes: int) -> list[str]:
-    """The host of every process: one host's slots are filled after the other's.
+    """Return the host of every process, filling one host's slots after another.
 
     Args:
-        given: what -H says, as in a:2,b:2; None: this machine.
+        given: the value of -H, such as a:2,b:2; None means this machine.
 
     Raises:
-        UserError: no host with its slots, or too few of them.
+        UserError: an entry is malformed, or there are too few slots.
     """
     if processes < 1:
         raise UserError(f"-np {processes}: expected 1 or more processes; give e.g. 4")
@@ -27,10 +27,10 @@ def hosts_of(given: str | None, processes: int) -> list[str]:
     if given is None:
         return ["localhost"] * processes
     slots: list[str] = []
-    for word in given.split(","):
-        match = re.fullmatch(r"\s*([^\s:]+)(?::([1-9]\d*))?\s*", word)
+    for entry in given.split(","):
+        match = re.fullmatch(r"\s*([^\s:]+)(?::([1-9]\d*))?\s*", entry)
         if match is None:
-            raise UserError(f"-H {given}: {word!r} is no host with its slots; write it as in localhost:4")
+            raise UserError(f"-H {given}: {entry!r} is not HOST:SLOTS; write it as in localhost:4")
         slots += [match[1]] * int(min(float(match[2] or 1), processes - len(slots)))
     if len(slots) < processes:
         raise UserError(f"-np {processes}: -H {given} has {len(slots)} slots; add some, or ask for fewer processes")

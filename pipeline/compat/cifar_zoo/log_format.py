@@ -1,9 +1,9 @@
-"""The lines that the zoo prints, and those of bearpaw's log.txt, made of what a run notes while it goes on.
+"""Reproduce the zoo's log lines and bearpaw's log.txt from training events.
 
-settings   pipeline   train   validation      on every rank, epoch after epoch
+settings   pipeline   train   validation      events on every rank, epoch after epoch
               │         │         └──► Rank:1 Epoch[3/164]: LR: 0.100, Train loss: ..., Test loss: ..., ...
-              │         └── of all ranks: what log.txt has
-              └── of this rank alone: what its line has
+              │         └── metrics over all ranks, for log.txt
+              └── metrics of this rank, for its log line
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ HEADER = "Learning Rate\tTrain Loss\tValid Loss\tTrain Acc.\tValid Acc.\t\n"
 
 
 class ZooEpoch(NamedTuple):
-    """An epoch, counted from 1, and what came of it; accuracies in percent."""
+    """The results of one epoch. `number` counts from 1, `rate` is the learning rate, accuracies are in percent."""
 
     number: int
     rate: float
@@ -26,7 +26,7 @@ class ZooEpoch(NamedTuple):
 
 
 def rank_line(rank: int, epochs: int, epoch: ZooEpoch) -> str:
-    """What every rank says after every epoch."""
+    """Return the line that every rank prints after an epoch."""
     return (
         f"Rank:{rank} Epoch[{epoch.number}/{epochs}]: LR: {epoch.rate:.3f}, Train loss: {epoch.train_loss:.5f}, "
         f"Test loss: {epoch.test_loss:.5f}, Train acc: {epoch.train_accuracy:.2f}, Test acc: {epoch.test_accuracy:.2f}."
@@ -34,61 +34,66 @@ def rank_line(rank: int, epochs: int, epoch: ZooEpoch) -> str:
 
 
 def log_row(epoch: ZooEpoch) -> str:
-    """The line of log.txt; a tab follows every number."""
+    """Return an epoch's row of log.txt; a tab follows every number."""
     return "".join(f"{value:.6f}\t" for value in epoch[1:]) + "\n"
 
 
 def with_row(log: str, epoch: ZooEpoch) -> str:
-    """log.txt when this epoch is over; rows of a longer run, of which this one has not gone on, are left out."""
+    """Return log.txt with this epoch as its last row, dropping later rows left by a run that was resumed earlier."""
     rows = log.splitlines(keepends=True)[1:]
     return "".join([HEADER, *rows[: epoch.number - 1], log_row(epoch)])
 
 
 def best_accuracy(log: str) -> float:
-    """The highest test accuracy in log.txt, or less than any."""
+    """Return the highest test accuracy in log.txt, or -1 if it has no rows."""
     return max((float(row.split("\t")[4]) for row in log.splitlines()[1:]), default=-1.0)
 
 
 class EpochRecorder(Protocol):
-    """Whoever keeps the log and the best weights."""
+    """Maintains log.txt and the best checkpoint."""
 
     def tested(self, epoch: ZooEpoch, *, updates: int) -> None:
-        """An epoch was tested; the checkpoint after so many updates will be written next."""
+        """Record a tested epoch; the checkpoint at step `updates` is written next."""
 
     def settle(self) -> None:
-        """That checkpoint is written."""
+        """Finish recording the epoch, now that its checkpoint is written."""
 
 
 class ZooLogger:
-    """Hears what one rank notes, and says its lines.
+    """Writer that turns one rank's training events into the zoo's log lines.
 
     Args:
-        say: prints a line. keeper: on one rank alone.
+        say: prints a line.
+        keeper: records epochs; given on one rank only.
     """
 
     def __init__(self, rank: int, *, say: Callable[[str], None], keeper: EpochRecorder | None = None) -> None:
-        self._rank, self._say, self._keeper = rank, say, keeper
-        self._heard: dict[str, Mapping[str, Any]] = {}  # the last event of each kind
+        self._rank, self._print, self._recorder = rank, say, keeper
+        self._last_events: dict[str, Mapping[str, Any]] = {}  # the last event of each kind
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
         self.close()
-        self._heard[event] = values
+        self._last_events[event] = values
         if event == "validation":
             self._tested(values)
 
     def close(self) -> None:
-        if self._keeper is not None:
-            self._keeper.settle()
+        if self._recorder is not None:
+            self._recorder.settle()
 
     def _tested(self, test: Mapping[str, Any]) -> None:
-        if "train" not in self._heard:  # nothing is trained
+        if "train" not in self._last_events:  # evaluation only
             if self._rank == 0:
-                self._say(f" Test Loss:  {test['loss']:.8f}, Test Acc:  {100 * test['acc']:.2f}")
+                self._print(f" Test Loss:  {test['loss']:.8f}, Test Acc:  {100 * test['acc']:.2f}")
             return
-        own, everybody = self._heard["pipeline"], self._heard["train"]
-        self._say(rank_line(self._rank, self._heard["settings"]["epochs"], _epoch(own, test, rate=everybody["lr"])))
-        if self._keeper is not None:
-            self._keeper.tested(_epoch(everybody, test, rate=everybody["lr"]), updates=test["update"])
+        this_rank, all_ranks = self._last_events["pipeline"], self._last_events["train"]
+        self._print(
+            rank_line(
+                self._rank, self._last_events["settings"]["epochs"], _epoch(this_rank, test, rate=all_ranks["lr"])
+            )
+        )
+        if self._recorder is not None:
+            self._recorder.tested(_epoch(all_ranks, test, rate=all_ranks["lr"]), updates=test["update"])
 
 
 def _epoch(train: Mapping[str, Any], test: Mapping[str, Any], *, rate: float) -> ZooEpoch:
@@ -97,7 +102,7 @@ def _epoch(train: Mapping[str, Any], test: Mapping[str, Any], *, rate: float) ->
 
 
 def opening_lines(dataset: str, arch: str, *, parameters: int, device: str) -> list[str]:
-    """What comes before the first epoch."""
+    """Return the lines printed before the first epoch."""
     return [
         f"==> Preparing dataset {dataset}",
         f"==> creating model '{arch}'",
@@ -107,12 +112,12 @@ def opening_lines(dataset: str, arch: str, *, parameters: int, device: str) -> l
 
 
 def backend_line(*, gpus: int, visible: str | None) -> str:
-    """What carries gradients; where there is no GPU, what was said about GPUs means the CPU.
+    """Return the line that names the backend; without GPUs it explains that training falls back to the CPU.
 
     Args:
-        visible: CUDA_VISIBLE_DEVICES.
+        visible: the value of CUDA_VISIBLE_DEVICES.
     """
     if gpus:
         return "Using distributed PyTorch with nccl backend"
-    args = f"CUDA_VISIBLE_DEVICES={visible} means" if visible else "nccl and GPUs mean"
-    return f"Using distributed PyTorch with gloo backend: there is no GPU here, and {args} the CPU"
+    requested = f"CUDA_VISIBLE_DEVICES={visible} means" if visible else "nccl and GPUs mean"
+    return f"Using distributed PyTorch with gloo backend: there is no GPU here, and {requested} the CPU"

@@ -1,7 +1,4 @@
-"""What the zoo's flags ask for, in our settings.
-
-asked ── model_of ── check_flags ── the fields that `flags.py` names ──► ZooJob
-"""
+"""Translate the CIFAR zoo's flags to `Settings`."""
 
 from __future__ import annotations
 
@@ -26,11 +23,11 @@ DEPTHS: Mapping[str, str] = {
     "wrn": "6n + 4; give e.g. 16, 28, 40",
     "densenet": "6n + 4; give e.g. 100, 190",
 }
-FILES: Mapping[str, str] = {"checkpoint.pth.tar": "", "model_best.pth.tar": BEST}  # bearpaw's -> our folder
+FILES: Mapping[str, str] = {"checkpoint.pth.tar": "", "model_best.pth.tar": BEST}  # bearpaw's file -> our subdirectory
 
 
 class ZooJob(NamedTuple):
-    """A run in our words: settings, the folder that it leaves, and lines about flags that change nothing."""
+    """A run in heturun's terms: its settings, its output directory, and warnings about ignored or adjusted flags."""
 
     settings: Settings
     folder: PurePath
@@ -38,17 +35,18 @@ class ZooJob(NamedTuple):
 
 
 def translate(args: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJob:
-    """The run that a command line asks for.
+    """Translate a parsed command line to a job.
 
     Args:
-        cores: for each process. data: the folder of the data set unless --dataset_dir names it.
+        cores: CPU cores per process.
+        data: the data directory to use if --dataset_dir is not given.
 
     Raises:
-        UserError: a value that asks for what is not done here, in the words of the zoo.
+        UserError: a flag has an unsupported value; the message uses the zoo's flag names.
     """
     resumed = None if not args["resume"] else resume_directory(args["resume"])
     if args["evaluate"] and resumed is None:
-        raise UserError("--evaluate needs --resume DIR: which weights should be tested?")
+        raise UserError("--evaluate needs --resume DIR to name the weights to test")
     remarks = check_flags(FLAGS, args.values)
     folder = PurePath(args["checkpoint"] or (run_directory(resumed) if resumed else DEFAULT_DIRECTORY))
     values: dict[str, Any] = settings_fields(FLAGS, args.values) | {
@@ -69,20 +67,20 @@ def translate(args: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJo
 
 
 def fit_batch_size(job: ZooJob, *, samples: int, processes: int, called: str = "--train-batch") -> ZooJob:
-    """The run over so few samples that a process has less than a batch of them: then that is its batch.
+    """Reduce the batch size to a process's share of the data, if that share is less than one batch.
 
     Args:
-        called: what the batch of a process is called there.
+        called: how the warning refers to the per-process batch size.
     """
     part, batch = max(1, samples // processes), job.settings.batch_size
     if part >= batch:
         return job
-    remark = f"{called} {batch}: the part of a process in {samples} samples is {part}"
+    remark = f"{called} {batch}: reduced to {part}, a process's share of {samples} samples"
     return job._replace(settings=replace(job.settings, batch_size=part), remarks=(*job.remarks, remark))
 
 
 def model_of(args: ParsedArgs) -> str:
-    """Our name of the network.
+    """Return heturun's name for the requested network.
 
     >>> from pipeline.compat.cifar_zoo.flags import parse
     >>> [model_of(parse(["-a", name])) for name in ("vgg16", "preresnet", "wrn", "resnext")]
@@ -100,20 +98,21 @@ def model_of(args: ParsedArgs) -> str:
     }
     name = names.get(arch, arch)
     if arch == "resnext" and widening != FLAGS["widen_factor"].default:
-        raise UserError(f"--widen-factor {widening}: a resnext here ends 256, 512 and 1024 wide; give 4")
+        raise UserError(f"--widen-factor {widening}: only resnext widths of 256, 512 and 1024 are supported; give 4")
     found = find_model(name)
-    of_imagenet = (
-        arch == "resnet" and found is not None and not found.depths
-    )  # resnet50 is, and resnet34, which fits none
-    if found is None or (of_imagenet and depth % 6 != 2):
-        raise UserError(f"--depth {depth}: expected that of a {arch}, {DEPTHS[arch]}")
-    if of_imagenet:
-        raise UserError(f"--depth {depth}: {name} is ImageNet's here, another network; give {depth - 6} or {depth + 6}")
+    # heturun's resnet50 is the ImageNet architecture; so is resnet34, whose depth is not 6n + 2 anyway.
+    is_imagenet = arch == "resnet" and found is not None and not found.depths
+    if found is None or (is_imagenet and depth % 6 != 2):
+        raise UserError(f"--depth {depth}: expected a valid {arch} depth, {DEPTHS[arch]}")
+    if is_imagenet:
+        raise UserError(
+            f"--depth {depth}: {name} names the ImageNet architecture in heturun; give {depth - 6} or {depth + 6}"
+        )
     return name
 
 
 def translate_error(text: str) -> str:
-    """A complaint with our options called as the zoo calls them.
+    """Rewrite an error message to use the zoo's flag names.
 
     >>> translate_error("--batch-size 0: expected 1 or more")
     '--train-batch 0: expected 1 or more'
@@ -122,7 +121,7 @@ def translate_error(text: str) -> str:
 
 
 def resume_directory(given: str) -> PurePath:
-    """The folder to go on from; the names of bearpaw's files mean what lies in their place.
+    """Return the directory to resume from; bearpaw's checkpoint file names map to the corresponding directories.
 
     >>> [str(resume_directory(f"checkpoint{name}")) for name in ("", "/checkpoint.pth.tar", "/model_best.pth.tar")]
     ['checkpoint', 'checkpoint', 'checkpoint/best']
@@ -132,7 +131,7 @@ def resume_directory(given: str) -> PurePath:
 
 
 def run_directory(resumed: PurePath) -> PurePath:
-    """The folder of the run that a checkpoint, or a folder of them, belongs to.
+    """Return the run directory that contains a checkpoint or a checkpoint directory.
 
     >>> str(run_directory(PurePath("mine/best/step-00000100")))
     'mine'

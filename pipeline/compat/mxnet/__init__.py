@@ -1,12 +1,12 @@
-"""The command lines of MXNet's image classification; `examples/mxnet/` starts them.
+"""The command lines of MXNet's image classification examples; see examples/mxnet/.
 
-flags.py      every flag of theirs, and what each script has instead
-translate.py  what they asked for -> our settings
-pictures.py   what they asked for -> what is done to an image
-lines.py      what our run notes -> the lines that theirs prints
-monitor.py    --monitor: how large numbers are inside the network
-files.py      PREFIX-0001.params and PREFIX-symbol.json
-places.py     launch.py: a hostfile -> a cluster file
-queues.py     launch.py: scripts for PBS, SGE, Slurm and YARN
-bandwidth.py  measure.py: how fast a kvstore adds up gradients
+flags.py             every flag, with each script's defaults
+translate.py         flags -> `Settings`
+augmentation.py      flags -> image augmentation
+log_format.py        training events -> MXNet's log lines
+monitor.py           --monitor: RMS of layer outputs and weights
+params_files.py      PREFIX-0001.params and PREFIX-symbol.json
+hostfile.py          launch.py: hostfile -> cluster file
+batch_schedulers.py  launch.py: job scripts for PBS, SGE, Slurm and YARN
+bandwidth.py         measure.py: how fast a kvstore sums gradients
 """

@@ -1,4 +1,4 @@
-"""What the flags of MXNet's scripts do to an image, in the words of `pipeline.datasets.recordio.augment`."""
+"""Translate MXNet's augmentation flags to the fields of `pipeline.datasets.recordio.augment.Augmentation`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pipeline.compat.mxnet.flags import MxArgs
 from pipeline.compat.mxnet.translate import parse_image_shape
 from pipeline.errors import UserError
 
-SAME = (  # under the same name there
+SAME_NAME = (  # flags whose field has the same name
     "max_random_scale", "min_random_scale", "min_random_area", "max_random_area", "min_crop_size", "max_crop_size",
     "brightness", "contrast", "saturation", "pca_noise", "fill_value",
 )  # fmt: skip
-OTHER = {
+RENAMED = {
     "max_random_rotate_angle": "max_rotate_angle",
     "max_random_shear_ratio": "max_shear_ratio",
     "max_random_aspect_ratio": "max_aspect_ratio",
@@ -26,14 +26,14 @@ SWITCHES = {"random_crop": "rand_crop", "random_mirror": "rand_mirror", "random_
 
 
 def for_training(args: MxArgs) -> dict[str, Any]:
-    """Fields of `Augmentation` for images to train on."""
-    values = for_validation(args) | {name: args[name] for name in SAME}
-    values |= {ours: args[theirs] for theirs, ours in OTHER.items()}
+    """Return the `Augmentation` fields for training images."""
+    values = for_validation(args) | {name: args[name] for name in SAME_NAME}
+    values |= {ours: args[theirs] for theirs, ours in RENAMED.items()}
     return values | {ours: bool(args[theirs]) for theirs, ours in SWITCHES.items()}
 
 
 def for_validation(args: MxArgs) -> dict[str, Any]:
-    """For images to validate on, of which the middle is cut out."""
+    """Return the `Augmentation` fields for validation images, which are centre-cropped and normalised."""
     return {
         "data_shape": tuple(parse_image_shape(args)),
         "mean": _colour(args, "rgb_mean"),

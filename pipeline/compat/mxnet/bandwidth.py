@@ -1,8 +1,8 @@
-"""What MXNet's measure.py measures: how fast a kvstore adds up arrays as large as a network's gradients.
+"""The benchmark of MXNet's measure.py: how fast a kvstore sums arrays shaped like a network's gradients.
 
-process r    g_r, uniform from -1 to 1 ── push ──► kvstore ── pull ──► sum of all g_r      seconds, and how wrong it is
+    process r    g_r, uniform in [-1, 1] ── push ──► kvstore ── pull ──► sum of all g_r      time and relative error
 
-The kvstores are those of a training: all-reduce in buckets, or the dialogue of a synchroniser.
+The kvstores use the same code as training: the bucketed all-reduce, or a synchroniser's communication generator.
 """
 
 from __future__ import annotations
@@ -30,26 +30,26 @@ Arrays = Sequence[Tensor]
 
 
 def shapes_of(model: LayeredModel) -> dict[str, torch.Size]:
-    """What a kvstore is given of a network: its weights and biases, but nothing of its norms, by MXNet's names."""
+    """Return the shapes of a network's weights and biases under MXNet's names, leaving out normalisation layers."""
     with torch.device("meta"):
         state = to_mxnet_names(full_state(model, list(build_whole(model, 0).links)))
     return {name: array.shape for name, array in state.items() if name.endswith(("_weight", "_bias"))}
 
 
 def random_arrays(shapes: Sequence[torch.Size], rank: int) -> list[Tensor]:
-    """What a process pushes; everybody can tell everybody's."""
+    """Return the arrays that `rank` pushes. They are seeded by the rank, so every process can compute the exact sum."""
     generator = torch.Generator().manual_seed(rank)
     return [torch.empty(shape).uniform_(-1, 1, generator=generator) for shape in shapes]
 
 
 def relative_error(found: Arrays, exact: Arrays) -> float:
-    """The sum of all |found - exact| over that of all |exact|."""
+    """Return sum |found - exact| / sum |exact|."""
     wrong = sum(float((mine.cpu() - truth).abs().sum()) for mine, truth in zip(found, exact, strict=True))
     return wrong / sum(float(truth.abs().sum()) for truth in exact)
 
 
 def gigabytes_per_s(size_mb: float, seconds: float, *, processes: int, served: bool) -> float:
-    """What goes through a process: 2 (n - 1) / n of the size in an all-reduce, all of it twice with servers."""
+    """Return the bandwidth per process: 2 (n - 1) / n times the size for all-reduce, twice the size with servers."""
     return size_mb * (2 if served else 2 * (processes - 1) / processes) / seconds / 1000
 
 
@@ -57,17 +57,17 @@ def gigabytes_per_s(size_mb: float, seconds: float, *, processes: int, served: b
 
 
 class KvStore(Protocol):
-    """Adds up the arrays of all processes."""
+    """Sums arrays over all processes."""
 
     def exchange(self, arrays: Arrays) -> Arrays:
-        """Pushes, and pulls what has become of them."""
+        """Push the arrays and return what is pulled back."""
 
     def sums(self, pulled: Arrays) -> Arrays:
-        """The sums over all processes, when all have exchanged theirs."""
+        """Return the sums over all processes. Call this after every process has finished `exchange`."""
 
 
 class AllReduceStore:
-    """`local`, `device`, `nccl`: the reducer of a training whose weights are these arrays."""
+    """The kvstores `local`, `device` and `nccl`, backed by the gradient reducer used in training."""
 
     def __init__(self, shapes: Sequence[torch.Size], others: StaticCollectives) -> None:
         self._processes = others.world.num_pipelines
@@ -90,7 +90,7 @@ class AllReduceStore:
 
 
 class SyncStore:
-    """`dist_sync`, and what is compressed: the dialogue by which a synchroniser combines gradients."""
+    """The kvstore `dist_sync` and compressed kvstores, backed by a gradient synchroniser."""
 
     def __init__(self, shapes: Sequence[torch.Size], others: ElasticCollectives) -> None:
         self._processes = others.world.num_pipelines
@@ -103,7 +103,7 @@ class SyncStore:
             Part(str(place), shape, start) for place, (shape, start) in enumerate(zip(shapes, starts, strict=False))
         ]
         self._sync.begin(self._weights, parts, self._comm_context.standing)
-        others.barrier()  # from here on everybody knows where all are
+        others.barrier()  # after this, every process knows the addresses of all others
         others.elastic_group.p2p.connect()
 
     def exchange(self, arrays: Arrays) -> Arrays:
@@ -115,36 +115,36 @@ class SyncStore:
             else self._comm_context.record_group(self._comm_context.groups.ready(self._step, scope))
         )
         flat = torch.cat([array.flatten() for array in arrays])
-        return self._parted(drive_generator(self._sync.combine(flat, self._step, group), self._comm_context))
+        return self._unflatten(drive_generator(self._sync.combine(flat, self._step, group), self._comm_context))
 
     def sums(self, pulled: Arrays) -> Arrays:
         return [mean * self._processes for mean in pulled]
 
-    def _parted(self, x: Tensor | None) -> Arrays:
+    def _unflatten(self, x: Tensor | None) -> Arrays:
         if x is None:
-            raise PeerLost("an exchange came to nothing: another process, or a server, went away")
+            raise PeerLost("the exchange failed: another process or a server was lost")
         return [part.view(shape) for part, shape in zip(torch.split(x, self._sizes), self._shapes, strict=True)]
 
 
 class AsyncStore(SyncStore):
-    """`dist_async`: servers make the update w <- w - g with every gradient at once."""
+    """The kvstore `dist_async`: servers apply w <- w - g as soon as each gradient arrives."""
 
     def exchange(self, arrays: Arrays) -> Arrays:
         self._step += 1
         return self._mixed(torch.cat([array.flatten() for array in arrays]))
 
     def sums(self, pulled: Arrays) -> Arrays:
-        """All pushes so far were alike; nothing is pushed to see what they came to."""
+        """Read the weights by pushing zeros, and divide by the step count, since every step pushed the same arrays."""
         return [weights / -self._step for weights in self._mixed(torch.zeros_like(self._weights))]
 
     def _mixed(self, gradient: Tensor) -> Arrays:
         both = torch.cat([self._weights, gradient])
         mixed = drive_generator(self._sync.mix(both, self._step, None, learning_rate=1.0), self._comm_context)
-        return self._parted(None if mixed is None else mixed[: len(gradient)])
+        return self._unflatten(None if mixed is None else mixed[: len(gradient)])
 
 
 def open_store(shapes: Sequence[torch.Size], settings: Settings, others: Collectives) -> KvStore:
-    """The kvstore of these settings; `others` are connected."""
+    """Return the kvstore that the settings select; the collectives must be connected."""
     if isinstance(others, StaticCollectives):
         return AllReduceStore(shapes, others)
     assert isinstance(others, ElasticCollectives)
@@ -155,7 +155,7 @@ def open_store(shapes: Sequence[torch.Size], settings: Settings, others: Collect
 
 
 class Measurement(NamedTuple):
-    """An iteration, from 0; `error`: added up over all processes, -1 where nobody looked."""
+    """The result of one iteration, counted from 0. `error` is summed over processes, or -1 if it was not checked."""
 
     iteration: int
     seconds: float
@@ -171,10 +171,10 @@ def measure(
     checks: bool,
     now: Callable[[], float],
 ) -> Iterator[Measurement]:
-    """Exchanges the same arrays again and again; all processes do, and hear the same."""
+    """Time repeated exchanges of the same arrays. Every process calls this and gets the same measurements."""
     world = others.world
     mine = [array.to(world.device) for array in random_arrays(shapes, world.pipeline)]
-    exact = _added([random_arrays(shapes, rank) for rank in range(world.num_pipelines)]) if checks else []
+    exact = _sum_arrays([random_arrays(shapes, rank) for rank in range(world.num_pipelines)]) if checks else []
     for iteration in range(iterations):
         others.barrier()
         begin = now()
@@ -188,12 +188,12 @@ def measure(
         yield Measurement(iteration, sums["seconds"] / world.num_pipelines, sums["error"] if checks else -1.0)
 
 
-def _added(of_all: Sequence[Arrays]) -> list[Tensor]:
-    return [torch.stack(list(column)).sum(0) for column in zip(*of_all, strict=True)]
+def _sum_arrays(arrays_by_rank: Sequence[Arrays]) -> list[Tensor]:
+    return [torch.stack(list(column)).sum(0) for column in zip(*arrays_by_rank, strict=True)]
 
 
 def lines(measured: Iterator[Measurement], *, every: int, rate: Callable[[float], float]) -> Iterator[str]:
-    """One for every so many iterations, with their mean time; the first warms up. `rate`: GB/s, of seconds."""
+    """Yield a log line with the mean time of each `every` iterations, skipping the warm-up; `rate` maps s to GB/s."""
     since = 0.0
     for each in measured:
         since += each.seconds if each.iteration else 0.0

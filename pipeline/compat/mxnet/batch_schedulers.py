@@ -1,7 +1,7 @@
-"""Scripts by which a cluster's queue runs what launch.py would: a new queue is one entry in `BATCH_SCHEDULERS`.
+"""Job scripts that run launch.py's command under a batch scheduler. To add one, extend `BATCH_SCHEDULERS`.
 
-pbs, sge, slurm   the script runs on the first host that the queue gives, and is launch.py with the list of all hosts
-yarn              has no such list: the script runs for every worker, and these meet at a file in the working folder
+pbs, sge, slurm   the script runs on the first allocated host and calls launch.py with the list of all hosts
+yarn              has no host list: the script runs once per worker, with a rendezvous file in the working directory
 """
 
 from __future__ import annotations
@@ -18,18 +18,20 @@ CLIENT = "org.apache.hadoop.yarn.applications.distributedshell.Client"
 
 @dataclass(frozen=True, kw_only=True)
 class BatchScheduler:
-    """What is known of a queue.
+    """How to submit a job to one scheduler.
 
     Attributes:
-        program: takes jobs. words: of its own, before the user's options and the script.
-        asks: what the script says to the queue. hosts: the hostfile in the shell's words; None: there is none.
+        program: the submission command.
+        arguments: its arguments, which precede the user's options and the script.
+        directives: the scheduler's header lines in the script.
+        hosts: a shell expression for the hostfile; None if the scheduler provides none.
 
-    In `words` and `asks` {hosts} stands for how many there are to be, and {jar} for Hadoop's distributed shell.
+    In `arguments` and `directives`, {hosts} stands for the number of hosts and {jar} for Hadoop's distributed shell.
     """
 
     program: str
-    words: tuple[str, ...] = ()
-    asks: tuple[str, ...] = ()
+    arguments: tuple[str, ...] = ()
+    directives: tuple[str, ...] = ()
     hosts: str | None = None
 
 
@@ -37,50 +39,57 @@ BATCH_SCHEDULERS: Mapping[str, BatchScheduler] = MappingProxyType(
     {
         "pbs": BatchScheduler(
             program="qsub",
-            asks=(f"#PBS -N {NAME}", "#PBS -l nodes={hosts}", "#PBS -j oe", "#PBS -V"),
+            directives=(f"#PBS -N {NAME}", "#PBS -l nodes={hosts}", "#PBS -j oe", "#PBS -V"),
             hosts='"$PBS_NODEFILE"',
         ),
         "sge": BatchScheduler(
             program="qsub",
-            asks=(f"#$ -N {NAME}", "#$ -pe orte {hosts}", "#$ -S /bin/bash", "#$ -cwd", "#$ -j y", "#$ -V"),
+            directives=(f"#$ -N {NAME}", "#$ -pe orte {hosts}", "#$ -S /bin/bash", "#$ -cwd", "#$ -j y", "#$ -V"),
             hosts='"$PE_HOSTFILE"',
         ),
         "slurm": BatchScheduler(
             program="sbatch",
-            asks=(f"#SBATCH --job-name={NAME}", "#SBATCH --nodes={hosts}", "#SBATCH --ntasks-per-node=1"),
+            directives=(f"#SBATCH --job-name={NAME}", "#SBATCH --nodes={hosts}", "#SBATCH --ntasks-per-node=1"),
             hosts='<(scontrol show hostnames "$SLURM_JOB_NODELIST")',
         ),
         "yarn": BatchScheduler(
             program="yarn",
-            words=("jar", "{jar}", CLIENT, "-jar", "{jar}", "-appname", NAME, "-num_containers", "{hosts}"),
+            arguments=("jar", "{jar}", CLIENT, "-jar", "{jar}", "-appname", NAME, "-num_containers", "{hosts}"),
         ),
     }
 )
 
 
-def script(queue: BatchScheduler, command: Sequence[str], *, launcher: Sequence[str], hosts: int, folder: str) -> str:
-    """The script of a job.
+def script(
+    scheduler: BatchScheduler, command: Sequence[str], *, launcher: Sequence[str], hosts: int, folder: str
+) -> str:
+    """Return the text of a job script.
 
     Args:
-        launcher: launch.py with its flags, but for the hostfile. folder: where the command runs, on every host.
+        launcher: the launch.py command with all flags except the hostfile.
+        folder: the working directory on every host.
     """
-    begin = ["#!/bin/bash", *(ask.format(hosts=hosts) for ask in queue.asks), f"cd {shlex.quote(folder)} || exit"]
-    if queue.hosts is None:
-        return "\n".join([*begin, *_met(shlex.join(command), hosts), ""])
-    return "\n".join([*begin, f"exec {shlex.join(launcher)} --hostfile {queue.hosts} {shlex.join(command)}", ""])
+    header = [
+        "#!/bin/bash",
+        *(directive.format(hosts=hosts) for directive in scheduler.directives),
+        f"cd {shlex.quote(folder)} || exit",
+    ]
+    if scheduler.hosts is None:
+        return "\n".join([*header, *_rendezvous_lines(shlex.join(command), hosts), ""])
+    return "\n".join([*header, f"exec {shlex.join(launcher)} --hostfile {scheduler.hosts} {shlex.join(command)}", ""])
 
 
-def submission(queue: BatchScheduler, *, options: Sequence[str], file: str, hosts: int, jar: str = "") -> list[str]:
-    """The command that hands a script in, with the user's own options for the queue."""
-    words = [word.format(hosts=hosts, jar=jar) for word in queue.words]
-    return [queue.program, *words, *options, *(["-shell_script"] if queue.hosts is None else []), file]
+def submission(scheduler: BatchScheduler, *, options: Sequence[str], file: str, hosts: int, jar: str = "") -> list[str]:
+    """Return the command that submits a script, including the user's scheduler options."""
+    arguments = [argument.format(hosts=hosts, jar=jar) for argument in scheduler.arguments]
+    return [scheduler.program, *arguments, *options, *(["-shell_script"] if scheduler.hosts is None else []), file]
 
 
-def _met(command: str, workers: int) -> list[str]:
-    """The command in containers that know their number only: the first tells the others its address and a key.
+def _rendezvous_lines(command: str, workers: int) -> list[str]:
+    """Return shell lines for YARN containers, which know only their index: the first publishes its address and a key.
 
-    Their file stays, for nobody knows when all have read it. The last numbers of a CONTAINER_ID, as in
-    container_e1_17_0042_01_000003, are application, attempt and container.
+    The rendezvous file is never removed, because no container knows when all have read it. The last numbers of a
+    CONTAINER_ID such as container_e1_17_0042_01_000003 are the application, the attempt and the container.
     """
     return [
         "attempt=${CONTAINER_ID%_*}; number=${attempt%_*}; meeting=.heturun-$attempt",
@@ -89,7 +98,7 @@ def _met(command: str, workers: int) -> list[str]:
         '  (umask 077; echo "$(hostname) $key" > "$meeting.new") && mv "$meeting.new" "$meeting" || exit',
         "fi",
         'until [ -s "$meeting" ]; do',
-        f"  [ $SECONDS -lt {RENDEZVOUS_TIMEOUT_S} ] || {{ echo 'the first worker has not come' >&2; exit 1; }}",
+        f"  [ $SECONDS -lt {RENDEZVOUS_TIMEOUT_S} ] || {{ echo 'the first worker did not start' >&2; exit 1; }}",
         "  sleep 1",
         "done",
         'read -r MASTER_ADDR HETURUN_KEY < "$meeting"',

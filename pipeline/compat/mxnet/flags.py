@@ -1,7 +1,7 @@
-"""The flags of train_imagenet.py, train_cifar10.py and train_mnist.py in one table, and what each script has instead.
+"""Table of the flags of MXNet's train_imagenet.py, train_cifar10.py and train_mnist.py, with per-script defaults.
 
-Defaults are those of February 2018, whose images are cropped, mirrored, turned and tinted at random unless told
-otherwise; flags that came later (--rgb-std, --brightness, --loss, --save-period ...) are known, too.
+The defaults are those of February 2018: random crops, flips, rotations and colour jitter. Flags added later (--rgb-std,
+--brightness, --loss, --save-period ...) are accepted too.
 """
 
 from __future__ import annotations
@@ -16,65 +16,67 @@ from pipeline.compat.flag_table import FlagTable, ParsedArgs, add_flags, compat_
 
 IMAGENET, CIFAR10, MNIST = "train_imagenet.py", "train_cifar10.py", "train_mnist.py"
 
-_PROFILER = "MXNet's profiler is not here; leave it out, and see report/ for where time went"
+_PROFILER = "MXNet's profiler is not supported; leave it out, and see report/ for a timeline"
 
 _COMMON: FlagTable = {
     "network": compat_flag("--network", help="resnet, resnet-v1, resnext, vgg, alexnet, mobilenet, googlenet ..."),
-    "num_layers": compat_flag("--num-layers", 50, help="of a resnet, resnet-v1, resnext or vgg"),
+    "num_layers": compat_flag("--num-layers", 50, help="depth of a resnet, resnet-v1, resnext or vgg"),
     "gpus": compat_flag("--gpus", help="as 0 or 0,2; empty: the CPU"),
     "kv_store": compat_flag("--kv-store --kvstore", "device", help="local, device, nccl, dist_sync, dist_async ..."),
-    "num_epochs": compat_flag("--num-epochs", 100, help="the last epoch, also of a run that goes on"),
-    "lr": compat_flag("--lr", 0.1, field="learning_rate", help="the first rate"),
-    "lr_factor": compat_flag("--lr-factor", 0.1, help="what the rate is multiplied with at each step"),
-    "lr_step_epochs": compat_flag("--lr-step-epochs", help="30,60; or pow2: to zero as the square of what is left"),
+    "num_epochs": compat_flag("--num-epochs", 100, help="total number of epochs, also when resuming"),
+    "lr": compat_flag("--lr", 0.1, field="learning_rate", help="initial learning rate"),
+    "lr_factor": compat_flag("--lr-factor", 0.1, help="learning-rate decay factor"),
+    "lr_step_epochs": compat_flag(
+        "--lr-step-epochs", help="epochs at which to decay, as 30,60; or pow2: quadratic decay to zero"
+    ),
     "initializer": compat_flag("--initializer", "default", help="xavier, msra, orthogonal, normal, uniform, one, zero"),
     "optimizer": compat_flag(
         "--optimizer", "sgd", help="sgd, nag, adam, rmsprop, adagrad, signum, dcasgd, lbsgd, lars, lamb"
     ),
     "mom": compat_flag("--mom", 0.9, field="momentum", help="momentum"),
-    "wd": compat_flag("--wd", 1e-4, field="weight_decay", help="weight decay, of kernels and matrices"),
-    "batch_size": compat_flag("--batch-size", 128, help="of each machine, whose GPUs share it"),
-    "disp_batches": compat_flag("--disp-batches", 20, field="disp_batches", help="batches between lines"),
+    "wd": compat_flag("--wd", 1e-4, field="weight_decay", help="weight decay; not applied to norms and biases"),
+    "batch_size": compat_flag("--batch-size", 128, help="per machine; split among its GPUs"),
+    "disp_batches": compat_flag("--disp-batches", 20, field="disp_batches", help="batches between log lines"),
     "model_prefix": compat_flag("--model-prefix", help="weights are written to PREFIX-0001.params ..."),
-    "save_period": compat_flag("--save-period", 1, least=1, help="epochs between them"),
-    "monitor": compat_flag("--monitor", 0, least=0, help="batches between looks at how large all numbers are"),
-    "load_epoch": compat_flag("--load-epoch", kind=int, help="go on from PREFIX-000N.params"),
-    "top_k": compat_flag("--top-k", 0, help="also say how often the truth is among the best K"),
-    "loss": compat_flag("--loss", "", help="also say the loss: ce, nll_loss, or both with a comma"),
-    "test_io": compat_flag("--test-io", 0, help="1: only read"),
+    "save_period": compat_flag("--save-period", 1, minimum=1, help="epochs between checkpoints"),
+    "monitor": compat_flag("--monitor", 0, minimum=0, help="log the RMS of outputs and weights every N batches"),
+    "load_epoch": compat_flag("--load-epoch", kind=int, help="resume from PREFIX-000N.params"),
+    "top_k": compat_flag("--top-k", 0, help="also report top-K accuracy"),
+    "loss": compat_flag("--loss", "", help="also report the loss: ce, nll_loss, or both with a comma"),
+    "test_io": compat_flag("--test-io", 0, help="1: only measure the reading speed"),
     "dtype": compat_flag("--dtype", "float32", help="or float16"),
     "gc_type": compat_flag("--gc-type", "none", field="gc_type", help="or 2bit"),
-    "gc_threshold": compat_flag("--gc-threshold", 0.5, field="gc_threshold", help="of 2bit"),
-    "macrobatch_size": compat_flag("--macrobatch-size", 0, help="samples of an update of lbsgd, over all machines"),
-    "warmup_epochs": compat_flag("--warmup-epochs", 5, help="in which the rate of lbsgd grows"),
+    "gc_threshold": compat_flag("--gc-threshold", 0.5, field="gc_threshold", help="threshold of 2bit compression"),
+    "macrobatch_size": compat_flag("--macrobatch-size", 0, help="lbsgd: global batch size of an update"),
+    "warmup_epochs": compat_flag("--warmup-epochs", 5, help="lbsgd: epochs of learning-rate warm-up"),
     "warmup_strategy": compat_flag("--warmup-strategy", "linear", help="linear, power2, sqrt or lars"),
-    "profile_worker_suffix": compat_flag("--profile-worker-suffix", "", refused=_PROFILER),
-    "profile_server_suffix": compat_flag("--profile-server-suffix", "", refused=_PROFILER),
-    "log_file": compat_flag("--log-file", help="new here: the lines are added to this file as well"),
-    "seed": compat_flag("--seed", 0, help="new here: of weights, order and augmentation"),
-    "num_classes": compat_flag("--num-classes", 1000, least=1),
-    "num_examples": compat_flag("--num-examples", 1281167, least=1, help="images; with --benchmark 1 they are made up"),
+    "profile_worker_suffix": compat_flag("--profile-worker-suffix", "", unsupported=_PROFILER),
+    "profile_server_suffix": compat_flag("--profile-server-suffix", "", unsupported=_PROFILER),
+    "log_file": compat_flag("--log-file", help="not in MXNet: also append the log to this file"),
+    "seed": compat_flag("--seed", 0, help="not in MXNet: seed for weights, shuffling and augmentation"),
+    "num_classes": compat_flag("--num-classes", 1000, minimum=1),
+    "num_examples": compat_flag("--num-examples", 1281167, minimum=1, help="number of training images"),
     "image_shape": compat_flag("--image-shape", "3,224,224", help="channels, height, width"),
 }
-_OF_MNIST: FlagTable = {
-    "add_stn": compat_flag("--add_stn", False, refused="a spatial transformer is not here; leave it out"),
-    "data_dir": compat_flag("--data-dir", "data", help="new here: folder of MNIST's four files"),
+_MNIST_FLAGS: FlagTable = {
+    "add_stn": compat_flag("--add_stn", False, unsupported="spatial transformers are not supported; leave it out"),
+    "data_dir": compat_flag("--data-dir", "data", help="not in MXNet: directory with MNIST's four files"),
 }
-_OF_RECORDS: FlagTable = {  # of the two others
+_RECORDIO_FLAGS: FlagTable = {  # train_imagenet.py and train_cifar10.py
     "data_train": compat_flag("--data-train", help="FILE.rec"),
     "data_train_idx": compat_flag("--data-train-idx", ""),
     "data_val": compat_flag("--data-val", help="FILE.rec; without it nothing is validated"),
     "data_val_idx": compat_flag("--data-val-idx", ""),
     "data_nthreads": compat_flag(
-        "--data-nthreads", 4, least=0, help="processes that read, as far as there are cores for them"
+        "--data-nthreads", 4, minimum=0, help="data loader processes, limited by the available cores"
     ),
-    "benchmark": compat_flag("--benchmark", 0, help="1: 500 batches of made-up images an epoch, or --num-examples"),
+    "benchmark": compat_flag("--benchmark", 0, help="1: 500 synthetic batches per epoch, or --num-examples"),
     "rgb_mean": compat_flag("--rgb-mean", "123.68,116.779,103.939"),
     "rgb_std": compat_flag("--rgb-std", "1,1,1"),
-    "pad_size": compat_flag("--pad-size", 0, help="pixels round the image, before it is cropped"),
-    "fill_value": compat_flag("--fill-value", 127, help="of these pixels"),
+    "pad_size": compat_flag("--pad-size", 0, help="padding in pixels, added before cropping"),
+    "fill_value": compat_flag("--fill-value", 127, help="value of the padding"),
     "use_imagenet_data_augmentation": compat_flag(
-        "--use-imagenet-data-augmentation", 0, help="1: that of later versions"
+        "--use-imagenet-data-augmentation", 0, help="1: use the ImageNet augmentation of later MXNet versions"
     ),
     "random_crop": compat_flag("--random-crop", 1),
     "random_mirror": compat_flag("--random-mirror", 1),
@@ -97,15 +99,15 @@ _OF_RECORDS: FlagTable = {  # of the two others
     "pca_noise": compat_flag("--pca-noise", 0.0),
     "random_resized_crop": compat_flag("--random-resized-crop", 0),
 }
-FLAGS: FlagTable = {**_COMMON, **_OF_MNIST, **_OF_RECORDS}
+FLAGS: FlagTable = {**_COMMON, **_MNIST_FLAGS, **_RECORDIO_FLAGS}
 
-_TINTED: Mapping[str, Any] = {"max_random_h": 36, "max_random_s": 50, "max_random_l": 50}
-SCRIPTS: Mapping[str, Mapping[str, Any]] = {  # what is unlike the table above
+_COLOUR_JITTER: Mapping[str, Any] = {"max_random_h": 36, "max_random_s": 50, "max_random_l": 50}
+SCRIPTS: Mapping[str, Mapping[str, Any]] = {  # each script's overrides of the defaults above
     IMAGENET: {
         "network": "resnet",
         "num_epochs": 80,
         "lr_step_epochs": "30,60",
-        **_TINTED,
+        **_COLOUR_JITTER,
         "max_random_rotate_angle": 10,
         "max_random_shear_ratio": 0.1,
         "max_random_aspect_ratio": 0.25,
@@ -122,7 +124,7 @@ SCRIPTS: Mapping[str, Mapping[str, Any]] = {  # what is unlike the table above
         "pad_size": 4,
         "data_train": "data/cifar10_train.rec",
         "data_val": "data/cifar10_val.rec",
-        **_TINTED,
+        **_COLOUR_JITTER,
     },
     MNIST: {
         "network": "mlp",
@@ -136,9 +138,7 @@ SCRIPTS: Mapping[str, Mapping[str, Any]] = {  # what is unlike the table above
         "image_shape": "1,28,28",
     },
 }
-IMAGENET_AUGMENTATION: Mapping[
-    str, Any
-] = {  # --use-imagenet-data-augmentation 1; what was given on the command line stays
+IMAGENET_AUGMENTATION: Mapping[str, Any] = {  # defaults under --use-imagenet-data-augmentation 1
     "random_crop": 0,
     "random_resized_crop": 1,
     "min_random_area": 0.08,
@@ -149,37 +149,37 @@ IMAGENET_AUGMENTATION: Mapping[
     "saturation": 0.4,
     "pca_noise": 0.1,
     "rgb_std": "58.393,57.12,57.375",
-    **dict.fromkeys(_TINTED, 0),
+    **dict.fromkeys(_COLOUR_JITTER, 0),
     "max_random_rotate_angle": 0,
     "max_random_shear_ratio": 0.0,
 }
 
 
 def flags_of(script: str) -> FlagTable:
-    """Those that it has, with its own defaults."""
-    own = {**_COMMON, **(_OF_MNIST if script == MNIST else _OF_RECORDS)}
-    return {name: replace(flag, default=SCRIPTS[script].get(name, flag.default)) for name, flag in own.items()}
+    """Return the flags of one script, with its defaults."""
+    flags = {**_COMMON, **(_MNIST_FLAGS if script == MNIST else _RECORDIO_FLAGS)}
+    return {name: replace(flag, default=SCRIPTS[script].get(name, flag.default)) for name, flag in flags.items()}
 
 
 @dataclass(frozen=True)
 class MxArgs(ParsedArgs):
-    """What a command line of this script asks for."""
+    """A parsed command line, and the script that it is for."""
 
     script: str = IMAGENET
 
     def arguments(self) -> argparse.Namespace:
-        """What the script's own flags say."""
+        """Return the values of this script's flags, as MXNet logs them."""
         return argparse.Namespace(**{name: self[name] for name in flags_of(self.script)})
 
 
 def parse(argv: Sequence[str], *, script: str = IMAGENET) -> MxArgs:
-    """Reads a command line; a mistake prints one line and exits with status 2.
+    """Parse a command line. A usage error prints one line and exits with status 2.
 
-    A flag may be cut short where it stays clear which one is meant, as there.
+    As in MXNet, a flag may be abbreviated to any unambiguous prefix.
     """
     table = flags_of(script)
     parser = OneLineParser(prog=script, description="MXNet's image classification, on heturun.")
     add_flags(parser, table)
     given = vars(parser.parse_args(list(argv)))
-    later = IMAGENET_AUGMENTATION if given.get("use_imagenet_data_augmentation") else {}
-    return MxArgs({**default_values(FLAGS), **default_values(table), **later, **given}, frozenset(given), script)
+    augmentation = IMAGENET_AUGMENTATION if given.get("use_imagenet_data_augmentation") else {}
+    return MxArgs({**default_values(FLAGS), **default_values(table), **augmentation, **given}, frozenset(given), script)

@@ -1,10 +1,10 @@
-"""Where MXNet's launch.py puts servers and workers: a hostfile becomes a cluster file.
+"""Convert a hostfile to a cluster file, placing servers and workers as MXNet's launch.py does.
 
-hosts w0, w1     jobs take turns, servers first     w0: server 0, server 2, worker 1
--n 3 -s 3        s0 s1 s2 w0 w1 w2                  w1: server 1, worker 0, worker 2
+    hosts w0, w1     round-robin, servers first     w0: server 0, server 2, worker 1
+    -n 3 -s 3        s0 s1 s2 w0 w1 w2              w1: server 1, worker 0, worker 2
 
-A line is a host, or host:port. Who has several slots (as many lines, as in $PBS_NODEFILE, or slots=4) has further turns
-when all others have had theirs.
+A line is HOST or HOST:PORT. A host with several slots (repeated lines, as in $PBS_NODEFILE, or slots=4) gets its next
+turn after every other host has had one.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from pipeline.compat.hostfile import parse_hostfile
 
 
 class HostLine(NamedTuple):
-    """A host and the port of its ssh, if it is told."""
+    """A host and its ssh port, if given."""
 
     host: str
     port: int | None = None
 
 
 def read_hosts(text: str) -> list[HostLine]:
-    """The host of every slot in a hostfile, in the order of turns; empty lines and comments are passed over.
+    r"""Return the host of every slot in round-robin order, skipping empty lines and comments.
 
-    >>> [line.host for line in read_hosts("a slots=2\\nb\\nb\\nb")]
+    >>> [line.host for line in read_hosts("a slots=2\nb\nb\nb")]
     ['a', 'b', 'a', 'b', 'b']
 
     Raises:
-        UserError: a line that says something else, or none at all.
+        UserError: a line is malformed, or there are no hosts.
     """
     slots: list[HostLine] = []
     for name, port, count in parse_hostfile(text):
@@ -52,22 +52,22 @@ def cluster_of(
     processes: Mapping[str, int],
     interface: str | None = None,
 ) -> dict[str, Any]:
-    """What a cluster file says of these jobs.
+    """Return the contents of a cluster file that assigns servers and workers to `turns` round-robin.
 
     Args:
-        processes: of each worker, by host: one for every GPU that it uses.
-        interface: the network whose address the hosts tell each other.
+        processes: host -> processes per worker, one for each GPU that it uses.
+        interface: the network interface whose address the hosts advertise.
     """
     jobs = list(islice(cycle(turns), servers + workers))
     serving, working = Counter(jobs[:servers]), Counter(jobs[servers:])
-    own = {} if interface is None else {"interface": interface}
+    network = {} if interface is None else {"interface": interface}
     nodes = [
         {
             "host": host.host,
             "servers": serving[host],
             "workers": working[host] * processes.get(host.host, 1),
             **({} if host.port is None else {"port": host.port}),
-            **own,
+            **network,
         }
         for host in dict.fromkeys(jobs)
     ]
@@ -75,12 +75,12 @@ def cluster_of(
 
 
 def cluster_file(cluster: Mapping[str, Any]) -> str:
-    """The file itself. (JSON is YAML, too.)"""
+    """Serialise a cluster as JSON, which is valid YAML."""
     return json.dumps(cluster, indent=1)
 
 
 def count_requested_gpus(command: Sequence[str]) -> int:
-    """How many GPUs a worker's --gpus names; 0 without it.
+    """Return the number of GPUs in a worker command's --gpus; 0 if the flag is absent.
 
     >>> count_requested_gpus(["python3", "train_imagenet.py", "--gpus", "0,1,2,3"])
     4

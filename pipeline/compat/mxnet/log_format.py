@@ -1,10 +1,10 @@
-"""The lines that MXNet's scripts print, made of what a run notes while it goes on.
+"""Reproduce MXNet's log lines from training events.
 
-update 0 1 2 ... 20 │ 21 ... 40 │ 41 ...          disp_batches 20
-speed    └── clock ─┘└── clock ─┘                 the first batch of an epoch only starts the clock,
-accuracy └───── 21 ─┘└──── 20 ──┘└── Train-...    and counts all the same; what is left is said when the epoch ends
+    update 0 1 2 ... 20 │ 21 ... 40 │ 41 ...          disp_batches 20
+    speed    └── clock ─┘└── clock ─┘                 an epoch's first batch only starts the clock,
+    accuracy └───── 21 ─┘└──── 20 ──┘└── Train-...    but counts for accuracy; the remainder is logged at the end
 
-All numbers are those of this process alone, but for the validation.
+All figures except the validation metrics are local to this process.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ PREFIX = "INFO:root:"
 
 
 class FanOutWriter:
-    """Several who hear what a process notes."""
+    """Writer that forwards every event to several writers."""
 
     def __init__(self, *writers: ScalarWriter) -> None:
         self._writers = writers
@@ -36,16 +36,16 @@ class FanOutWriter:
 
 
 def large_batch_lines(settings: Settings, *, scale: int, batches_per_epoch: int) -> list[str]:
-    """What lbsgd says at the start; `scale`: batches of all workers in an update."""
+    """Return lbsgd's opening lines; `scale` is the number of batches, over all workers, in one update."""
     warmup = settings.warmup_epochs or 0
-    told = f"Batch_scale={scale:f}, warmup_epochs={warmup:g}, warmup_strategy={settings.warmup_strategy}"
-    return ["Running Large-Batch SGD Algorithm", f"({told}, updates_per_epoch={batches_per_epoch})"]
+    details = f"Batch_scale={scale:f}, warmup_epochs={warmup:g}, warmup_strategy={settings.warmup_strategy}"
+    return ["Running Large-Batch SGD Algorithm", f"({details}, updates_per_epoch={batches_per_epoch})"]
 
 
 def io_benchmark_lines(
     batches: Iterable[object], *, batch_size: int, disp_batches: int, now: Callable[[], float]
 ) -> Iterator[str]:
-    """What --test-io says while it reads; batches are counted from 0 there."""
+    """Consume `batches` and yield the speed lines of --test-io, which count batches from 0."""
     since = now()
     for count, _ in enumerate(batches, start=1):
         if count % disp_batches == 0:
@@ -55,12 +55,15 @@ def io_benchmark_lines(
 
 
 class MxLogger:
-    """Hears what one process notes, and says its lines.
+    """Writer that turns one process's training events into MXNet's log lines.
 
     Args:
-        say: prints a line. now: the time in seconds. metrics: (MXNet's name, ours) of what is said of predictions.
-        means: from sums to these. first_epoch: how many were made by the run that this one goes on with.
-        tells_rate: whether to say when the rate changes; it may do so at every update.
+        say: prints a line.
+        now: returns the time in seconds.
+        metrics: (MXNet's name, heturun's name) of each metric to log.
+        means: converts summed statistics to metrics.
+        first_epoch: epochs completed by the run that this one resumes.
+        tells_rate: whether to log learning-rate changes; turn it off for schedules that change at every update.
     """
 
     def __init__(
@@ -75,13 +78,13 @@ class MxLogger:
         first_epoch: int = 0,
         tells_rate: bool = True,
     ) -> None:
-        self._say, self._now, self._metrics, self._means = say, now, metrics, means
+        self._print, self._now, self._metrics, self._means = say, now, metrics, means
         self._batch_size, self._every = batch_size, disp_batches
-        self._first_epoch, self._tells_rate = first_epoch, tells_rate
+        self._first_epoch, self._logs_lr = first_epoch, tells_rate
         self._sums = Window()  # since the last line
         self._last: int | None = None  # batch, from 0
-        self._since = (0, 0.0)  # the batch with which the clock was started, and when
-        self._rate: float | None = None
+        self._since = (0, 0.0)  # (batch, time) at which the clock started
+        self._lr: float | None = None
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
         if event == "update":
@@ -89,33 +92,33 @@ class MxLogger:
         elif event == "train":
             self._epoch_ended(self._first_epoch + values["epoch"], seconds=values["seconds"])
         elif event == "validation":
-            self._say_all(self._first_epoch + values["epoch"], "Validation", values)
+            self._log_metrics(self._first_epoch + values["epoch"], "Validation", values)
 
     def close(self) -> None:
         return None
 
     def _updated(self, values: Mapping[str, Any]) -> None:
-        self._tell_rate(values["update"], values["lr"])
+        self._log_lr_change(values["update"], values["lr"])
         self._sums.add(**values["sums"])
         batch, last = values["batch"] - 1, self._last
         self._last = batch
         if last is None or batch < last:
             self._since = (batch, self._now())
         elif batch // self._every > last // self._every:
-            shown = "\t".join(f"{name}={value:f}" for name, value in self._taken())
-            begun, since = self._since
+            shown = "\t".join(f"{name}={value:f}" for name, value in self._take_metrics())
+            start_batch, since = self._since
             self._since = (batch, self._now())
-            speed = (batch - begun) * self._batch_size / max(self._since[1] - since, 1e-9)
+            speed = (batch - start_batch) * self._batch_size / max(self._since[1] - since, 1e-9)
             epoch = self._first_epoch + values["epoch"]
-            self._say(speed_line(epoch, batch - batch % self._every, samples_per_s=speed, shown=shown))
+            self._print(speed_line(epoch, batch - batch % self._every, samples_per_s=speed, shown=shown))
 
-    def _tell_rate(self, update: int, rate: float) -> None:
-        if self._tells_rate and self._rate not in (None, rate):
-            self._say(f"Update[{update}]: Change learning rate to {rate:0.5e}")
-        self._rate = rate
+    def _log_lr_change(self, update: int, rate: float) -> None:
+        if self._logs_lr and self._lr not in (None, rate):
+            self._print(f"Update[{update}]: Change learning rate to {rate:0.5e}")
+        self._lr = rate
 
-    def _taken(self) -> list[tuple[str, float]]:
-        """What was measured since the last line; it is no number where that is nothing."""
+    def _take_metrics(self) -> list[tuple[str, float]]:
+        """Return and reset the metrics since the last line; they are NaN if no batch was seen."""
         return self._named(self._means(self._sums.take().sums()))
 
     def _named(self, means: Mapping[str, float]) -> list[tuple[str, float]]:
@@ -123,10 +126,10 @@ class MxLogger:
 
     def _epoch_ended(self, epoch: int, *, seconds: float) -> None:
         self._last = None
-        for name, value in self._taken():
-            self._say(f"Epoch[{epoch}] Train-{name}={value:f}")
-        self._say(f"Epoch[{epoch}] Time cost={seconds:.3f}")
+        for name, value in self._take_metrics():
+            self._print(f"Epoch[{epoch}] Train-{name}={value:f}")
+        self._print(f"Epoch[{epoch}] Time cost={seconds:.3f}")
 
-    def _say_all(self, epoch: int, what: str, means: Mapping[str, float]) -> None:
+    def _log_metrics(self, epoch: int, what: str, means: Mapping[str, float]) -> None:
         for name, value in self._named(means):
-            self._say(f"Epoch[{epoch}] {what}-{name}={value:f}")
+            self._print(f"Epoch[{epoch}] {what}-{name}={value:f}")

@@ -1,9 +1,7 @@
-"""MXNet's --monitor N: how large numbers are in the first batch and every N-th after it.
+"""MXNet's --monitor N: log the RMS of layer outputs and weights for the first batch and every N-th after it.
 
-outputs of every layer, in the order in which they are computed | weights | running statistics
-
-Each as ||x|| / sqrt(how many there are), after the update. What a layer makes is seen by a hook that is there from when
-its block is built.
+The order is: layer outputs as they are computed, weights, running statistics. Each value is ||x|| / sqrt(numel), and
+weights are read after the update. Outputs are captured by forward hooks that are registered when a block is built.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from pipeline.models.mxnet.params import to_mxnet_names
 
 
 def root_mean_square(x: Tensor) -> float:
-    """||x|| / sqrt(size).
+    """Return ||x|| / sqrt(numel).
 
     >>> root_mean_square(torch.tensor([3.0, -3.0]))
     3.0
@@ -31,20 +29,21 @@ def root_mean_square(x: Tensor) -> float:
 
 
 class Monitor:
-    """Looks into the model that `watched` returns; `write` hears what the run notes.
+    """Writer that logs the RMS values of the model returned by `watched`.
 
     Args:
-        every: N. say: prints a line.
+        every: the N of --monitor.
+        say: prints a line.
     """
 
     def __init__(self, every: int, *, say: Callable[[str], None]) -> None:
-        self._every, self._say = every, say
+        self._every, self._print = every, say
         self._blocks: dict[str, tuple[str, nn.Module]] = {}  # name -> prefix, and the module that was built last
         self._outputs: list[tuple[str, float]] = []
         self._batches = 0
 
     @property
-    def _looks(self) -> bool:
+    def _is_due(self) -> bool:
         return self._batches % self._every == 0
 
     def watched(self, model: LayeredModel) -> LayeredModel:
@@ -53,24 +52,24 @@ class Monitor:
 
     def _build(self, block: Block) -> nn.Module:
         module = block.build()
-        if any(parameter.is_meta for parameter in module.parameters()):  # only to be counted, or tried
+        if any(parameter.is_meta for parameter in module.parameters()):  # a meta-device copy, used only for inspection
             return module
         self._blocks[block.name] = (block.prefix, module)
         for path, part in module.named_modules():
             if not any(part.children()):
-                part.register_forward_hook(partial(self._saw, f"{block.prefix}{path}_output"))
+                part.register_forward_hook(partial(self._record_output, f"{block.prefix}{path}_output"))
         return module
 
-    def _saw(self, name: str, module: nn.Module, inputs: Any, output: Any) -> None:
-        if self._looks and module.training and isinstance(output, Tensor) and not output.is_meta:
+    def _record_output(self, name: str, module: nn.Module, inputs: Any, output: Any) -> None:
+        if self._is_due and module.training and isinstance(output, Tensor) and not output.is_meta:
             self._outputs.append((name, root_mean_square(output)))
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
         if event != "update":
             return
-        if self._looks:
+        if self._is_due:
             for name, value in [*self._outputs, *self._weights()]:
-                self._say(f"Batch: {self._batches + 1:7d} {name:30s} {value}\t")
+                self._print(f"Batch: {self._batches + 1:7d} {name:30s} {value}\t")
         self._outputs = []
         self._batches += 1
 

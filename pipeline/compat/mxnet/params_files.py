@@ -1,8 +1,8 @@
-"""What MXNet's scripts leave: PREFIX-0001.params after each epoch, and PREFIX-symbol.json, which says of what network.
+"""Write MXNet-style checkpoints: PREFIX-0001.params after each epoch, and PREFIX-symbol.json describing the network.
 
-MXNet reads these weights, and its own are read here. The description is ours; MXNet's is a graph of operators, which
-is taken for what it is: then names and shapes of the weights alone say whether they fit. MXNet cannot load a
-checkpoint without its graph, so that file is never replaced.
+The .params files are compatible with MXNet in both directions. The symbol file that we write is a short description of
+our own. MXNet's is an operator graph, which we do not interpret: the names and shapes of the weights then decide
+whether they fit. MXNet cannot load a checkpoint without its graph, so such a file is never replaced.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.output_paths import Output, check_outputs_writable
 
 DESCRIBED_FLAGS = ("network", "num_layers", "num_classes", "image_shape", "dtype")
-OURS = "heturun"  # what our description stands under
+DESCRIPTION_KEY = "heturun"  # top-level key of our description
 
 
 def description(args: MxArgs) -> dict[str, object]:
@@ -39,50 +39,51 @@ def _may_replace(path: Path) -> bool:
         return True
     except (OSError, ValueError):
         return False
-    return isinstance(found, dict) and found.keys() == {OURS}
+    return isinstance(found, dict) and found.keys() == {DESCRIPTION_KEY}
 
 
 def check_description(args: MxArgs) -> None:
-    """Whether PREFIX-symbol.json is of the network that is asked for.
+    """Check that PREFIX-symbol.json describes the requested network.
 
     Raises:
-        UserError: it is of another one, or cannot be read.
+        UserError: it describes another network, or cannot be read.
     """
     path = Path(f"{args['model_prefix']}-symbol.json")
     try:
         found = parse_json(path.read_bytes())
     except (OSError, ValueError) as error:
         raise UserError(f"{path}: cannot be read ({error}); --load-epoch needs it beside the weights") from None
-    theirs = found.get(OURS) if isinstance(found, dict) else None
-    if theirs is None:
+    stored = found.get(DESCRIPTION_KEY) if isinstance(found, dict) else None
+    if stored is None:
         return
     for name, value in description(args).items():
-        if name != "dtype" and theirs.get(name) != value:
+        if name != "dtype" and stored.get(name) != value:
             flag = f"--{name.replace('_', '-')}"
-            raise UserError(f"{flag} {value}: {path} has {theirs.get(name)}; give that, or another --model-prefix")
+            raise UserError(f"{flag} {value}: {path} has {stored.get(name)}; give that, or another --model-prefix")
 
 
 class ParamsFiles:
-    """Writes the weights after every `period` epochs.
+    """Writes the weights every --save-period epochs.
 
     Args:
-        first_epoch: how many were made by the run that this one goes on with. say: prints a line.
+        first_epoch: epochs completed by the run that this one resumes.
+        say: prints a line.
 
     Raises:
-        UserError: they could not be written.
+        UserError: the output path is not writable.
     """
 
     def __init__(self, args: MxArgs, *, first_epoch: int, say: Callable[[str], None]) -> None:
         self._prefix, self._period = args["model_prefix"], args["save_period"]
-        self._description, self._first_epoch, self._say = description(args), first_epoch, say
+        self._description, self._first_epoch, self._print = description(args), first_epoch, say
         if args["network"] == "googlenet":
             self._description["pooling"] = "floor"  # read by `pipeline.train.checkpointing.googlenet_pooling`
         self._symbol = Path(f"{self._prefix}-symbol.json")
-        self._failure = ""  # why the newest are missing
+        self._failure = ""  # error of the latest save, if it failed
         check_outputs_writable([Output("model_prefix", self._symbol, "whole file")])
 
     def keep(self, epochs: int, state: Mapping[str, Tensor]) -> None:
-        """After so many epochs of this run; names in `state` begin with "model."."""
+        """Save the weights after `epochs` epochs of this run, if due. Keys of `state` have the prefix "model."."""
         epoch = self._first_epoch + epochs
         if epoch % self._period:
             return
@@ -91,19 +92,19 @@ class ParamsFiles:
         files = {Path(path): to_bytes(weights)}
         continued = self._first_epoch > 0 and self._symbol.exists()
         if not continued and _may_replace(self._symbol):
-            files = {self._symbol: json.dumps({OURS: self._description}, indent=1).encode(), **files}
+            files = {self._symbol: json.dumps({DESCRIPTION_KEY: self._description}, indent=1).encode(), **files}
         try:
             for name, data in files.items():
-                with atomic_replace(f"--model-prefix {self._prefix}", name) as unfinished:
-                    unfinished.write_bytes(data)
+                with atomic_replace(f"--model-prefix {self._prefix}", name) as temporary:
+                    temporary.write_bytes(data)
         except UserError as error:
             self._failure = str(error)
             write_line(f"WARNING: {self._failure}; it is tried again after the next epoch", sys.stderr)
             return
         self._failure = ""
-        self._say(f'Saved checkpoint to "{path}"')
+        self._print(f'Saved checkpoint to "{path}"')
 
     def complain(self) -> None:
-        """At the end; raises `UserError` if the newest weights are missing."""
+        """Raise `UserError` if the latest save failed. Call this when training ends."""
         if self._failure:
             raise UserError(self._failure)

@@ -1,8 +1,6 @@
-"""What the flags of MXNet's scripts ask for, in our settings.
+"""Translate the flags of MXNet's scripts to `Settings`.
 
-asked ── _network ── _rate ── _rule ── _together ── _arithmetic ──► MxJob
-
-Each reads the flags that decide something together; those that stand alone have their field in `flags.py`.
+Each helper translates one group of related flags. Flags that map directly to a setting are declared in `flags.py`.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from pipeline.models.registry import find_model
 from pipeline.settings import Settings
 from pipeline.sync.registry import SERVED, sync_for_kvstore
 
-NETWORKS: Mapping[str, str] = MappingProxyType(  # theirs -> ours, where D stands for the number of layers
+NETWORKS: Mapping[str, str] = MappingProxyType(  # MXNet's name -> heturun's, where D stands for the depth
     {
         "resnet": "mxnet-resnetD",
         "resnet-v1": "mxnet-resnetD-v1",
@@ -35,7 +33,7 @@ NETWORKS: Mapping[str, str] = MappingProxyType(  # theirs -> ours, where D stand
         "mlp": "mxnet-mlp",
     }
 )
-ABSENT = ("inception-bn", "inception-resnet-v2", "inception-v4")
+UNSUPPORTED_NETWORKS = ("inception-bn", "inception-resnet-v2", "inception-v4")
 OPTIMIZERS: Mapping[str, Mapping[str, Any]] = MappingProxyType(
     {
         "sgd": {"optimizer": "sgd"},
@@ -47,7 +45,7 @@ OPTIMIZERS: Mapping[str, Mapping[str, Any]] = MappingProxyType(
         "rmsprop": {"optimizer": "rmsprop"},
         "adagrad": {"optimizer": "adagrad"},
         "signum": {"optimizer": "signum"},
-        "dcasgd": {"optimizer": "sgd"},  # and what servers do with gradients that come late
+        "dcasgd": {"optimizer": "sgd"},  # plus delay compensation on the servers
     }
 )
 INITIALIZERS = ("xavier", "msra", "orthogonal", "normal", "uniform", "one", "zero")
@@ -56,7 +54,7 @@ LOSSES: Mapping[str, str] = MappingProxyType({"ce": "cross-entropy", "nll-loss":
 
 
 class ImageShape(NamedTuple):
-    """What --image-shape says."""
+    """The parsed value of --image-shape."""
 
     channels: int
     height: int
@@ -64,12 +62,14 @@ class ImageShape(NamedTuple):
 
 
 class MxJob(NamedTuple):
-    """A run in our words.
+    """An MXNet run in heturun's terms.
 
     Attributes:
-        initializer: a name of `pipeline.models.mxnet.initializers`, or "" for the network's own.
-        metrics: what is said of predictions: (MXNet's name of it, ours).
-        first_epoch: how many were made before; the run has the others. remarks: lines about what is not as asked.
+        pictures: the shape of the input images.
+        initializer: a name from `pipeline.models.mxnet.initializers`, or "" for the network's default.
+        metrics: (MXNet's name, heturun's name) of each metric to log.
+        first_epoch: epochs already completed; this run trains the remaining ones.
+        remarks: warnings about flags that are ignored or adjusted.
     """
 
     settings: Settings
@@ -81,41 +81,43 @@ class MxJob(NamedTuple):
 
 
 def translate(args: MxArgs, *, cores: int, gpus: int = 0, processes: int = 1) -> MxJob:
-    """The run that a command line asks for.
+    """Translate a parsed command line to a job.
 
     Args:
-        cores: for each process. gpus, processes: that this machine has.
+        cores: CPU cores per process.
+        gpus: GPUs of this machine.
+        processes: processes on this machine.
 
     Raises:
-        UserError: a value that asks for what is not done here, in the words of MXNet's flags.
+        UserError: a flag has an unsupported value; the message uses MXNet's flag names.
     """
-    said = check_flags(FLAGS, args.values)
+    flag_warnings = check_flags(FLAGS, args.values)
     pictures = parse_image_shape(args)
     first = completed_epochs(args)
     values: dict[str, Any] = settings_fields(FLAGS, args.values) | {
         "model": model_of(args["network"], args["num_layers"], side=pictures.height),
         "dataset": "recordio",
         "epochs": args["num_epochs"] - first,
-        "seed": args["seed"] + first,  # else the first epochs' order would come again
+        "seed": args["seed"] + first,  # a resumed run must not repeat the first epochs' shuffling
         "batch_size": batch_size_of(args, sharing=min(processes, num_usable_gpus(args, gpus=gpus))),
         "workers": min(args["data_nthreads"], max(0, cores - 1)),
         "no_decay_norm_bias": True,
         "init": None if not first else weights_file(args["model_prefix"], first),
-        **_rate(args, first),
-        **_rule(args, first),
-        **_together(args),
-        **_arithmetic(args, gpus=gpus),
+        **_lr_settings(args, first),
+        **_optimizer_settings(args, first),
+        **_kvstore_settings(args),
+        **_precision_settings(args, gpus=gpus),
     }
     try:
         settings = Settings(pipeline="dp", **values)
     except UserError as error:
         raise UserError(translate_error(str(error))) from None
-    remarks = (*said, *_remarks(args, gpus=gpus))
+    remarks = (*flag_warnings, *_warnings(args, gpus=gpus))
     return MxJob(settings, pictures, initializer_of(args), metrics_of(args), first, remarks)
 
 
 def parse_image_shape(args: MxArgs) -> ImageShape:
-    """--image-shape in numbers."""
+    """Parse --image-shape; images must be square."""
     given = args["image_shape"]
     numbers = [int(word) if word.strip().isdecimal() else 0 for word in given.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
@@ -124,29 +126,29 @@ def parse_image_shape(args: MxArgs) -> ImageShape:
 
 
 def model_of(network: str, depth: int, *, side: int) -> str:
-    """Our name of a network for images of so many pixels.
+    """Return heturun's name for an MXNet network of the given depth.
 
     >>> model_of("resnet", 50, side=224)
     'mxnet-resnet50'
     """
     if network not in NETWORKS:
-        why = "is not here" if network in ABSENT else "is no network"
+        why = "not supported" if network in UNSUPPORTED_NETWORKS else "unknown network"
         raise UserError(
             f"--network {network}: {why}; give one of {', '.join(NETWORKS)}{did_you_mean(network, NETWORKS)}"
         )
     name = NETWORKS[network].replace("D", str(depth))
     if find_model(name) is None:
-        raise UserError(f"--num-layers {depth}: no {network} has so many; give e.g. 50")
+        raise UserError(f"--num-layers {depth}: unsupported depth for {network}; give e.g. 50")
     return name
 
 
 def completed_epochs(args: MxArgs) -> int:
-    """Those that --load-epoch says are made."""
+    """Return the number of epochs already trained according to --load-epoch."""
     done: int | None = args["load_epoch"]
     if done is None:
         return 0
     if args["model_prefix"] is None:
-        raise UserError(f"--load-epoch {done}: of which model? give --model-prefix PREFIX, too")
+        raise UserError(f"--load-epoch {done}: needs --model-prefix PREFIX")
     if not 0 < done < args["num_epochs"]:
         raise UserError(
             f"--load-epoch {done} with --num-epochs {args['num_epochs']}, which is the last epoch: expected fewer, "
@@ -156,58 +158,57 @@ def completed_epochs(args: MxArgs) -> int:
 
 
 def weights_file(prefix: str, epoch: int) -> str:
-    """What the weights after so many epochs are called."""
+    """Return the path of the weights saved after `epoch` epochs."""
     return f"{prefix}-{epoch:04d}.params"
 
 
 def num_requested_gpus(args: MxArgs) -> int:
-    """How many GPUs --gpus names."""
+    """Return the number of GPUs listed in --gpus."""
     given = args["gpus"] or ""
     words = [word for word in given.split(",") if word]
     if not all(word.strip().isdecimal() for word in words):
-        raise UserError(f"--gpus {given}: expected their numbers; give e.g. 0,2, or nothing for the CPU")
+        raise UserError(f"--gpus {given}: expected GPU indices; give e.g. 0,2, or nothing for the CPU")
     return len(words)
 
 
 def num_usable_gpus(args: MxArgs, *, gpus: int) -> int:
-    """How many of this machine's GPUs take part."""
+    """Return how many of this machine's `gpus` GPUs the run uses."""
     return min(num_requested_gpus(args), gpus)
 
 
 def batch_size_of(args: MxArgs, *, sharing: int) -> int:
-    """Samples of a process: the GPUs of a machine, with a process each, share its batch."""
+    """Return the batch size per process, where `sharing` GPUs split the machine's batch."""
     batch: int = args["batch_size"]
     if sharing > 1 and batch % sharing:
         raise UserError(f"--batch-size {batch}: cannot be shared evenly by {sharing} GPUs; give a multiple of that")
     return batch // max(1, sharing)
 
 
-def _rate(args: MxArgs, begun: int) -> dict[str, Any]:
-    """When it falls, counted from the epoch with which the run begins."""
+def _lr_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
+    """Return the learning-rate schedule settings, with milestones relative to the epoch at which this run starts."""
     steps, factor, rate = args["lr_step_epochs"], args["lr_factor"], args["lr"]
     if factor >= 1:
         return {"lr_schedule": "constant"}
     if steps is None:
-        raise UserError("--lr-step-epochs: after which epochs does the rate fall? give e.g. 30,60, or --lr-factor 1")
+        raise UserError("--lr-step-epochs is missing; give e.g. 30,60, or --lr-factor 1")
     if re.fullmatch(r"pow\d+(\.\d+)?", steps):
         return {"lr_schedule": "poly", "lr_power": float(steps[3:])}
     if not re.fullmatch(r"\d+(,\d+)*", steps):
         raise UserError(f"--lr-step-epochs {steps}: expected epochs, or pow and a number; give e.g. 30,60, or pow2")
     epochs = sorted({int(word) for word in steps.split(",")})
-    left = tuple(epoch - begun for epoch in epochs if epoch > begun)
-    fallen = rate * factor ** (len(epochs) - len(left))
+    left = tuple(epoch - first_epoch for epoch in epochs if epoch > first_epoch)
+    current_lr = rate * factor ** (len(epochs) - len(left))
     if not left:
-        return {"lr_schedule": "constant", "learning_rate": fallen}
-    return {"lr_schedule": "step", "learning_rate": fallen, "lr_milestones": left, "lr_factor": factor}
+        return {"lr_schedule": "constant", "learning_rate": current_lr}
+    return {"lr_schedule": "step", "learning_rate": current_lr, "lr_milestones": left, "lr_factor": factor}
 
 
-def _rule(args: MxArgs, begun: int) -> dict[str, Any]:
-    """What an update does with a gradient."""
+def _optimizer_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
+    """Return the optimiser settings."""
     name = args["optimizer"]
     if name not in OPTIMIZERS:
-        raise UserError(
-            f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; give e.g. sgd{did_you_mean(name, OPTIMIZERS)}"
-        )
+        hint = did_you_mean(name, OPTIMIZERS)
+        raise UserError(f"--optimizer {name}: expected one of {', '.join(OPTIMIZERS)}; give e.g. sgd{hint}")
     if name != "lbsgd":
         return {**OPTIMIZERS[name], "warmup_epochs": 0.0}
     strategy = args["warmup_strategy"]
@@ -215,23 +216,23 @@ def _rule(args: MxArgs, begun: int) -> dict[str, Any]:
         **OPTIMIZERS[name],
         "macrobatch_size": args["macrobatch_size"],
         "warmup_strategy": strategy,
-        "warmup_epochs": None if strategy == "lars" else float(max(0, args["warmup_epochs"] - begun)),
+        "warmup_epochs": None if strategy == "lars" else float(max(0, args["warmup_epochs"] - first_epoch)),
     }
 
 
-def _together(args: MxArgs) -> dict[str, Any]:
-    """What machines and GPUs do with each other."""
+def _kvstore_settings(args: MxArgs) -> dict[str, Any]:
+    """Return the kvstore settings."""
     store = args["kv_store"]
     if args["gc_type"] != "none" and not any(word in store.lower() for word in ("device", "dist")):
         raise UserError(f"--gc-type {args['gc_type']}: not supported for --kv-store {store}; give device or dist_sync")
     if args["gc_type"] == "none" and args["gc_threshold"] != FLAGS["gc_threshold"].default:
         raise UserError(f"--gc-threshold {args['gc_threshold']:g}: nothing is compressed; give --gc-type 2bit, too")
-    late = args["optimizer"] == "dcasgd" and _synchroniser(args) == "dist_async"
-    return {"kvstore": store, "async_rule": "dc-asgd" if late else "plain"}
+    compensates_delay = args["optimizer"] == "dcasgd" and _synchroniser(args) == "dist_async"
+    return {"kvstore": store, "async_rule": "dc-asgd" if compensates_delay else "plain"}
 
 
-def _arithmetic(args: MxArgs, *, gpus: int) -> dict[str, Any]:
-    """float16 needs a scaled loss, which replicas that may be lost do not agree on; bfloat16 does without."""
+def _precision_settings(args: MxArgs, *, gpus: int) -> dict[str, Any]:
+    """Return the precision settings. float16 needs a shared loss scale, so elastic jobs use bfloat16 instead."""
     kinds = {"float32": "off", "float16": "fp16" if _on_gpus(args, gpus) and not _elastic(args) else "bf16"}
     if args["dtype"] not in kinds:
         raise UserError(f"--dtype {args['dtype']}: expected float32 or float16; give one of them")
@@ -255,7 +256,7 @@ def _elastic(args: MxArgs) -> bool:
 
 
 def initializer_of(args: MxArgs) -> str:
-    """Its name, or nothing for the network's own."""
+    """Return the name of the initialiser, or "" for the network's default."""
     name: str = args["initializer"]
     if name == "default":
         return ""
@@ -268,10 +269,10 @@ def initializer_of(args: MxArgs) -> str:
 
 
 def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
-    """What --top-k and --loss add to the accuracy."""
+    """Return the metrics to log: accuracy, plus those requested by --top-k and --loss."""
     k, losses = args["top_k"], [word for word in args["loss"].split(",") if word]
     if k < 0 or k == 1:
-        raise UserError(f"--top-k {k}: expected 2 or more, for 1 is the accuracy; give e.g. 5")
+        raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; give e.g. 5")
     for word in losses:
         if word not in LOSSES:
             raise UserError(f"--loss {word}: expected ce or nll_loss; give one of them, or both with a comma")
@@ -280,29 +281,29 @@ def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
 
 
 def num_examples_warnings(args: MxArgs, samples: int) -> Iterator[str]:
-    """What is said of --num-examples when the images are counted."""
-    told = args["num_examples"]
-    if "num_examples" in args.given and told != samples:
-        yield f"--num-examples {told}: there are {samples}, which make an epoch"
+    """Yield a warning if an explicit --num-examples differs from the size of the data set."""
+    declared = args["num_examples"]
+    if "num_examples" in args.given and declared != samples:
+        yield f"--num-examples {declared}: there are {samples}; an epoch uses all of them"
 
 
-def _remarks(args: MxArgs, *, gpus: int) -> Iterator[str]:
+def _warnings(args: MxArgs, *, gpus: int) -> Iterator[str]:
     named, on_gpus = num_requested_gpus(args), _on_gpus(args, gpus)
     if named > gpus:
-        where = "the CPU computes" if not gpus else f"{gpus} of them"
+        where = "using the CPU" if not gpus else f"using those {gpus}"
         yield f"--gpus {args['gpus']}: there {'is no GPU' if not gpus else f'are {gpus}'} here; {where}"
     if args["dtype"] == "float16" and (not on_gpus or _elastic(args)):
         why = f"with --kv-store {args['kv_store']}" if on_gpus else "on a CPU"
         yield f"--dtype float16: bfloat16 {why}"
     if args["optimizer"] == "dcasgd" and _synchroniser(args) != "dist_async":
-        yield f"--optimizer dcasgd: no gradient is late with --kv-store {args['kv_store']}, so it is sgd"
-    idle = [f"--{name.replace('_', '-')}" for name in LARGE_BATCH_FLAGS if name in args.given]
-    if idle and args["optimizer"] != "lbsgd":
-        yield f"{', '.join(idle)}: no effect with --optimizer {args['optimizer']}; it is of lbsgd"
+        yield f"--optimizer dcasgd: no gradient is stale with --kv-store {args['kv_store']}, so it is sgd"
+    unused = [f"--{name.replace('_', '-')}" for name in LARGE_BATCH_FLAGS if name in args.given]
+    if unused and args["optimizer"] != "lbsgd":
+        yield f"{', '.join(unused)}: no effect with --optimizer {args['optimizer']} (lbsgd only)"
 
 
 def translate_error(text: str) -> str:
-    """A complaint with our options called as MXNet calls them.
+    """Rewrite an error message to use MXNet's flag names.
 
     >>> translate_error("--momentum 1: expected a number from 0 to below 1")
     '--mom 1: expected a number from 0 to below 1'

@@ -1,7 +1,7 @@
-"""The command lines of Distributed SGD for Computer Vision, which is local SGD; `examples/local_sgd/` starts them.
+"""The command lines of Distributed SGD for Computer Vision, a local SGD code base; see examples/local_sgd/.
 
-flags.py      every flag of its cifar.py and imagenet.py, in both spellings
-start.py      which processes a command starts, and where those of all nodes meet
-translate.py  what was asked for -> our settings
-lines.py      what our run notes -> the lines that theirs print
+flags.py       every flag of its cifar.py and imagenet.py, in both spellings
+launch.py      which processes a command starts, and their rendezvous address
+translate.py   flags -> `Settings`
+log_format.py  training events -> its log lines
 """

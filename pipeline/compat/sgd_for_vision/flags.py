@@ -1,6 +1,6 @@
-"""The flags of cifar.py and of imagenet.py (or imtest.py) in one table; the first has fewer, and other defaults.
+"""Table of the flags of imagenet.py (also called imtest.py) and of cifar.py, which has fewer and other defaults.
 
---initial-steps 100 and --initial_steps 100 are the same: its README writes both.
+--initial-steps and --initial_steps are the same flag, because the original README uses both spellings.
 """
 
 from __future__ import annotations
@@ -13,48 +13,48 @@ from pipeline.cli import OneLineParser
 from pipeline.compat.flag_table import FlagTable, add_flags, compat_flag, default_values, with_both_spellings
 
 METHODS = ("single_process", "multiple_processes")
-_BACKEND = "no choice: nccl between GPUs, gloo between CPUs"
+_BACKEND = "ignored: nccl is used on GPUs and gloo on CPUs"
 
 
-_SPELT_ONCE: FlagTable = {
+_BASE_FLAGS: FlagTable = {
     "arch": compat_flag("-a --arch", "resnet18", help="any of torchvision's models"),
-    "pretrained": compat_flag("--pretrained", False, help="begin with torchvision's weights"),
-    "workers": compat_flag("-j --workers", 4, help="processes that read, as far as there are cores for them"),
+    "pretrained": compat_flag("--pretrained", False, help="start from torchvision's pretrained weights"),
+    "workers": compat_flag("-j --workers", 4, help="data loader processes, limited by the available cores"),
     "epochs": compat_flag("--epochs", 90, field="epochs"),
-    "start_epoch": compat_flag("--start-epoch", 0, refused="--resume knows where to go on; leave it out"),
-    "batch_size": compat_flag("-b --batch-size", 256, field="batch_size", help="samples of all processes together"),
+    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; leave it out"),
+    "batch_size": compat_flag("-b --batch-size", 256, field="batch_size", help="global batch size"),
     "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate", help="divided by 10 every 30 epochs"),
     "momentum": compat_flag("--momentum", 0.9, field="momentum"),
     "weight_decay": compat_flag("--wd --weight-decay", 1e-4, field="weight_decay"),
-    "print_freq": compat_flag("-p --print-freq", 10, field="disp_batches", help="batches between two lines"),
+    "print_freq": compat_flag("-p --print-freq", 10, field="disp_batches", help="batches between log lines"),
     "resume": compat_flag(
-        "--resume", help="go on from the newest checkpoint in this folder, or from checkpoint.pth.tar"
+        "--resume", help="resume from the newest checkpoint in this directory, or from checkpoint.pth.tar"
     ),
     "evaluate": compat_flag("-e --evaluate", False, help="only test what --resume or --pretrained names"),
-    "seed": compat_flag("--seed", kind=int, help="of all processes; 0 if not given"),
-    "local_sgd": compat_flag("--local-sgd", False, help="average models now and then, and not all gradients"),
+    "seed": compat_flag("--seed", kind=int, help="seed shared by all processes (default: 0)"),
+    "local_sgd": compat_flag("--local-sgd", False, help="average models periodically instead of gradients every step"),
     "local_steps": compat_flag("--local-steps", 8, field="local_steps", help="steps between two averages"),
-    "initial_steps": compat_flag("--initial-steps", 0, field="initial_steps", help="steps before that"),
+    "initial_steps": compat_flag("--initial-steps", 0, field="initial_steps", help="steps before local SGD starts"),
     "initial_step_method": compat_flag(
         "--initial-step-method",
         METHODS[0],
         choices=METHODS,
         field="initial_step_method",
-        help="these: take one process's model then, or average after each",
+        help="initial steps: copy one process's model at their end, or average after each",
     ),
     "multiprocessing_distributed": compat_flag(
         "--multiprocessing-distributed", False, help="a process for every GPU of every node"
     ),
     "nprocs": compat_flag("--nprocs", kind=int, help="processes on each node: as many as GPUs, or 2 on CPUs"),
     "world_size": compat_flag("--world-size", -1, help="nodes; without --multiprocessing-distributed processes"),
-    "rank": compat_flag("--rank", -1, help="which of them this is, from 0"),
+    "rank": compat_flag("--rank", -1, help="index of this node or process, from 0"),
     "gpu": compat_flag("--gpu", kind=int, help="the only GPU to use"),
-    "dist_url": compat_flag("--dist-url", help="tcp://HOST:PORT of the first node, where all meet, or env://"),
-    "dist_backend": compat_flag("--dist-backend", "nccl", choices=("nccl", "gloo", "mpi"), said=_BACKEND),
+    "dist_url": compat_flag("--dist-url", help="tcp://HOST:PORT of the rendezvous on the first node, or env://"),
+    "dist_backend": compat_flag("--dist-backend", "nccl", choices=("nccl", "gloo", "mpi"), ignored=_BACKEND),
 }
-FLAGS: FlagTable = {name: with_both_spellings(flag) for name, flag in _SPELT_ONCE.items()}
+FLAGS: FlagTable = {name: with_both_spellings(flag) for name, flag in _BASE_FLAGS.items()}
 CIFAR = "cifar.py"
-CIFAR_FIXED_VALUES: Mapping[str, Any] = {  # in cifar.py, which has no such flags
+CIFAR_FIXED_VALUES: Mapping[str, Any] = {  # cifar.py has no flags for these
     "arch": "small",
     "pretrained": False,
     "start_epoch": 0,
@@ -70,10 +70,10 @@ CIFAR_FLAGS: FlagTable = {
 
 
 def parse(argv: Sequence[str], *, script: str) -> dict[str, Any]:
-    """The value of every flag, and of "data", the folder; a mistake prints one line and exits with status 2."""
-    table, settled = (CIFAR_FLAGS, CIFAR_FIXED_VALUES) if script == CIFAR else (FLAGS, {})
+    """Return the value of every flag, plus the data directory as "data". A usage error exits with status 2."""
+    table, fixed = (CIFAR_FLAGS, CIFAR_FIXED_VALUES) if script == CIFAR else (FLAGS, {})
     parser = OneLineParser(prog=script, description="Local SGD for vision, on heturun.", allow_abbrev=False)
-    holds = "cifar-10-batches-py, or the folder that it is in" if script == CIFAR else "with train/ and val/ in it"
-    parser.add_argument("data", metavar="DIR", help=holds)
+    data_help = "cifar-10-batches-py, or its parent directory" if script == CIFAR else "directory with train/ and val/"
+    parser.add_argument("data", metavar="DIR", help=data_help)
     add_flags(parser, table)
-    return {**settled, **default_values(table), **vars(parser.parse_args(list(argv)))}
+    return {**fixed, **default_values(table), **vars(parser.parse_args(list(argv)))}

@@ -1,4 +1,4 @@
-"""What the flags ask for, in our settings: local SGD, or the mean of all gradients, over replicas of one stage."""
+"""Translate the scripts' flags to `Settings`: local SGD or gradient all-reduce over one-stage replicas."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ LR_DECAY_EPOCHS = 30  # epochs
 def translate(
     args: Mapping[str, Any], *, processes: int, cores: int, networks: str, dataset: str = "imagenet"
 ) -> ZooJob:
-    """The run that a command line asks for.
+    """Translate a parsed command line to a job.
 
     Args:
-        processes: of the whole job. cores: for each process. networks: the file that has the network.
+        processes: world size.
+        cores: CPU cores per process.
+        networks: path of the Python file that defines the networks.
 
     Raises:
-        UserError: a value that asks for what is not done here.
+        UserError: a flag has an unsupported value.
     """
     resumed = resume_directory(args["resume"]) if args["resume"] else None
     if args["evaluate"] and resumed is None and not args["pretrained"]:
-        raise UserError("--evaluate needs --resume DIR, or --pretrained: which weights should be tested?")
+        raise UserError("--evaluate needs --resume DIR, or --pretrained to name the weights to test")
     if args["batch_size"] < processes:
         raise UserError(f"--batch-size {args['batch_size']}: {processes} processes share it; give as many or more")
     local = args["local_sgd"] and not args["evaluate"]
@@ -48,7 +50,7 @@ def translate(
         "out": str(folder / "report"),
         "runs": str(folder / "tensorboard"),
         "local_sgd": local,
-        "sync_buffers": local,  # what is tested has the statistics of all, too
+        "sync_buffers": local,  # evaluate with averaged BatchNorm statistics too
     }
     kept = {name: value for name, value in values.items() if local or name not in LOCAL_SGD_FIELDS}
     try:
@@ -59,12 +61,12 @@ def translate(
 
 
 def translate_error(text: str) -> str:
-    """A complaint with our options called as they are there."""
+    """Rewrite an error message to use the scripts' flag names."""
     return rename_options(FLAGS, text).replace("MASTER_PORT", "the port of --dist-url")
 
 
 def resume_directory(given: str) -> PurePath:
-    """The folder to go on from; names of files that theirs leaves mean what lies in our folder beside them.
+    """Return the directory to resume from; the original checkpoint file names map to directories beside them.
 
     >>> [str(resume_directory(name)) for name in ("checkpoint.pth.tar", "a/model_best.pth.tar", "checkpoint")]
     ['checkpoint', 'a/checkpoint/best', 'checkpoint']

@@ -1,9 +1,9 @@
-"""Turns plain Wikipedia text into HDF5 shards for BERT: `python datasets/prepare_wiki.py --input FILES --output DIR`.
+"""`heturun prepare-wiki`: convert plain Wikipedia text to HDF5 shards for BERT pretraining.
 
-    text -> articles -> one part of them per shard -> sentences -> WordPiece ids -> pairs, masked -> shard
+    text -> articles -> one text part per shard -> sentences -> WordPiece ids -> masked sentence pairs -> shard
 
-Shards have the names, keys, types and compression of NVIDIA's create_pretraining_data.py. A shard depends on the text,
-the options and the seed, and not on the number of processes.
+The shards have the file names, keys, dtypes and compression of NVIDIA's create_pretraining_data.py. Their contents
+depend on the text, the options and the seed, but not on the number of processes.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from pipeline.datasets.nlp.wordpiece import COVERAGE, SPECIAL, read_vocabulary, 
 from pipeline.errors import UserError
 
 COMMAND = "heturun prepare-wiki"
-WARN_ABOVE = 0.01  # share of the text
-PIECES = 4  # of a sequence, at least, into which --long-sentences split cuts: both halves of a pair shall fit
-ROWS_PER_CHUNK = 32  # a chunk of a few kilobytes: a row can be read alone without unpacking much else
+WARN_ABOVE = 0.01  # fraction of all tokens
+PIECES = 4  # --long-sentences split limits a piece to 1/PIECES of a sequence, so that both segments fit
+ROWS_PER_CHUNK = 32  # small chunks, so that reading one row decompresses little else
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """What the shards shall be like; `test_shards` of them are held out under other names."""
+    """Options for the shards. `test_shards` further shards are held out for validation."""
 
     recipe: SampleConfig
     shards: int = 16
@@ -57,9 +57,16 @@ class Job:
     long_sentences: str = "cut"
 
     def __post_init__(self) -> None:
-        least = {"shards": (self.shards, 1), "test-shards": (self.test_shards, 0), "dup-factor": (self.dup_factor, 1)}
-        least |= {"seq-length": (self.recipe.sequence_length, 8), "max-predictions": (self.recipe.max_predictions, 1)}
-        for name, (value, smallest) in least.items():
+        minimums = {
+            "shards": (self.shards, 1),
+            "test-shards": (self.test_shards, 0),
+            "dup-factor": (self.dup_factor, 1),
+        }
+        minimums |= {
+            "seq-length": (self.recipe.sequence_length, 8),
+            "max-predictions": (self.recipe.max_predictions, 1),
+        }
+        for name, (value, smallest) in minimums.items():
             if value < smallest:
                 raise UserError(f"--{name} is {value}; give {smallest} or more")
         for name, share in (
@@ -67,16 +74,16 @@ class Job:
             ("short-seq-prob", self.recipe.short_seq_prob),
         ):
             if not 0 <= share <= 1:
-                raise UserError(f"--{name} is {share}; give a share from 0 to 1")
+                raise UserError(f"--{name} is {share}; give a probability from 0 to 1")
 
     def file_names(self) -> list[str]:
-        """NVIDIA's names; those with `_test_` are validated on."""
+        """Return the shard names in NVIDIA's scheme; those containing `_test_` are used for validation."""
         train = [f"wikicorpus_en_training_{number}.hdf5" for number in range(self.shards)]
         return train + [f"wikicorpus_en_test_{number}.hdf5" for number in range(self.test_shards)]
 
 
 class Written(NamedTuple):
-    """One shard: its rows, the tokens of its text, those among them that are [UNK], and those that were cut off."""
+    """Statistics of one shard: its rows, and its total, [UNK] and truncated (`cut`) tokens."""
 
     rows: int
     tokens: int
@@ -98,17 +105,17 @@ def prepare(
     processes: int = 1,
     console: Console | None = None,
 ) -> list[Written]:
-    """Writes the shards and vocab.txt into `output`; what was written into each.
+    """Write the shards and vocab.txt into `output`, and return the statistics of each shard.
 
     Raises:
-        UserError: unreadable text, too few articles, an unusable vocabulary, or options that cannot be.
+        UserError: the text is unreadable, there are too few articles, or the vocabulary or an option is invalid.
     """
     if (vocab is None) == (train_vocab is None):
-        raise UserError("no vocabulary, or two; give either --vocab FILE or --train-vocab SIZE")
+        raise UserError("exactly one vocabulary is needed; give either --vocab FILE or --train-vocab SIZE")
     if processes < 1:
         raise UserError(f"--processes is {processes}; give 1 or more")
     if not 0 < character_coverage <= 1:
-        raise UserError(f"--character-coverage is {character_coverage}; give a share above 0, up to 1")
+        raise UserError(f"--character-coverage is {character_coverage}; give a fraction above 0, up to 1")
     known = None if vocab is None else read_vocabulary(vocab)
     _check_output(output, job)
     with tempfile.TemporaryDirectory(dir=output, prefix=".parts_") as temporary, _progress(console) as progress:
@@ -121,21 +128,23 @@ def prepare(
             coverage=character_coverage,
             progress=progress,
         )
-        for name in job.file_names():  # of an earlier run, whose numbers would mean other words now
+        for name in job.file_names():  # old shards use token ids of another vocabulary
             (output / name).unlink(missing_ok=True)
         _write_vocabulary(vocabulary, output / "vocab.txt")
         return _write_shards(parts, output, job, vocabulary, processes, progress)
 
 
 def _check_output(output: Path, job: Job) -> None:
-    """Makes the folder; refuses one with shards that this run would leave standing among its own."""
+    """Create the output directory; refuse one with old shards that this run would not overwrite."""
     try:
         output.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise UserError(f"--output: cannot make the folder {output} ({error.strerror}); give another one") from error
+        raise UserError(
+            f"--output: cannot create the directory {output} ({error.strerror}); give another one"
+        ) from error
     others = sorted({path.name for path in output.glob("*.hdf5")} - set(job.file_names()))
     if others:
-        raise UserError(f"--output: {output / others[0]} is of another run; delete its shards or give another folder")
+        raise UserError(f"--output: {output / others[0]} is from another run; delete it or give another directory")
 
 
 def _progress(console: Console | None) -> Progress:
@@ -144,7 +153,7 @@ def _progress(console: Console | None) -> Progress:
 
 
 def _divide(inputs: Sequence[Path], parts: Sequence[Path], progress: Progress) -> None:
-    """Deals out the articles of all inputs in turn: a paragraph a line, a blank line after each article."""
+    """Distribute the articles over `parts` round-robin: one paragraph per line, a blank line after each article."""
     task = progress.add_task("reading articles", total=sum(_size(path) for path in inputs))
     read = (article for path in inputs for article in articles(_lines(path, progress, task)))
     count = 0
@@ -199,26 +208,26 @@ def _write_vocabulary(vocabulary: dict[str, int], path: Path) -> None:
 def _write_shards(
     parts: Sequence[Path], output: Path, job: Job, vocabulary: dict[str, int], processes: int, progress: Progress
 ) -> list[Written]:
-    """One part per call, in that many processes; what was written, in the order of `parts`."""
+    """Convert each text part to a shard, and return the statistics in the order of `parts`."""
     task = progress.add_task("writing shards", total=len(parts))
     calls = [
         (part, output / name, number, job, vocabulary)
         for number, (part, name) in enumerate(zip(parts, job.file_names(), strict=True))
     ]
     done: dict[int, Written] = {}
-    for number, written in _here(calls) if processes == 1 else _in_processes(calls, processes):
+    for number, written in _in_this_process(calls) if processes == 1 else _in_processes(calls, processes):
         done[number] = written
         progress.advance(task)
     return [done[number] for number in range(len(parts))]
 
 
-def _here(calls: Sequence[ShardCall]) -> Iterator[tuple[int, Written]]:
+def _in_this_process(calls: Sequence[ShardCall]) -> Iterator[tuple[int, Written]]:
     for number, call in enumerate(calls):
         yield number, write_shard(*call)
 
 
 def _in_processes(calls: Sequence[ShardCall], processes: int) -> Iterator[tuple[int, Written]]:
-    """(number of the call, what it wrote) as they finish; the first failure ends it."""
+    """Yield (index of the call, its result) as worker processes finish; stop at the first failure."""
     context = multiprocessing.get_context("spawn")  # tokenizers' threads do not survive a fork
     with ProcessPoolExecutor(processes, context, initializer=_die_on_interrupt) as pool:
         numbers = {pool.submit(write_shard, *call): number for number, call in enumerate(calls)}
@@ -226,23 +235,27 @@ def _in_processes(calls: Sequence[ShardCall], processes: int) -> Iterator[tuple[
             for future in as_completed(numbers):
                 yield numbers[future], future.result()
         except BrokenProcessPool as error:
-            raise UserError("a process writing a shard was killed, out of memory?; give fewer --processes") from error
+            raise UserError(
+                "a process writing a shard was killed, possibly for lack of memory; give fewer --processes"
+            ) from error
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
 
 
 def _die_on_interrupt() -> None:
-    """Ctrl-C reaches all processes of a terminal; the parent alone speaks."""
+    """Let Ctrl-C kill a worker silently, so that only the parent reports the interruption."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def write_shard(part: Path, target: Path, number: int, job: Job, vocabulary: dict[str, int]) -> Written:
-    """Writes one shard from the articles in `part`."""
-    room = job.recipe.sequence_length - 3
+    """Write one shard from the articles in `part`."""
+    max_tokens = job.recipe.sequence_length - 3
     whole = _tokenise(part, vocabulary, job.lowercase)
     if len(whole) < 2:
         raise UserError(f"{target.name}: {len(whole)} articles with words in them, 2 are needed; give fewer --shards")
-    tokenised = whole if job.long_sentences == "cut" else [_in_pieces(article, room // PIECES) for article in whole]
+    tokenised = (
+        whole if job.long_sentences == "cut" else [_in_pieces(article, max_tokens // PIECES) for article in whole]
+    )
     samples = [
         sample
         for repeat in range(job.dup_factor)
@@ -262,19 +275,19 @@ def write_shard(part: Path, target: Path, number: int, job: Job, vocabulary: dic
         rows=len(samples),
         tokens=sum(len(sentence) for sentence in lines),
         unknown=sum(sentence.count(vocabulary["[UNK]"]) for sentence in lines),
-        cut=sum(max(0, len(sentence) - room) for sentence in lines),
+        cut=sum(max(0, len(sentence) - max_tokens) for sentence in lines),
     )
 
 
 def _in_pieces(article: Article, longest: int) -> Article:
-    """The same tokens, no run of them longer than that."""
+    """Split an article's sentences into pieces of at most `longest` tokens."""
     return [
         sentence[start : start + longest] for sentence in article for start in range(0, len(sentence), max(1, longest))
     ]
 
 
 def special_tokens(vocabulary: dict[str, int]) -> SpecialTokens:
-    """The ids that stand for no word, and those that do."""
+    """Return the ids of the special tokens and of the ordinary words."""
     special = {vocabulary[token] for token in SPECIAL}
     words = [number for token, number in vocabulary.items() if number not in special and not _unused(token)]
     return SpecialTokens(vocabulary["[CLS]"], vocabulary["[SEP]"], vocabulary["[MASK]"], words)
@@ -296,9 +309,9 @@ def _tokenise(part: Path, vocabulary: dict[str, int], lowercase: bool) -> list[A
 
 
 def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: SampleConfig) -> None:
-    """In one step: a reader sees the whole shard or none.
+    """Write a shard atomically.
 
-    HDF5 makes the file in memory, since it crashes when the disk fills up while it writes one.
+    The file is built in memory first, because HDF5 crashes if the disk fills up while it is writing.
     """
     arrays = to_arrays(samples, recipe)
     with h5py.File(target.name, "w", driver="core", backing_store=False) as file:
@@ -316,7 +329,7 @@ def _write_hdf5(samples: Sequence[Sample], target: Path, recipe: SampleConfig) -
 
 
 def to_arrays(samples: Sequence[Sample], recipe: SampleConfig) -> dict[str, NDArray[np.signedinteger[Any]]]:
-    """The six arrays of pipeline/datasets/nlp/bert_shards.py, padded with zeros."""
+    """Return the six zero-padded arrays that `pipeline.datasets.nlp.bert_shards` reads."""
     rows, length, predictions = len(samples), recipe.sequence_length, recipe.max_predictions
     arrays: dict[str, NDArray[np.signedinteger[Any]]] = {
         "input_ids": np.zeros((rows, length), np.int32),
@@ -336,38 +349,39 @@ def to_arrays(samples: Sequence[Sample], recipe: SampleConfig) -> dict[str, NDAr
 
 
 def parser(prog: str = COMMAND) -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(prog=prog, description="Convert plain Wikipedia text to HDF5 shards for BERT.")
-    made.add_argument("--input", type=Path, nargs="+", required=True, metavar="FILE", help="plain text, UTF-8")
-    made.add_argument("--output", type=Path, required=True, metavar="DIR", help="where shards and vocab.txt go")
-    made.add_argument("--vocab", type=Path, metavar="FILE", help="WordPiece vocabulary, one token a line")
-    made.add_argument("--train-vocab", type=int, metavar="SIZE", help="train a vocabulary on the text instead")
-    made.add_argument(
+    result = argparse.ArgumentParser(prog=prog, description="Convert plain Wikipedia text to HDF5 shards for BERT.")
+    result.add_argument("--input", type=Path, nargs="+", required=True, metavar="FILE", help="plain text, UTF-8")
+    result.add_argument("--output", type=Path, required=True, metavar="DIR", help="directory for shards and vocab.txt")
+    result.add_argument("--vocab", type=Path, metavar="FILE", help="WordPiece vocabulary, one token a line")
+    result.add_argument("--train-vocab", type=int, metavar="SIZE", help="train a vocabulary on the text instead")
+    result.add_argument(
         "--character-coverage",
         type=float,
         default=COVERAGE,
         metavar="P",
-        help=f"share of the text whose characters a trained vocabulary keeps (default: {COVERAGE})",
+        help=f"fraction of the text's characters that a trained vocabulary covers (default: {COVERAGE})",
     )
-    made.add_argument(
+    result.add_argument(
         "--long-sentences",
         choices=("cut", "split"),
         default=Job.long_sentences,
-        help="what becomes of sentences longer than a sequence: cut off as by NVIDIA, or in pieces (default: cut)",
+        help="truncate sentences longer than a sequence, as NVIDIA does, or split them (default: cut)",
     )
-    made.add_argument("--cased", action="store_true", help="keep capitals and accents (default: lower case)")
-    made.add_argument("--seq-length", type=int, default=SampleConfig.sequence_length, metavar="N")
-    made.add_argument("--max-predictions", type=int, default=SampleConfig.max_predictions, metavar="N")
-    made.add_argument("--masked-lm-prob", type=float, default=SampleConfig.masked_lm_prob, metavar="P")
-    made.add_argument("--short-seq-prob", type=float, default=SampleConfig.short_seq_prob, metavar="P")
-    made.add_argument("--dup-factor", type=int, default=Job.dup_factor, metavar="N", help="masks per article")
-    made.add_argument("--shards", type=int, default=Job.shards, metavar="N", help="files to train on")
-    made.add_argument("--test-shards", type=int, default=0, metavar="N", help="more files, to validate on")
-    made.add_argument("--seed", type=int, default=Job.seed, metavar="N")
-    made.add_argument("--processes", type=int, default=os.cpu_count() or 1, metavar="N")
-    return made
+    result.add_argument("--cased", action="store_true", help="keep capitals and accents (default: lower case)")
+    result.add_argument("--seq-length", type=int, default=SampleConfig.sequence_length, metavar="N")
+    result.add_argument("--max-predictions", type=int, default=SampleConfig.max_predictions, metavar="N")
+    result.add_argument("--masked-lm-prob", type=float, default=SampleConfig.masked_lm_prob, metavar="P")
+    result.add_argument("--short-seq-prob", type=float, default=SampleConfig.short_seq_prob, metavar="P")
+    result.add_argument("--dup-factor", type=int, default=Job.dup_factor, metavar="N", help="maskings of each article")
+    result.add_argument("--shards", type=int, default=Job.shards, metavar="N", help="number of training shards")
+    result.add_argument("--test-shards", type=int, default=0, metavar="N", help="number of extra validation shards")
+    result.add_argument("--seed", type=int, default=Job.seed, metavar="N")
+    result.add_argument("--processes", type=int, default=os.cpu_count() or 1, metavar="N")
+    return result
 
 
 def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
+    """Run the command and return its exit status."""
     given = parser(prog).parse_args(arguments)
     try:
         recipe = SampleConfig(
@@ -376,8 +390,8 @@ def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
             masked_lm_prob=given.masked_lm_prob,
             short_seq_prob=given.short_seq_prob,
         )
-        same = {field.name: getattr(given, field.name) for field in fields(Job) if field.name in vars(given)}
-        job = Job(recipe=recipe, lowercase=not given.cased, **same)
+        shared_options = {field.name: getattr(given, field.name) for field in fields(Job) if field.name in vars(given)}
+        job = Job(recipe=recipe, lowercase=not given.cased, **shared_options)
         written = prepare(
             given.input,
             given.output,
@@ -391,7 +405,7 @@ def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
         print(f"error: {error}", file=sys.stderr)
         return 2
     except OSError as error:
-        print(f"error: {_what_failed(error, given.output)}", file=sys.stderr)
+        print(f"error: {_describe_os_error(error, given.output)}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
@@ -402,15 +416,15 @@ def main(arguments: Sequence[str] | None = None, *, prog: str = COMMAND) -> int:
     return 0
 
 
-def _what_failed(error: OSError, output: Path) -> str:
+def _describe_os_error(error: OSError, output: Path) -> str:
     if error.errno != errno.ENOSPC:
         return str(error)
     free = shutil.disk_usage(output).free if output.exists() else 0
-    return f"--output {output}: the disk is full ({free / 1e6:.1f} MB free); make room, or give another folder"
+    return f"--output {output}: the disk is full ({free / 1e6:.1f} MB free); free some space, or give another directory"
 
 
 def losses(written: Sequence[Written], *, trained: bool) -> list[str]:
-    """What the text lost on its way, in lines of which those above 1 % are warnings."""
+    """Return report lines on unknown and truncated tokens, with a warning for each above 1 %."""
     tokens = max(1, sum(shard.tokens for shard in written))
     unknown, cut = sum(shard.unknown for shard in written) / tokens, sum(shard.cut for shard in written) / tokens
     lines = [f"{unknown:.2%} of the tokens are [UNK], {cut:.2%} of the text stands in no sequence, cut off"]

@@ -145,7 +145,7 @@ def test_a_bare_host_has_its_cores_for_mpirun_and_one_turn_for_mxnet():
 
 @pytest.mark.parametrize("line", ["a,b", "a slots=1 slots=2", "a slot=2", "a slots=-1", "a slots=2.5"])
 def test_a_line_that_is_no_host_is_named(line):
-    with pytest.raises(UserError, match=r"line 2: .* is no host"):
+    with pytest.raises(UserError, match=r"line 2: .* is not a host entry"):
         read_hostfile(f"w0\n{line}")
 
 

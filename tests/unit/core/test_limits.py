@@ -50,7 +50,7 @@ FILES = {
     "long pipeline": ("edges", f"0 {HUGE}", "expected two pipelines"),
     "mpi slots": ("mpi", "a slots=4000000000", "limit of 200,000 slots"),
     "pbs slots": ("pbs", "a slots=150000\nb slots=150000", "line 2: .* limit of 200,000 slots"),
-    "long slots": ("pbs", f"a slots={HUGE}", "is no host"),
+    "long slots": ("pbs", f"a slots={HUGE}", "is not a host entry"),
 }
 
 

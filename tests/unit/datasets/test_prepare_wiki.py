@@ -398,7 +398,7 @@ def test_nothing_but_shards_and_vocabulary_is_left_behind(text: Path, vocab: Pat
 
 def test_shards_of_a_larger_run_are_not_left_among_the_new_ones(text: Path, vocab: Path, tmp_path: Path) -> None:
     prepare([text], tmp_path / "out", JOB, vocab=vocab, console=QUIET)
-    with pytest.raises(UserError, match=r"wikicorpus_en_training_2\.hdf5 is of another run"):
+    with pytest.raises(UserError, match=r"wikicorpus_en_training_2\.hdf5 is from another run"):
         prepare([text], tmp_path / "out", Job(recipe=JOB.recipe, shards=2), vocab=vocab, console=QUIET)
 
 
@@ -410,9 +410,9 @@ def test_shards_of_a_larger_run_are_not_left_among_the_new_ones(text: Path, voca
         (["--seq-length", "4"], "--seq-length is 4; give 8 or more"),
         (["--max-predictions", "0"], "--max-predictions is 0"),
         (["--dup-factor", "0"], "--dup-factor is 0"),
-        (["--masked-lm-prob", "1.5"], "--masked-lm-prob is 1.5; give a share from 0 to 1"),
+        (["--masked-lm-prob", "1.5"], "--masked-lm-prob is 1.5; give a probability from 0 to 1"),
         (["--processes", "0"], "--processes is 0"),
-        (["--train-vocab", "100"], "no vocabulary, or two"),
+        (["--train-vocab", "100"], "exactly one vocabulary is needed"),
         (["--vocab", "nowhere.txt"], "nowhere.txt: not a readable vocabulary"),
         (["--input", "nowhere.txt"], "--input: no file nowhere.txt"),
     ],
@@ -465,7 +465,9 @@ def test_a_full_disk_is_one_line_with_the_room_that_is_left(
     arguments += ["--shards", "2"]
     assert main(arguments) == 2
     last = capsys.readouterr().err.splitlines()[-1]
-    assert re.fullmatch(rf"error: --output {tmp_path}/out: the disk is full \([\d.]+ MB free\); make room.*", last)
+    assert re.fullmatch(
+        rf"error: --output {tmp_path}/out: the disk is full \([\d.]+ MB free\); free some space.*", last
+    )
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["vocab.txt"]
 
 

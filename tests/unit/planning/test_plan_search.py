@@ -270,7 +270,7 @@ def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
     assert main(["plan", "-c", "c.yml", "--", *train, "--pipeline", "hetpipe"]) == 0
     assert "--pipeline hetpipe --sync hetpipe" in capsys.readouterr().out
     assert main(["plan", "-c", "c.yml", "--", *train, "--team", "2"]) == 2
-    assert capsys.readouterr().err == "heturun: plan knows no teams; plan without --team 2\n"
+    assert capsys.readouterr().err == "heturun: plan does not support teams; plan without --team 2\n"
 
 
 def test_ways_that_the_command_rules_out_are_left_out(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -292,7 +292,7 @@ def test_a_profile_of_another_model_with_blocks_of_the_same_names_is_refused(
     text = (folder / "p.json").read_text()
     (folder / "p.json").write_text(text.replace("resnet18", "resnet50"))
     assert main([command, "-c", "c.yml", "--profile", "p.json", "--", *train]) == 2
-    assert "the profile is of resnet50, and --model is resnet34: measure that" in capsys.readouterr().err
+    assert "the profile is of resnet50, and --model is resnet34; profile that model" in capsys.readouterr().err
 
 
 def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -251,7 +251,7 @@ def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[st
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
-        ("train_resnet.py --placement 2x2", "how long does a micro-batch take"),
+        ("train_resnet.py --placement 2x2", "no block timings"),
         (
             "train_resnet.py --placement 2x2 --batch-size 16 --profile FILE",
             "8 samples in a micro-batch, and this run has 16",
