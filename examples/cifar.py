@@ -15,8 +15,8 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-import torch.multiprocessing as mp
 from torch import Tensor, nn
+from torch.multiprocessing.spawn import spawn
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, DistributedSampler, Subset
 from torchvision import transforms
@@ -25,6 +25,7 @@ from torchvision.datasets import CIFAR10, ImageFolder, VisionDataset
 from pipeline import get_distributed_optimizer
 from pipeline.cluster.cpu_limits import threads_per_worker
 
+Batch = tuple[Tensor, Tensor]  # images, labels
 NORMALISE = transforms.Normalize((0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
 BATCHES = "cifar-10-batches-py"  # torchvision's directory name
 
@@ -107,7 +108,7 @@ def work(rank: int, args: argparse.Namespace) -> None:
 
     train_set, test_set = load(args.path)
     share = args.batch_size // args.nprocs
-    sampler = DistributedSampler(train_set, args.nprocs, rank, seed=args.seed)
+    sampler: DistributedSampler[Batch] = DistributedSampler(train_set, args.nprocs, rank, seed=args.seed)
     train_loader = DataLoader(train_set, share, sampler=sampler, num_workers=args.workers, pin_memory=on_gpu)
     mine = Subset(test_set, range(rank, len(test_set), args.nprocs))  # every test image is seen once
     test_loader = DataLoader(mine, share, num_workers=args.workers, pin_memory=on_gpu)
@@ -125,7 +126,7 @@ def work(rank: int, args: argparse.Namespace) -> None:
 
     file = args.checkpoint / f"checkpoint.{rank}.pt" if args.checkpoint else None  # models differ between averages
     first = 0
-    if args.resume:
+    if args.resume and file is not None:
         saved = torch.load(file, map_location=device, weights_only=True)
         for part, name in ((model, "model"), (optimizer, "optimizer"), (scheduler, "scheduler")):
             part.load_state_dict(saved[name])
@@ -141,13 +142,13 @@ def work(rank: int, args: argparse.Namespace) -> None:
             print(f"Epoch [{epoch}]  test accuracy {accuracy:.2f} %  lr {scheduler.get_last_lr()[0]:g}", flush=True)
         if file is not None:
             file.parent.mkdir(parents=True, exist_ok=True)
-            parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
-            torch.save({"epoch": epoch + 1, **{name: part.state_dict() for name, part in parts.items()}}, file)
+            state = {"epoch": epoch + 1, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
+            torch.save({**state, "scheduler": scheduler.state_dict()}, file)
     dist.destroy_process_group()
 
 
 def train(
-    loader: DataLoader,
+    loader: DataLoader[Batch],
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     device: torch.device,
@@ -179,7 +180,7 @@ def train(
 
 
 @torch.no_grad()
-def test(loader: DataLoader, model: nn.Module, device: torch.device) -> float:
+def test(loader: DataLoader[Batch], model: nn.Module, device: torch.device) -> float:
     """Return the test accuracy in percent; each process evaluates its local model on its share of the test set."""
     model.eval()
     counts = torch.zeros(2, device=device)  # correct, all
@@ -196,4 +197,4 @@ def correct(output: Tensor, target: Tensor) -> Tensor:
 
 if __name__ == "__main__":
     arguments = parse()
-    mp.spawn(work, (arguments,), nprocs=arguments.nprocs)
+    spawn(work, (arguments,), nprocs=arguments.nprocs)  # type: ignore[no-untyped-call]

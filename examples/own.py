@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import pi
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,8 +25,13 @@ from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 
 def net(num_classes: int) -> list[Callable[[], nn.Module]]:
     """Return a model as a list of block factories, so that a stage builds only its blocks. nn.Sequential works too."""
-    hidden = [partial(nn.Linear, 2, 64), nn.Tanh, partial(nn.Linear, 64, 64), nn.Tanh]
-    return [*hidden, partial(nn.Linear, 64, num_classes)]
+    return [
+        partial(nn.Linear, 2, 64),
+        nn.Tanh,
+        partial(nn.Linear, 64, 64),
+        nn.Tanh,
+        partial(nn.Linear, 64, num_classes),
+    ]
 
 
 def spirals(seed: int) -> tuple[TensorDataset, TensorDataset]:
@@ -50,6 +56,6 @@ class HalfWay(PartialReduce):
 
     elastic = True  # the job survives a lost pipeline; the launcher reads this line from the source
 
-    def mix(self, x: Tensor, *more: object, **rest: object) -> CommGenerator[Tensor]:
-        mean = yield from super().mix(x, *more, **rest)
+    def mix(self, x: Tensor, *args: Any, **kwargs: Any) -> CommGenerator[Tensor]:
+        mean = yield from super().mix(x, *args, **kwargs)
         return (x + mean) / 2

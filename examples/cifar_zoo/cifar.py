@@ -28,6 +28,7 @@ from pipeline.compat.cifar_zoo.flags import parse
 from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size, translate, translate_error
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.flag_table import ParsedArgs
+from pipeline.core.io.stdout import print_line
 from pipeline.datasets.base import Options, Splits
 from pipeline.datasets.transforms import Normalise
 from pipeline.datasets.vision.cifar import CIFAR10, CIFAR100, load_variant
@@ -36,7 +37,7 @@ from pipeline.models import LayeredModel, build_whole, make_model
 from pipeline.models.criterion import Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task
-from pipeline.train.run import deadline, print_line, say_on_rank_zero, train, use_threads
+from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads
 
 NORMALISE = Normalise((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))  # the zoo's, for both data sets
 

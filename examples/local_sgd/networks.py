@@ -20,12 +20,10 @@ CLASSES = 1000  # ImageNet's; the head has at least this many outputs, even if t
 
 def small(num_classes: int) -> Blocks:
     """Two convolutions and three linear layers, for images of 32 x 32."""
-    convolutions = [
-        *(partial(nn.Conv2d, 3, 6, 5), nn.ReLU, partial(nn.MaxPool2d, 2)),
-        *(partial(nn.Conv2d, 6, 16, 5), nn.ReLU, partial(nn.MaxPool2d, 2)),
-    ]
-    linear = [partial(nn.Linear, 400, 120), nn.ReLU, partial(nn.Linear, 120, 84), nn.ReLU]
-    return [*convolutions, nn.Flatten, *linear, partial(nn.Linear, 84, num_classes)]
+    first: Blocks = [partial(nn.Conv2d, 3, 6, 5), nn.ReLU, partial(nn.MaxPool2d, 2)]
+    second: Blocks = [partial(nn.Conv2d, 6, 16, 5), nn.ReLU, partial(nn.MaxPool2d, 2)]
+    linear: Blocks = [partial(nn.Linear, 400, 120), nn.ReLU, partial(nn.Linear, 120, 84), nn.ReLU]
+    return [*first, *second, nn.Flatten, *linear, partial(nn.Linear, 84, num_classes)]
 
 
 def torchvision_model(name: str, weights: str | None, num_classes: int) -> Blocks:

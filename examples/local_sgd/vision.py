@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import multiprocessing
+from torch.multiprocessing.spawn import ProcessExitedException, spawn
 
 from pipeline import datasets
 from pipeline.cluster.cpu_limits import threads_per_worker
@@ -29,6 +29,7 @@ from pipeline.compat.sgd_for_vision import log_format
 from pipeline.compat.sgd_for_vision.flags import CIFAR, parse
 from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
 from pipeline.compat.sgd_for_vision.translate import translate, translate_error
+from pipeline.core.io.stdout import print_line
 from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Options, Splits
 from pipeline.datasets.transforms import Normalise
@@ -38,7 +39,7 @@ from pipeline.models import make_model
 from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task
-from pipeline.train.run import deadline, print_line, train, use_threads
+from pipeline.train.run import deadline, train, use_threads
 
 NETWORKS = Path(__file__).resolve().with_name("networks.py")
 HALVES = Normalise((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
@@ -56,8 +57,8 @@ def main(argv: Sequence[str], *, script: str) -> None:
     if not start.port:
         start = start._replace(port=free_port())
     try:
-        multiprocessing.spawn(work, (args, start, script), nprocs=start.here)
-    except multiprocessing.ProcessExitedException as error:  # the child has printed its error
+        spawn(work, (args, start, script), nprocs=start.here)  # type: ignore[no-untyped-call]
+    except ProcessExitedException as error:  # the child has printed its error
         sys.exit(error.exit_code if error.exit_code > 0 else 128 - error.exit_code)
 
 

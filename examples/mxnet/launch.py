@@ -68,7 +68,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         help="not in MXNet: options for qsub, sbatch or yarn, as in '-q gpu'",
     )
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what to run, with its own options")
-    args = parser.parse_args(argv)
+    args: argparse.Namespace = parser.parse_args(argv)
     args.num_servers = args.num_workers if args.num_servers is None else args.num_servers
     return args
 

@@ -14,6 +14,7 @@ import socket
 import sys
 from collections.abc import Sequence
 from time import perf_counter
+from typing import Any
 
 import torch
 
@@ -22,6 +23,7 @@ from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.mxnet.bandwidth import gigabytes_per_s, lines, measure, open_store, shapes_of
+from pipeline.compat.mxnet.flags import MxArgs
 from pipeline.compat.mxnet.log_format import PREFIX
 from pipeline.compat.mxnet.translate import model_of, parse_image_shape, translate_error
 from pipeline.errors import UserError
@@ -37,7 +39,7 @@ def main(argv: Sequence[str]) -> None:
     """Run one process of the benchmark."""
     args = parse(argv)
     with report_failures():
-        settings, image_shape = settings_of(args), parse_image_shape(vars(args))
+        settings, image_shape = settings_of(args), parse_image_shape(MxArgs(vars(args)))
         named = len([word for word in args.gpus.split(",") if word.strip()])
         me = identify(os.environ, hostname=socket.gethostname())
         if me.launcher == "nobody" and (named > 1 or settings.synchroniser != ALLREDUCE):
@@ -67,7 +69,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add("--num-classes", type=int, default=1000)
     add("--optimizer", default="None", help="only None is supported")
     add("--gc-type", default="none", help="or 2bit, which has a large error after a single exchange")
-    return parser.parse_args(argv)
+    args: argparse.Namespace = parser.parse_args(argv)
+    return args
 
 
 def settings_of(args: argparse.Namespace) -> Settings:
@@ -76,7 +79,7 @@ def settings_of(args: argparse.Namespace) -> Settings:
         raise UserError(f"--optimizer {args.optimizer}: only exchanges are measured; leave it out")
     if args.num_batches < 1 or args.disp_batches < 1:
         raise UserError(f"--num-batches {args.num_batches} --disp-batches {args.disp_batches}: expected 1 or more")
-    update = {"optimizer": "sgd", "learning_rate": 1.0, "momentum": 0.0, "weight_decay": 0.0}
+    update: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 1.0, "momentum": 0.0, "weight_decay": 0.0}
     try:
         return Settings(pipeline="dp", kvstore=args.kv_store, gc_type=args.gc_type, batch_size=1, **update)
     except UserError as error:

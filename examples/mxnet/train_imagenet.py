@@ -37,6 +37,7 @@ from pipeline.compat.mxnet.translate import (
     translate,
     translate_error,
 )
+from pipeline.core.io.stdout import print_line
 from pipeline.data.loader import MicrobatchFeed
 from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Labels, Split, Splits
@@ -51,7 +52,7 @@ from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.models.mxnet.initializers import with_initializer
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
-from pipeline.train.run import deadline, print_line, train, use_threads
+from pipeline.train.run import deadline, train, use_threads
 
 LinePrinter = Callable[[str], None]
 BENCHMARK_BATCHES = 500

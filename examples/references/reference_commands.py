@@ -164,7 +164,7 @@ LOCAL_OWN_LOOP = "python -m torch.distributed.run --nproc_per_node=2 $REFERENCES
 def local_sgd() -> Iterator[Reference]:
     """Yield local SGD's three README samples, both initial-step methods, all-reduce, and a checkpoint evaluation."""
     port, tested = "--dist-url tcp://127.0.0.1:$PORT", r"\*Acc@1 \d+\.\d+ Acc@5"
-    patterns = (r"Epoch: \[4\]\[", tested, "Final Statistics. GPU 1", "Best top1 accuracy")
+    patterns: tuple[str, ...] = (r"Epoch: \[4\]\[", tested, "Final Statistics. GPU 1", "Best top1 accuracy")
     brief = f"--batch-size 8 -p 1 {port}"
     several = LOCAL_CIFAR.replace("=single_process", "=multiple_processes")
     yield Reference("local-sgd/cifar", LOCAL_CIFAR, brief, patterns, always=True)

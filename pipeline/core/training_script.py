@@ -108,7 +108,7 @@ def _has_fixed_options(call: ast.Call) -> bool:
 
 def _imports(tree: ast.Module) -> dict[str, str]:
     """Map each name that an import statement binds to the dotted name it stands for."""
-    names = {}
+    names: dict[str, str] = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom):
             names |= {alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names}
