@@ -1,4 +1,4 @@
-"""heturun [SUBCOMMAND] ...: finds the subcommand, and says what went wrong in one line."""
+"""Entry point of `heturun [SUBCOMMAND] ...`: dispatches to the subcommand and prints usage errors as one line."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from pipeline.errors import UserError
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs heturun; the exit status of the subcommand, or 2 for a user's mistake."""
+    """Run heturun; return the subcommand's exit status, or 2 for a usage error."""
     open_standard_files()
-    atexit.register(gc.freeze)  # what a simulated job leaves behind need not be looked through at the end
-    words = list(sys.argv[1:] if argv is None else argv)
-    name = words.pop(0) if words and words[0] in COMMANDS else "run"
+    atexit.register(gc.freeze)  # skip the slow garbage collection of a simulation's objects at exit
+    arguments = list(sys.argv[1:] if argv is None else argv)
+    name = arguments.pop(0) if arguments and arguments[0] in COMMANDS else "run"
     try:
-        return int(load(COMMANDS[name])(words))
+        return int(load(COMMANDS[name])(arguments))
     except UserError as error:
-        with contextlib.suppress(OSError):  # nobody can be told; the status tells
+        with contextlib.suppress(OSError):  # stderr is unusable; the exit status remains
             print(f"heturun: {error}", file=sys.stderr)
         return 2
-    except KeyboardInterrupt:  # of those that only compute; jobs end theirs themselves
+    except KeyboardInterrupt:  # running jobs handle SIGINT themselves
         return 128 + signal.SIGINT
-    except BrokenPipeError:  # whoever read it, such as `head`, has seen enough
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # where the rest goes at the end
+    except BrokenPipeError:  # the reader, such as `head`, has exited
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for the flush at exit
         return 128 + signal.SIGPIPE
 
 
 def open_standard_files() -> None:
-    """Standard files that were closed lead nowhere, so that no socket gets their numbers, and with them our output."""
+    """Open /dev/null on closed standard descriptors, so that no socket gets their numbers and receives our output."""
     for number in range(3):
         try:
             os.fstat(number)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # takes the lowest number that is free
+            os.open(os.devnull, os.O_RDWR)  # takes the lowest free descriptor
 
 
 if __name__ == "__main__":

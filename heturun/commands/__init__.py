@@ -1,6 +1,6 @@
-"""The subcommands of heturun: a new one is one new file with a function `words -> exit status`, and one line here.
+"""Registry of heturun's subcommands. To add one, write a module with `main(argv) -> exit status` and list it here.
 
-`heturun NAME ...` runs it; where the first word is none of them, it is `run`.
+If the first argument is not a subcommand, `run` is assumed.
 """
 
 from __future__ import annotations
@@ -9,36 +9,36 @@ from pipeline.core.registry import RegistryEntry
 
 COMMANDS: dict[str, RegistryEntry] = {
     "run": RegistryEntry(
-        home="heturun.commands.run:main", help="start a command on every device of a layout; may be left out"
+        home="heturun.commands.run:main", help="launch a command on every device of a layout (the default)"
     ),
     "init": RegistryEntry(
         home="heturun.commands.init:main", help="write the training scripts, device_list.py and config/ here"
     ),
+    "doctor": RegistryEntry(
+        home="heturun.commands.doctor:main", help="check hosts, GPUs and network links before a job"
+    ),
+    "top": RegistryEntry(home="heturun.commands.top:main", help="show the live status of a running job"),
     "compare": RegistryEntry(
-        home="heturun.commands.compare:main", help="train in several ways, and say how they differ"
+        home="heturun.commands.compare:main", help="run several training configurations and compare them"
     ),
     "report": RegistryEntry(
-        home="heturun.commands.report:main", help="the page of a comparison, or of any runs, again"
+        home="heturun.commands.report:main", help="build an HTML report from comparisons or training runs"
     ),
     "profile": RegistryEntry(
-        home="heturun.commands.profile:main",
-        help="what a model's blocks cost on every device, and messages between hosts",
-    ),
-    "simulate": RegistryEntry(
-        home="heturun.commands.simulate:main", help="how fast a run would be, without running it"
-    ),
-    "trace": RegistryEntry(
-        home="heturun.commands.trace:main", help="who waited for whom in a run with --trace, and what would help"
-    ),
-    "top": RegistryEntry(home="heturun.commands.top:main", help="how a running job does, each second"),
-    "doctor": RegistryEntry(
-        home="heturun.commands.doctor:main", help="what would keep a job from running on these hosts, and the remedy"
+        home="heturun.commands.profile:main", help="measure per-block compute and memory, and the links between hosts"
     ),
     "plan": RegistryEntry(
-        home="heturun.commands.plan:main", help="which devices, stages, cut and schedule train a model fastest"
+        home="heturun.commands.plan:main", help="search for the fastest placement, partition, schedule and synchroniser"
+    ),
+    "simulate": RegistryEntry(
+        home="heturun.commands.simulate:main", help="predict a run's throughput without running it"
+    ),
+    "trace": RegistryEntry(
+        home="heturun.commands.trace:main", help="find the bottlenecks in a run recorded with --trace"
     ),
     "tune-consensus": RegistryEntry(
-        home="heturun.commands.tune_consensus:main", help="the step size with which replicas that gossip agree soonest"
+        home="heturun.commands.tune_consensus:main",
+        help="tune the consensus step size of compressed gossip (CHOCO-SGD)",
     ),
     "prepare-wiki": RegistryEntry(
         home="pipeline.datasets.nlp.prepare_wiki:main", help="convert plain Wikipedia text to HDF5 shards for BERT"

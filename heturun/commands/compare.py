@@ -1,4 +1,4 @@
-"""heturun compare -c FILE.yml --run ... -- COMMAND...: trains in several ways, in turn, and says how they differ."""
+"""Run several training configurations one after another and compare their throughput and loss."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ if TYPE_CHECKING:
     from heturun.compare.variants import Variant
 
 USAGE = "heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND..."
-EPILOG = """All other options of heturun run may stand before --, too.
+EPILOG = """Options of `heturun run` may also be given before --.
 
+examples:
   heturun compare -w 4 --run allreduce --run preduce:overlap-sync --run hetpipe:staleness=1 \\
       --run 'large steps: --sync local_sgd --local-steps 16' --hetero 0 --hetero slow:pipeline=3,factor=5 \\
       -- python3 train_resnet.py --placement 1x4 --pipeline dp --emulate 5,10 --batch-size 8
@@ -30,32 +31,44 @@ EPILOG = """All other options of heturun run may stand before --, too.
   heturun compare -w 8 --max-restarts 99 --run all --hetero all:scale=600 --steps 1500 \\
       -- python3 train_resnet.py --placement 2x4 --emulate 5,10 --batch-size 8
 
-compares every synchroniser on even machines and under every profile of config/hetero, of which a run of half a minute
-shows five hours. It takes two hours; with --run allreduce --run preduce:overlap-sync, ten minutes.
-DIR then holds results.json, table.md, pictures, and index.html with all of it; the same command goes on where it was
-interrupted, tries again what failed, and takes runs and rounds that are new. heturun report DIR makes the page again.
+The second example runs every synchroniser without stragglers and under every preset in config/hetero, with five hours
+of each preset compressed into 30 seconds. It takes about two hours, or ten minutes with only two synchronisers.
+
+The output directory gets index.html (the report), table.md, the charts and results.json. Repeating the command resumes
+an interrupted comparison, retries failed runs and adds new runs or rounds. `heturun report DIR` rebuilds the report.
 """
 
 
 def parser() -> Parser:
-    """The options that are compare's own."""
-    made = subcommand_parser("compare", usage=USAGE, about=__doc__, epilog=EPILOG)
-    add = made.add_argument
+    """Return the parser for compare's own options."""
+    result_parser = subcommand_parser("compare", usage=USAGE, about=__doc__, epilog=EPILOG)
+    add = result_parser.add_argument
     add(
-        "--run", action="append", default=[], metavar="RUN", help="a synchroniser, with its options, or all; repeatable"
+        "--run",
+        action="append",
+        default=[],
+        metavar="RUN",
+        help="a configuration: SYNCHRONISER[:OPTION=VALUE,...], 'LABEL: --any --flags', or all; repeatable. "
+        "The first one is the baseline",
     )
-    add("--hetero", action="append", default=[], metavar="PROFILE", help="also on such machines (0: even ones), or all")
-    add("--steps", type=int, default=100, metavar="N", help="updates that are measured (default: 100)")
-    add("--warmup", type=int, default=20, metavar="N", help="updates before those (default: 20)")
-    add("--rounds", type=int, default=1, metavar="R", help="do all of it R times (default: 1)")
-    add("--out", type=Path, default=Path("out/compare"), metavar="DIR", help="of all results (default: out/compare)")
-    add("--dry-run", action="store_true", help="print what would be started, and start nothing")
-    return made
+    add(
+        "--hetero",
+        action="append",
+        default=[],
+        metavar="PROFILE",
+        help="a straggler scenario, as for the training scripts; 0 for none, all for every preset; repeatable",
+    )
+    add("--steps", type=int, default=100, metavar="N", help="measured steps per run (default: 100)")
+    add("--warmup", type=int, default=20, metavar="N", help="unmeasured steps before those (default: 20)")
+    add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
+    add("--out", type=Path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
+    add("--dry-run", action="store_true", help="print the commands; start nothing")
+    return result_parser
 
 
-def main(words: Sequence[str]) -> int:
-    """Runs what has no figures yet, and writes the page; exit status 0, 1 if a run failed, or 128 + signal."""
-    options, launcher, command = _read(words)
+def main(argv: Sequence[str]) -> int:
+    """Run the trials that have no results yet and write the report; return 0, or 1 if a trial failed."""
+    options, launcher, command = _parse(argv)
 
     from heturun.compare.results import Comparison, plan_trials, resume_comparison
     from heturun.compare.storage import lock_directory, read_comparison, write_report
@@ -64,57 +77,55 @@ def main(words: Sequence[str]) -> int:
 
     variants = parse_variants(options.run, command)
     check_variants(variants, options.hetero, command)
-    asked = Comparison(command=command, launcher=launcher, warmup=options.warmup, steps=options.steps)
-    heteros = expand_heteros(options.hetero, lacking=_lacking(asked, variants[0]))
+    requested = Comparison(command=command, launcher=launcher, warmup=options.warmup, steps=options.steps)
+    heteros = expand_heteros(options.hetero, lacking=_lacking(requested, variants[0]))
     trials, out = plan_trials(variants, heteros, options.rounds), options.out
     with nullcontext() if options.dry_run else lock_directory(out):
-        begun = read_comparison(out)
-        comparison = asked if begun is None else resume_comparison(begun, asked, variants, where=str(out))
+        stored = read_comparison(out)
+        comparison = requested if stored is None else resume_comparison(stored, requested, variants, where=str(out))
         if options.dry_run:
             for trial in trials:
-                print("heturun", shlex.join(comparison.words(trial, f"{out}/trials/N")))
+                print("heturun", shlex.join(comparison.argv(trial, f"{out}/trials/N")))
             return 0
-        comparison = _carry_out_all(comparison, trials, out)
+        comparison = _run_trials(comparison, trials, out)
     print(markdown(aggregate_results(comparison.results), for_terminal=True))
     print(write_report(out, {"": comparison}))
     return 1 if any(result.why for result in comparison.results) else 0
 
 
-def _read(words: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tuple[str, ...]]:
-    """Compare's own options, those of the launcher, and the command.
+def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tuple[str, ...]]:
+    """Split the arguments into compare's options, the launcher's options and the command.
 
     Raises:
-        UserError: something is missing, unknown or out of range.
+        UserError: an option is missing, unknown or out of range.
     """
-    end = words.index("--") if "--" in words else len(words)
-    options, launcher = parser().parse_known_args(words[:end])
-    command = tuple(words[end + 1 :])
+    end = argv.index("--") if "--" in argv else len(argv)
+    options, launcher = parser().parse_known_args(argv[:end])
+    command = tuple(argv[end + 1 :])
     known = (*run.parser()._option_string_actions, *parser()._option_string_actions)
-    wrong = next((word for word in launcher if word.startswith("--") and word.partition("=")[0] not in known), None)
-    if wrong is not None:
-        raise UserError(
-            f"unknown option {wrong}{did_you_mean(wrong, known)}; what belongs to the command stands behind --"
-        )
+    unknown = next((word for word in launcher if word.startswith("--") and word.partition("=")[0] not in known), None)
+    if unknown is not None:
+        raise UserError(f"unknown option {unknown}{did_you_mean(unknown, known)}; the command's options go after --")
     if not command:
-        raise UserError("nothing to run; put the command behind --, as in -- python3 train_resnet.py --dataset digits")
+        raise UserError("nothing to run; put the command after --, as in -- python3 train_resnet.py --dataset digits")
     if not options.run:
         raise UserError("nothing to compare; give --run allreduce --run preduce, for example")
-    for name, least in (("steps", 1), ("warmup", 0), ("rounds", 1)):
-        if getattr(options, name) < least:
-            raise UserError(f"--{name} {getattr(options, name)}: expected {least} or more")
+    for name, minimum in (("steps", 1), ("warmup", 0), ("rounds", 1)):
+        if getattr(options, name) < minimum:
+            raise UserError(f"--{name} {getattr(options, name)}: expected {minimum} or more")
     check_limit("--rounds", options.rounds, MAX_ROUNDS)
     return options, tuple(launcher), command
 
 
 def _lacking(comparison: Comparison, variant: Variant) -> list[str]:
-    """What profiles of --hetero may need, and this job has not.
+    """Return the requirements of --hetero presets that this job does not meet.
 
     Raises:
-        UserError: cluster, layout and command do not go together.
+        UserError: cluster, layout and command do not fit together.
     """
     from heturun.compare.results import Trial
 
-    options, plan = run.planned(comparison.words(Trial(variant, "", 0), "")[1:])
+    options, plan = run.planned(comparison.argv(Trial(variant, "", 0), "")[1:])
     layout = plan.placement
     lacking = {
         "links": layout is not None and layout.num_stages == 1,
@@ -125,28 +136,30 @@ def _lacking(comparison: Comparison, variant: Variant) -> list[str]:
     return [need for need, lacks in lacking.items() if lacks]
 
 
-def _carry_out_all(comparison: Comparison, trials: Sequence[Trial], out: Path) -> Comparison:
-    """Trial after trial, each kept at once; whoever is interrupted goes on from there another time."""
+def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> Comparison:
+    """Run the pending trials in order, saving after each so that an interrupted comparison can resume."""
     from heturun.compare.progress import ProgressDisplay
     from heturun.compare.results import next_trial
     from heturun.compare.runner import exit_on_signal, run_trial
     from heturun.compare.storage import save_comparison, write_report
 
     failed: list[Trial] = []
-    with ProgressDisplay(len(trials)) as screen, exit_on_signal():
+    with ProgressDisplay(len(trials)) as display, exit_on_signal():
         try:
             if next_trial(trials, comparison, failed) is None:
-                screen.say(f"{out} has figures of all of it; more --rounds measure again, as does another --out")
+                display.say(
+                    f"{out} already has results for all runs; use more --rounds or another --out to measure again"
+                )
             while (trial := next_trial(trials, comparison, failed)) is not None:
-                screen.begin(trials.index(trial), str(trial))
-                result = run_trial(trial, comparison, out, printed=screen.printed)
+                display.begin(trials.index(trial), str(trial))
+                result = run_trial(trial, comparison, out, printed=display.printed)
                 comparison = comparison.with_result(result)
                 save_comparison(out, comparison)
                 failed += [trial] if result.why else []
-                screen.say(str(result))
+                display.say(str(result))
         except SystemExit:
-            screen.say(f"stopped; the same command goes on from what is in {out}")
+            display.say(f"stopped; repeat the command to resume from {out}")
             if comparison.results:
-                screen.say(f"so far: {write_report(out, {'': comparison})}")
+                display.say(f"partial report: {write_report(out, {'': comparison})}")
             raise
     return comparison

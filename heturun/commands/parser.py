@@ -1,4 +1,4 @@
-"""How the subcommands read their words."""
+"""Argument parsing shared by the subcommands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def subcommand_parser(name: str, *, usage: str, about: str | None, epilog: str) -> Parser:
-    """Of `heturun NAME`; a mistake ends it with one line and status 2, and no option may be cut short."""
+    """Return the parser for `heturun NAME`. Errors are one line with status 2; options cannot be abbreviated."""
     return Parser(
         prog=f"heturun {name}", usage=usage, description=about, epilog=epilog, allow_abbrev=False,
         formatter_class=RawDescriptionHelpFormatter,
@@ -25,7 +25,7 @@ def subcommand_parser(name: str, *, usage: str, about: str | None, epilog: str) 
 
 
 def without_dashes(command: Sequence[str]) -> Sequence[str]:
-    """What REMAINDER has found, less the `--` that may stand before it."""
+    """Strip a leading `--` from the arguments that argparse.REMAINDER collected."""
     return command[1:] if command[:1] == ["--"] else command
 
 
@@ -48,15 +48,15 @@ def require_training_script(command: Sequence[str], *, to: str) -> TrainingScrip
 
 
 def cluster_from_options(options: Namespace, *, most_workers: int = MAX_PROCESSES_PER_HOST) -> Cluster | None:
-    """What -c or -w stands for; None where neither is given. `most_workers` is the limit of -w.
+    """Return the cluster that -c or -w describes, or None if neither is given. `most_workers` limits -w.
 
     Raises:
-        UserError: both are, or they make no sense.
+        UserError: both are given, or a value is invalid.
     """
     from heturun.launch.cluster_config import load_cluster, this_machine
 
     if options.config is not None and options.workers is not None:
-        raise UserError("-w stands for a cluster file; with -c, change `workers` in that file")
+        raise UserError("-w cannot be combined with -c; change `workers` in that file")
     if options.workers is not None and options.workers < 1:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
     check_limit("-w", options.workers or 0, most_workers)

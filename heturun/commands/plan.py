@@ -1,4 +1,4 @@
-"""heturun plan: finds devices, stages, cut, schedule and synchroniser with which a model trains fastest."""
+"""Search for the placement, partition, schedule and synchroniser that train a model fastest."""
 
 from __future__ import annotations
 
@@ -17,56 +17,65 @@ if TYPE_CHECKING:
     from pipeline.placement import AvailableDevice
 
 USAGE = "heturun plan (-c FILE.yml | -w N) [--profile FILE] [options] -- python3 train_resnet.py ..."
-EPILOG = """The command is the training to come; nothing is started. What it says of --pipeline, --microbatches and
---sync is kept, the rest is searched. FILE is what heturun profile has measured; several, with other batch sizes, tell
-more of micro-batches. Devices that it does not know have a speed in the cluster file:
+EPILOG = """COMMAND is the training command to plan for; nothing is started. Its --pipeline, --microbatches and --sync
+are kept if given, and searched otherwise. Profiles come from `heturun profile`; several at different batch sizes
+improve the estimates for micro-batches. Give devices that were not profiled a relative speed in the cluster file:
 
   gpus: [{name: V100, memory_gb: 16, speed: 1.5}]
 """
-PLANNER = RegistryEntry(home="pipeline.analysis.plan:propose", help="needs torch, which heturun does not")
+PLANNER = RegistryEntry(home="pipeline.analysis.plan:propose", help="loaded lazily: imports torch")
 OUT = Path("out/plan.py")
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints the best plans, and the command that runs the first."""
+def main(argv: Sequence[str]) -> int:
+    """Print the best plans and the command that runs the first."""
     parser = subcommand_parser("plan", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
-    add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file: the devices that may be used")
-    add("-w", "--workers", type=int, metavar="N", help="without -c: N workers on this machine")
-    add("--profile", type=Path, action="append", default=[], metavar="FILE", help="default: the command's --profile")
-    add("--out", type=Path, default=OUT, metavar="FILE.py", help=f"where the layouts go (default: {OUT})")
-    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what would be run, with its own options")
-    options = parser.parse_args(words)
+    add("-c", "--config", type=Path, metavar="FILE.yml", help="plan for the hosts of this cluster file")
+    add("-w", "--workers", type=int, metavar="N", help="plan for N workers on this machine")
+    add(
+        "--profile",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="output of heturun profile; repeatable (default: the command's --profile)",
+    )
+    add("--out", type=Path, default=OUT, metavar="FILE.py", help=f"output file for the layouts (default: {OUT})")
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the training command, with its options")
+    options = parser.parse_args(argv)
     cluster = cluster_from_options(options)
     if cluster is None:
-        raise UserError("on which machines? give either -c FILE.yml, or -w N for N workers on this one")
+        raise UserError("no hosts given; use -c FILE.yml, or -w N for N workers on this machine")
     command = without_dashes(options.command)
-    said, best = planned_command(cluster, command, profiles=options.profile, out=options.out)
+    report, best = planned_command(cluster, command, profiles=options.profile, out=options.out)
     where = ["-c", str(options.config)] if options.config else ["-w", str(options.workers)]
-    print(f"{said}\n\n    {shlex.join(['heturun', *where, *best])}")
+    print(f"{report}\n\n    {shlex.join(['heturun', *where, *best])}")
     return 0
 
 
 def planned_command(
     cluster: Cluster, command: Sequence[str], *, profiles: Sequence[Path] = (), out: Path = OUT
 ) -> tuple[str, list[str]]:
-    """What is to be said of the best plans for this training, and the command that does as the first one says."""
+    """Return the report on the best plans, and the training command for the first."""
     script = require_training_script(command, to="plan")
     at = script.position
-    said, words = load(PLANNER)(script.path, command[at + 1 :], available_devices(cluster), profiles=profiles, out=out)
-    return said, [*command[: at + 1], *words]
+    report, arguments = load(PLANNER)(
+        script.path, command[at + 1 :], available_devices(cluster), profiles=profiles, out=out
+    )
+    return report, [*command[: at + 1], *arguments]
 
 
 def available_devices(cluster: Cluster) -> list[AvailableDevice]:
-    """The GPUs of every host, as many as it may have workers; the CPU of one that has none, once for every worker."""
+    """List each host's GPUs, up to its worker count; a host without GPUs offers its CPU once per worker."""
     from pipeline.placement import AvailableDevice, rcpu, rgpu
 
-    offers = []
+    devices = []
     for node in cluster.nodes:
         if node.cards:
-            offers += [
+            devices += [
                 AvailableDevice(rgpu(node.host, at), *card) for at, card in enumerate(node.cards[: node.workers])
             ]
         else:
-            offers += [AvailableDevice(rcpu(node.host, at)) for at in range(node.workers)]
-    return offers
+            devices += [AvailableDevice(rcpu(node.host, at)) for at in range(node.workers)]
+    return devices

@@ -1,4 +1,4 @@
-"""heturun report DIR...: makes the page of comparisons again, or of any training runs, from what they left behind."""
+"""Build an HTML report from the output of `heturun compare` or of training runs."""
 
 from __future__ import annotations
 
@@ -9,33 +9,33 @@ from heturun.commands.parser import subcommand_parser
 from pipeline.errors import UserError
 
 USAGE = "heturun report DIR... [--out DIR]"
-EPILOG = """a DIR is what heturun compare wrote, or has several such folders in it, or holds the logs of a training run:
-summary.json (--out), the file of --metrics (*.jsonl), or what it printed (*.log, *.txt); such a file will do, too. Runs
-without a comparison stand in one table, under the names of their folders.
+EPILOG = """Each DIR is the output of `heturun compare`, a directory of such outputs, or the output of a training run:
+its summary.json (--out), its --metrics file (*.jsonl) or its printed log (*.log, *.txt). One such file works too.
+Training runs are shown in one table, labelled with their paths.
 """
 
 
-def main(words: Sequence[str]) -> int:
-    """Writes the page; a `UserError` where there is nothing to show."""
+def main(argv: Sequence[str]) -> int:
+    """Write the report and print its path."""
     parser = subcommand_parser("report", usage=USAGE, about=__doc__, epilog=EPILOG)
-    parser.add_argument("places", nargs="+", type=Path, metavar="DIR")
-    parser.add_argument("--out", type=Path, metavar="DIR", help="where the page goes (default: the DIR, if it is one)")
-    options = parser.parse_args(words)
+    parser.add_argument("places", nargs="+", type=Path, metavar="DIR", help="the output to report on")
+    parser.add_argument("--out", type=Path, metavar="DIR", help="output directory (default: DIR, if there is one)")
+    options = parser.parse_args(argv)
 
     from heturun.compare.storage import find_comparisons, load_standalone_runs, read_comparison, write_report
 
     missing = next((place for place in options.places if not place.exists()), None)
     if missing is not None:
-        raise UserError(f"{missing}: no such folder; give what heturun compare --out, or a training run, has written")
+        raise UserError(f"{missing}: no such file or directory; give the output of heturun compare or of a run")
     found = {each: read_comparison(each) for place in options.places for each in find_comparisons(place) or [place]}
-    plain = [place for place, comparison in found.items() if comparison is None]
+    standalone = [place for place, comparison in found.items() if comparison is None]
     comparisons = {str(place): comparison for place, comparison in found.items() if comparison is not None}
-    if plain:
-        comparisons["Runs" if comparisons else ""] = load_standalone_runs(plain)
+    if standalone:
+        comparisons["Runs" if comparisons else ""] = load_standalone_runs(standalone)
     if len(comparisons) == 1:
         comparisons = {"": next(iter(comparisons.values()))}
     out = options.out or (options.places[0] if len(options.places) == 1 and options.places[0].is_dir() else None)
     if out is None:
-        raise UserError("--out: where is the page of several to go? give --out DIR")
+        raise UserError("--out DIR is required unless the only input is a directory")
     print(write_report(out, comparisons))
     return 0

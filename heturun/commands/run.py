@@ -1,4 +1,4 @@
-"""heturun -c FILE.yml COMMAND...: starts COMMAND on every device of a layout, over the hosts of a cluster."""
+"""Launch COMMAND once per worker, on this machine or on the hosts of a cluster file."""
 
 from __future__ import annotations
 
@@ -30,62 +30,52 @@ EPILOG = """examples:
   heturun -c config/w0_w1.yml python3 train_resnet.py --placement pipe_4_4 --dataset imagenet --data DIR
   heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --dataset synthetic
 
-COMMAND's --placement (else the device_list.py beside its script) says which host runs which stage of which pipeline;
-without either, every host runs as many processes as it has workers.
+The layout, which assigns each stage of each pipeline to a device, comes from COMMAND's --placement or else from the
+device_list.py next to its script. Without a layout, every host runs one process per worker.
 
-subcommands, as the first word:
+subcommands (heturun SUBCOMMAND --help):
 """
 
 
 def parser() -> Parser:
-    """The command line."""
-    made = Parser(
+    """Return the parser for `heturun run`."""
+    result = Parser(
         prog="heturun",
         usage="heturun (-c FILE.yml | -w N) [options] COMMAND...",
         description=__doc__,
-        epilog=EPILOG + "\n".join(f"  {name:8} {entry.help}" for name, entry in COMMANDS.items()),
+        epilog=EPILOG + "\n".join(f"  {name:15} {entry.help}" for name, entry in COMMANDS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    add = made.add_argument
-    add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file: its hosts and their workers")
-    add("-w", "--workers", type=int, metavar="N", help="without -c: N workers on this machine")
-    add(
-        "-s",
-        "--servers",
-        type=int,
-        metavar="N",
-        help="with -w: N servers on this machine, for jobs that keep weights there; else one is the coordinator",
-    )
-    add("-i", "--identity", "--identify", type=Path, metavar="KEYFILE", help="ssh key for the other hosts")
-    add("--dry-run", action="store_true", help="print what would run where, and start nothing")
-    add("--print", choices=("k8s",), help="k8s: print a job for Kubernetes with a pod for every host; start nothing")
+    add = result.add_argument
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the command to run, with its own options")
+    add("-w", "--workers", type=int, metavar="N", help="run N workers on this machine")
+    add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
+    add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
+    add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to a file in DIR")
+    add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set or forward a variable; repeatable")
+    add("-i", "--identity", "--identify", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
+
+    add = result.add_argument_group("fault tolerance").add_argument
+    add("--max-restarts", type=int, default=0, metavar="N", help="elastic jobs: restarts per pipeline (default: 0)")
+    add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
+    add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")
+
+    add = result.add_argument_group("advanced").add_argument
+    add("-s", "--servers", type=int, metavar="N", help="with -w: N parameter servers, if the synchroniser uses them")
     add(
         "--launcher",
         choices=("auto", "mpi", "local", "ssh", "threads"),
         default="auto",
-        help="mpi: mpirun, one MPI world per pipeline; local: plain processes here; ssh: also over ssh; "
-        "threads: one process here for all workers; auto (default): mpi where an Open MPI is found, else local or ssh",
+        help="mpi: mpirun, one MPI world per pipeline; local: processes on this machine; ssh: also on remote hosts; "
+        "threads: all workers in one process; auto (default): mpi if Open MPI is installed, else local or ssh",
     )
-    add("--min-replicas", type=int, metavar="N", help="elastic jobs: fewer than N pipelines are an error (default: 1)")
-    add(
-        "--max-restarts",
-        type=int,
-        default=0,
-        metavar="N",
-        help="elastic jobs: start a lost pipeline again, N times each",
-    )
-    add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set a variable, or pass it on; repeatable")
-    add(
-        "--timeout", type=float, metavar="S", help="seconds to wait for a peer, and for the start (default of that: 60)"
-    )
-    add("--log-dir", type=Path, metavar="DIR", help="keep one file of output per rank, too")
-    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what to run, with its own options")
-    return made
+    add("--print", choices=("k8s",), help="print a Kubernetes manifest with one pod per host; start nothing")
+    return result
 
 
 def main(argv: Sequence[str]) -> int:
-    """Runs a job; exit status 0, the first failing rank's, or 128 + signal; a `UserError` for a wrong line or file."""
+    """Run a job; return 0, the exit status of the first failing rank, or 128 + signal."""
     options, plan = planned(argv)
     if options.print == "k8s":
         from heturun.launch.backends.kubernetes import check_options, manifest
@@ -114,20 +104,20 @@ def main(argv: Sequence[str]) -> int:
 
 
 def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
-    """What a command line asks for, and what would run where; a `UserError` if they do not go together."""
+    """Parse a command line and plan its processes; raise `UserError` if that is not possible."""
     options = parser().parse_args(argv)
     _check(options)
     command = [word for i, word in enumerate(options.command) if i or word != "--"]
     if "--placement=auto" in command or ("--placement", "auto") in pairwise(command):
         if options.print:
             raise UserError(
-                f"--print {options.print}: --placement auto makes a file that is only here; run heturun plan, and give "
-                "--placement what it finds, in a file that the image has, too"
+                f"--print {options.print}: --placement auto writes a file that the pods cannot read; run heturun plan, "
+                "add its layout file to the image and pass that to --placement"
             )
         from heturun.commands.plan import planned_command
 
-        said, command = planned_command(_cluster(options), command)
-        print(said, flush=True)
+        report, command = planned_command(_cluster(options), command)
+        print(report, flush=True)
     return options, _plan(options, command)
 
 
@@ -145,7 +135,7 @@ def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
         timeout_s=options.timeout,
         own_bin=os.path.dirname(sys.executable),
     )
-    made = plan.plan_job(
+    process_plan = plan.plan_job(
         cluster,
         layout,
         command,
@@ -153,17 +143,17 @@ def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
         env=env,
         launching_host=next(iter(here), hosts.LOCAL),
     )
-    made = replace(made, notes=(*notes, *made.notes))
-    _check_pipelines(options, len(made.pipelines()))
-    return _as_threads(made) if options.launcher == "threads" else made
+    process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
+    _check_pipelines(options, len(process_plan.pipelines()))
+    return _as_threads(process_plan) if options.launcher == "threads" else process_plan
 
 
 def resolve_layout(
     cluster: Cluster, command: Sequence[str], *, here: Sequence[str], directory: Path
 ) -> tuple[Placement | None, list[str]]:
-    """The layout of a command with its hosts named as in the cluster, and what the user should know of it.
+    """Return the command's layout, with hosts named as in the cluster, and notes for the user.
 
-    here: as `local_hosts` says.
+    `here` is the result of `local_hosts`.
     """
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
@@ -173,29 +163,29 @@ def resolve_layout(
         return None, []
     names = partial(plan.on_cluster, local_names=hosts.local_names(), here=here)
     layout = names(layout, cluster)
-    instead = plan.fallback_layout(command, layout, cluster, gpus=hosts.num_gpus(os.environ))
-    return (layout, []) if instead is None else (names(instead, cluster), [plan.fallback_note(instead, layout)])
+    fallback = plan.fallback_layout(command, layout, cluster, gpus=hosts.num_gpus(os.environ))
+    return (layout, []) if fallback is None else (names(fallback, cluster), [plan.fallback_note(fallback, layout)])
 
 
 def local_hosts(cluster: Cluster) -> list[str]:
-    """The hosts of the cluster that are this machine."""
+    """Return the hosts of the cluster that are this machine."""
     from heturun.launch.hosts import is_local_without_dns
 
     return [node.host for node in cluster.nodes if is_local_without_dns(node.host, node.address)]
 
 
-def _as_threads(made: ProcessPlan) -> ProcessPlan:
+def _as_threads(process_plan: ProcessPlan) -> ProcessPlan:
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
 
-    far = [node.host for node in made.nodes if not hosts.is_here(node.host, node.address)]
-    if far:
-        raise UserError(f"--launcher threads: {far[0]} is another machine; use -w N, or another launcher")
-    return plan.as_threads(made)
+    remote = [node.host for node in process_plan.nodes if not hosts.is_here(node.host, node.address)]
+    if remote:
+        raise UserError(f"--launcher threads: {remote[0]} is another machine; use -w N, or another launcher")
+    return plan.as_threads(process_plan)
 
 
 def working_directory() -> str:
-    """Where the command was typed; a `UserError` if that is no more."""
+    """Return the working directory; raise `UserError` if it has been deleted."""
     try:
         return os.getcwd()
     except FileNotFoundError:
@@ -211,12 +201,12 @@ def _cluster(options: argparse.Namespace) -> Cluster:
 
 
 def _check(options: argparse.Namespace) -> None:
-    """Raises `UserError` for options that contradict each other or make no sense."""
+    """Raise `UserError` for conflicting or invalid options."""
     if options.config is not None and (options.workers is not None or options.servers is not None):
-        raise UserError("-w and -s stand for a cluster file; with -c, change `workers` and `servers` in that file")
+        raise UserError("-w and -s cannot be combined with -c; change `workers` and `servers` in that file")
     if options.config is None and options.workers is None:
         near = did_you_mean(next(iter(options.command), ""), COMMANDS)
-        raise UserError(f"on which machines? give -c FILE.yml, or -w N for N workers on this one{near}")
+        raise UserError(f"no hosts given; use -c FILE.yml, or -w N for N workers on this machine{near}")
     if options.workers is not None and options.workers < 1:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
     if options.servers is not None and options.servers < 0:
@@ -240,12 +230,12 @@ def _check_pipelines(options: argparse.Namespace, pipelines: int) -> None:
 
 
 def _given_environment(given: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables of `--env`, by name."""
+    """Return the variables that `--env` sets or forwards."""
     found: dict[str, str] = {}
     for text in given:
         name, separator, value = text.partition("=")
         if re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) is None:
-            raise UserError(f"--env {text}: {name!r} is no name of a variable; write NAME or NAME=VALUE")
+            raise UserError(f"--env {text}: {name!r} is not a valid variable name; write NAME or NAME=VALUE")
         if not separator and name not in environ:
             raise UserError(f"--env {name}: it is not set here; write --env {name}=VALUE")
         found[name] = value if separator else environ[name]

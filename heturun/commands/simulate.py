@@ -1,4 +1,4 @@
-"""heturun simulate: says how fast a run would be on these machines, and starts nothing."""
+"""Predict the throughput of a training run from a profile, without starting it."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
 
 USAGE = "heturun simulate [-c FILE.yml | -w N] [--profile FILE] [options] -- python3 train_resnet.py ..."
-EPILOG = """The command is that of the run. Its programs, synchroniser and coordinator run on a virtual clock, where
-work takes as long as the profile says (or --emulate in the command), and messages as long as their links need.
-With --trace DIR in the command, heturun trace DIR tells who would wait for whom.
+EPILOG = """COMMAND is the training command to simulate. Its schedule, synchroniser and coordinator run on a virtual
+clock, with compute and transfer times from the profile (or from --emulate in COMMAND).
+Add --trace DIR to COMMAND, then run `heturun trace DIR` to see the predicted bottlenecks.
 """
-SIMULATOR = RegistryEntry(home="pipeline.analysis.simulate:simulate", help="needs torch, which heturun does not")
+SIMULATOR = RegistryEntry(home="pipeline.analysis.simulate:simulate", help="loaded lazily: imports torch")
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints what is predicted."""
+def main(argv: Sequence[str]) -> int:
+    """Print the prediction."""
     parser = subcommand_parser("simulate", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
-    add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file: checks the layout, and names the servers")
-    add("-w", "--workers", type=int, metavar="N", help="without -c: N workers on this machine")
-    add("--profile", type=Path, metavar="FILE", help="what blocks and links cost (default: the command's --profile)")
-    add("--json", action="store_true", help="everything, for machines")
-    add("--plot", type=Path, metavar="FILE.png", help="instead: speed with up to 1,024 pipelines, by synchroniser")
-    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what would be run, with its own options")
-    options = parser.parse_args(words)
+    add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file, to check the layout and place servers")
+    add("-w", "--workers", type=int, metavar="N", help="simulate N workers on this machine")
+    add("--profile", type=Path, metavar="FILE", help="output of heturun profile (default: the command's)")
+    add("--json", action="store_true", help="print the full prediction as JSON")
+    add("--plot", type=Path, metavar="FILE.png", help="plot each synchroniser's scaling to 1,024 pipelines instead")
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the training command, with its options")
+    options = parser.parse_args(argv)
     command = without_dashes(options.command)
     print(_predicted(options, command))
     return 0
@@ -50,7 +50,7 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
         for note in notes:
             print(f"heturun: {note}", file=sys.stderr)
     if placement is None:
-        raise UserError("on which devices? give the command a --placement, e.g. --placement 2x4")
+        raise UserError("no layout given; give the command a --placement, e.g. --placement 2x4")
     if cluster is not None:
         check(placement, cluster.limits)
         servers = [node.host for node in cluster.nodes for _ in range(node.servers)]

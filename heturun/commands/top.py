@@ -1,4 +1,4 @@
-"""heturun top [PID]: how a running job does, each second: who trains how fast, who waits, who was lost."""
+"""Show the live status of a running job: throughput, idle time and loss per worker, and lost pipelines."""
 
 from __future__ import annotations
 
@@ -7,20 +7,29 @@ from collections.abc import Sequence
 from heturun.commands.parser import subcommand_parser
 
 USAGE = "heturun top [PID] [--once | --serve [ADDRESS:]PORT]"
-EPILOG = """It finds the jobs that you have started on this machine; PID, of a job's launcher, chooses one of several.
-Ctrl-C ends the view, not the job.
+EPILOG = """It finds the jobs that you started on this machine. Ctrl-C closes the view; the job continues.
+
+columns:
+  compute  compute time per step, without waiting
+  idle     fraction of time not computing: waiting for other stages, data or replicas
+  sync     fraction of time waiting to synchronise with replicas (part of idle)
+  peers    other pipelines in the last averaging group
+  memory   peak memory
+
+pipeline states: starting, running (no status yet), loading, training, paused (validation or checkpoint), joining,
+silent (not responding), lost, finished
 """
 
 
-def main(words: Sequence[str]) -> int:
-    """Shows it until the job has ended; a `UserError` where there is none."""
+def main(argv: Sequence[str]) -> int:
+    """Show the status until the job ends."""
     parser = subcommand_parser("top", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
-    add("pid", nargs="?", type=int, metavar="PID", help="of the launcher (default: the only job)")
+    add("pid", nargs="?", type=int, metavar="PID", help="pid of the job's launcher; needed if several jobs run")
     only = parser.add_mutually_exclusive_group()
-    only.add_argument("--once", action="store_true", help="print it once, as plain text")
-    only.add_argument("--serve", metavar="[ADDRESS:]PORT", help="as a page for browsers, on this machine's loopback")
-    options = parser.parse_args(words)
+    only.add_argument("--once", action="store_true", help="print the status once, as plain text")
+    only.add_argument("--serve", metavar="[ADDRESS:]PORT", help="serve a web page (default address: 127.0.0.1)")
+    options = parser.parse_args(argv)
 
     from heturun.top.discovery import attach, find_jobs
     from heturun.top.terminal import follow, show_once

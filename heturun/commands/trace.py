@@ -1,4 +1,4 @@
-"""heturun trace DIR [OTHER]: who waited for whom in a run with --trace DIR, and what would make it faster."""
+"""Analyse a run recorded with --trace: who waited for whom, and which change would speed it up most."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from heturun.commands.parser import subcommand_parser
 from pipeline.core.registry import RegistryEntry, load
 
 USAGE = "heturun trace DIR [OTHER ...]"
-EPILOG = """DIR is what train_resnet.py or train_bert.py --trace DIR has filled; where hosts share no folder, copy their
-files into one. Several runs stand in columns. Into each DIR go trace.json, for ui.perfetto.dev, and timeline.png.
+EPILOG = """DIR is the --trace directory of a training run. If the hosts share no file system, first copy their files
+into one directory. Several runs are shown side by side. Each DIR gets timeline.png, and trace.json for ui.perfetto.dev.
 """
-TELLER = RegistryEntry(home="pipeline.analysis.trace_replay:tell", help="draws, and knows jobs, which heturun does not")
+ANALYSER = RegistryEntry(home="pipeline.analysis.trace_replay:tell", help="loaded lazily: imports torch")
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints what was found; a `UserError` where there is no trace."""
+def main(argv: Sequence[str]) -> int:
+    """Print the analysis."""
     parser = subcommand_parser("trace", usage=USAGE, about=__doc__, epilog=EPILOG)
-    parser.add_argument("folders", nargs="+", type=Path, metavar="DIR")
-    print(load(TELLER)(parser.parse_args(words).folders))
+    parser.add_argument("folders", nargs="+", type=Path, metavar="DIR", help="the --trace directory of a run")
+    print(load(ANALYSER)(parser.parse_args(argv).folders))
     return 0

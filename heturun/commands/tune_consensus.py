@@ -1,4 +1,4 @@
-"""heturun tune-consensus: tries step sizes of compressed gossip (CHOCO-SGD) without training, and names the best."""
+"""Find the best consensus step size for compressed gossip (CHOCO-SGD), without training."""
 
 from __future__ import annotations
 
@@ -11,25 +11,23 @@ from pipeline.core.registry import RegistryEntry, load
 from pipeline.errors import UserError
 
 USAGE = "heturun tune-consensus [--topology NAME] [-n N] [--compressor NAME] [options]"
-EPILOG = """Replicas begin with random numbers, and gossip in this process as they would in a job. The picture shows how
-far they are apart after every round. The best step size is one for --consensus-stepsize of --sync parallel_choco.
+EPILOG = """Replicas start from random vectors and gossip in this process as they would in a job. The plot shows their
+consensus distance after each round. Use the best step size as --consensus-stepsize with --sync parallel_choco.
 """
-TUNER = RegistryEntry(
-    home="pipeline.analysis.tune_consensus:tune_consensus", help="needs torch, which heturun does not"
-)
+TUNER = RegistryEntry(home="pipeline.analysis.tune_consensus:tune_consensus", help="loaded lazily: imports torch")
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints the best step size and a table, and draws a picture."""
+def main(argv: Sequence[str]) -> int:
+    """Print the best step size and a table, and write the plot."""
     parser = subcommand_parser("tune-consensus", usage=USAGE, about=__doc__, epilog=EPILOG)
     add = parser.add_argument
-    add("--topology", default="ring", metavar="NAME", help="as the trainer's (default: ring)")
-    add("-n", "--replicas", type=int, default=8, metavar="N", help="pipelines that gossip (default: 8)")
-    add("--compressor", "--comm-op", default="sign", metavar="NAME", help="as the trainer's (default: sign)")
-    add("--rounds", type=int, default=100, metavar="N", help="of gossip, with each step size (default: 100)")
-    add("--stepsizes", default="", metavar="X,X,...", help="to be tried (default: ten from 1 to 0.01)")
-    add("--out", type=Path, default=Path("out/consensus.png"), metavar="FILE", help="default: out/consensus.png")
-    options = parser.parse_args(words)
+    add("--topology", default="ring", metavar="NAME", help="gossip topology, as in training (default: ring)")
+    add("-n", "--replicas", type=int, default=8, metavar="N", help="number of replicas (default: 8)")
+    add("--compressor", "--comm-op", default="sign", metavar="NAME", help="as in training (default: sign)")
+    add("--rounds", type=int, default=100, metavar="N", help="gossip rounds per step size (default: 100)")
+    add("--stepsizes", default="", metavar="X,X,...", help="step sizes to try (default: ten from 1 to 0.01)")
+    add("--out", type=Path, default=Path("out/consensus.png"), metavar="FILE", help="plot (default: %(default)s)")
+    options = parser.parse_args(argv)
     check_limit("-n", options.replicas, MAX_PROCESSES_PER_HOST)
     check_limit("--rounds", options.rounds, MAX_ROUNDS)
     print(

@@ -1,1 +1,1 @@
-"""Ways to train, one against the other: what runs, what came out, the table, the pictures, the page."""
+"""`heturun compare` and `heturun report`: run training variants and report on them as a table, charts and a page."""

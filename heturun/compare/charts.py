@@ -1,6 +1,6 @@
-"""The pictures of a comparison, as PNGs: bars of its numbers, losses against time; on light paper or on dark.
+"""PNG charts of a comparison, in a light and a dark theme: bar charts of the metrics, and loss curves.
 
-A column of panels per --hetero, a colour per contender, the same in all pictures.
+Each --hetero scenario gets a column of panels; each variant has the same colour in all charts.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from heturun.compare.variants import hetero_label
 COLOURS = (
     "#4c78a8", "#f58518", "#54a24b", "#e45756", "#b279a2", "#72b7b2", "#9d755d", "#eeca3b", "#ff9da6", "#8e8e8e",
 )  # fmt: skip
-ROOM = 1.35  # for the numbers beside the longest bar
+X_MARGIN = 1.35  # x-axis length relative to the longest bar, to leave space for its label
 
 
 class Theme(NamedTuple):
-    """What is drawn on, and with what."""
+    """Background and foreground colours."""
 
     background: str
     foreground: str
@@ -33,33 +33,33 @@ LIGHT, DARK = Theme("#ffffff", "#24292f"), Theme("#16191d", "#d6dbe1")
 
 
 class Bars(NamedTuple):
-    """A row of panels: its name, and how long a score's bar is."""
+    """A row of bar panels: the metric's name and the function that gives a bar's length."""
 
     name: str
     length: Callable[[Aggregate], float | None]
 
 
-SPEED = Bars("samples/s", lambda s: s.figures.samples_per_s)
+SPEED = Bars("Throughput (samples/s)", lambda s: s.figures.samples_per_s)
 COSTS = (
-    Bars("bubble, %", lambda s: _times(s.figures.bubble, 100)),
-    Bars("waiting for others, %", lambda s: _times(s.figures.waited, 100)),
-    Bars("MB sent", lambda s: _times(s.figures.sent_bytes, 1e-6)),
-    Bars("memory, GB", lambda s: _times(s.figures.peak_bytes, 1e-9)),
+    Bars("Pipeline bubble (% of time)", lambda s: _times(s.figures.bubble, 100)),
+    Bars("Sync wait (% of time)", lambda s: _times(s.figures.waited, 100)),
+    Bars("Data sent (MB)", lambda s: _times(s.figures.sent_bytes, 1e-6)),
+    Bars("Peak memory (GB)", lambda s: _times(s.figures.peak_bytes, 1e-9)),
 )
 
 
 class LossChart(NamedTuple):
-    """A picture of losses: its name, what its horizontal axis counts, whether by factors, and a score's curves."""
+    """A loss chart: its file name, its x-axis label, whether that axis is logarithmic, and the curves to draw."""
 
     name: str
     unit: str
-    doubles: bool
+    log_scale: bool
     curves: Callable[[Aggregate], Sequence[Curve]]
 
 
-AGAINST = (
-    LossChart("losses", "seconds of training", False, lambda s: s.curves),
-    LossChart("traffic", "MB sent by all workers", True, lambda s: s.costs),
+LOSS_CHARTS = (
+    LossChart("losses", "training time (s)", False, lambda s: s.curves),
+    LossChart("traffic", "data sent by all workers (MB)", True, lambda s: s.costs),
 )
 
 
@@ -68,20 +68,20 @@ def _times(value: float | None, factor: float) -> float | None:
 
 
 def draw_charts(aggregates: Sequence[Aggregate], theme: Theme) -> dict[str, bytes]:
-    """The name of each picture there is something to draw for, and its PNG."""
+    """Return the PNG of each chart that has data, by name."""
     rows = {"speed": [SPEED], "costs": COSTS}
     drawn = {name: [bars for bars in each if any(map(bars.length, aggregates))] for name, each in rows.items()}
     found = {name: draw_bars(aggregates, each, theme) for name, each in drawn.items() if each}
-    for against in AGAINST:
-        if any(against.curves(aggregate) for aggregate in aggregates):
-            found[against.name] = draw_losses(aggregates, theme, against)
+    for chart in LOSS_CHARTS:
+        if any(chart.curves(aggregate) for aggregate in aggregates):
+            found[chart.name] = draw_losses(aggregates, theme, chart)
     return found
 
 
 def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme) -> bytes:
-    """A panel per row and --hetero, a bar per contender with its number; for speeds the range of the rounds, too."""
+    """Draw a panel per metric and scenario with a labelled bar per variant; throughput also shows its range."""
     colours, columns = _colours(aggregates), _by_hetero(aggregates)
-    height = len(rows) * (0.7 + 0.28 * len(colours))
+    height = len(rows) * (0.9 + 0.28 * len(colours))
     with _panels(len(rows), len(columns), height=height, theme=theme) as (figure, panels):
         for bars, across in zip(rows, panels, strict=True):
             longest = max(bars.length(aggregate) or 0.0 for aggregate in aggregates)
@@ -96,24 +96,24 @@ def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Them
                     )
                 axes.set_yticks(range(len(colours)), [fill(label, 28) for label in colours], fontsize=8)
                 axes.set_ylim(len(colours) - 0.5, -0.5)
-                axes.set_xlim(0, ROOM * longest or 1.0)
-                _name(axes, bars.name, hetero)
+                axes.set_xlim(0, X_MARGIN * longest or 1.0)
+                _set_title(axes, bars.name, hetero)
         return _png(figure)
 
 
 def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str) -> None:
-    length, said = bars.length(aggregate), " failed" if aggregate.why else ""
+    length, label = bars.length(aggregate), " failed" if aggregate.why else ""
     if length is not None:
         axes.barh(place, length, color=colour, height=0.7)
-        said = f" {length:,.0f}" if length >= 100 else f" {length:.3g}"
+        label = f" {length:,.0f}" if length >= 100 else f" {length:.3g}"
     if bars is SPEED and aggregate.speeds:
         axes.plot([min(aggregate.speeds), max(aggregate.speeds)], [place, place], color="#000000", linewidth=1.2)
-        said += f"   {aggregate.speed_up:.2f}x" if aggregate.speed_up is not None else ""
-    axes.text(max((length or 0.0, *(aggregate.speeds if bars is SPEED else ()))), place, said, va="center", fontsize=8)
+        label += f"   {aggregate.speed_up:.2f}x" if aggregate.speed_up is not None else ""
+    axes.text(max((length or 0.0, *(aggregate.speeds if bars is SPEED else ()))), place, label, va="center", fontsize=8)
 
 
-def draw_losses(aggregates: Sequence[Aggregate], theme: Theme, against: LossChart) -> bytes:
-    """Losses against what they took: a panel per --hetero, a line per contender and round."""
+def draw_losses(aggregates: Sequence[Aggregate], theme: Theme, chart: LossChart) -> bytes:
+    """Draw the training loss against time or traffic: a panel per scenario, a line per variant and round."""
     from matplotlib.ticker import LogLocator
 
     colours, columns = _colours(aggregates), _by_hetero(aggregates)
@@ -121,11 +121,11 @@ def draw_losses(aggregates: Sequence[Aggregate], theme: Theme, against: LossChar
     with _panels(1, len(columns), height=3.6, theme=theme) as (figure, panels):
         for (hetero, here), axes in zip(columns.items(), panels[0], strict=True):
             for aggregate in here:
-                for curve in against.curves(aggregate):
+                for curve in chart.curves(aggregate):
                     (lines[aggregate.label],) = axes.plot(*zip(*curve, strict=True), color=colours[aggregate.label])
-            _name(axes, "loss", hetero)
-            axes.set_xlabel(against.unit, fontsize=8)
-            if against.doubles:
+            _set_title(axes, "Training loss", hetero)
+            axes.set_xlabel(chart.unit, fontsize=8)
+            if chart.log_scale:
                 axes.set_xscale("log")
                 axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
                 axes.xaxis.set_major_formatter("{x:,g}")
@@ -146,24 +146,25 @@ def _by_hetero(aggregates: Sequence[Aggregate]) -> dict[str, list[Aggregate]]:
     }
 
 
-def _name(axes: Any, what: str, hetero: str) -> None:
-    axes.set_title(fill(f"{what}, {hetero_label(hetero)}" if hetero else what, 60), loc="left", fontsize=9)
+def _set_title(axes: Any, what: str, hetero: str) -> None:
+    title = f"{what}\n{fill(hetero_label(hetero), 60)}" if hetero else what
+    axes.set_title(title, loc="left", fontsize=9)
     axes.tick_params(axis="x", labelsize=7)
 
 
 @contextmanager
 def _panels(rows: int, columns: int, *, height: float, theme: Theme) -> Iterator[tuple[Any, Any]]:
-    """A figure that draws into memory, and its panels by row and column, which share their vertical axes."""
+    """Yield an off-screen figure and its grid of axes, which share the y-axis."""
     import matplotlib
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    inked = ("text.color", "axes.edgecolor", "axes.labelcolor", "xtick.color", "ytick.color")
-    look: Any = dict.fromkeys(inked, theme.foreground) | dict.fromkeys(
+    foreground_keys = ("text.color", "axes.edgecolor", "axes.labelcolor", "xtick.color", "ytick.color")
+    style: Any = dict.fromkeys(foreground_keys, theme.foreground) | dict.fromkeys(
         ("figure.facecolor", "axes.facecolor"), theme.background
     )
-    look |= {"axes.spines.top": False, "axes.spines.right": False, "text.parse_math": False}
-    with matplotlib.rc_context(look):
+    style |= {"axes.spines.top": False, "axes.spines.right": False, "text.parse_math": False}
+    with matplotlib.rc_context(style):
         figure = Figure(figsize=(2.5 + 4.5 * columns, height), dpi=110, layout="constrained")
         FigureCanvasAgg(figure)
         yield figure, figure.subplots(rows, columns, squeeze=False, sharey=True)

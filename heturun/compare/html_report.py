@@ -1,4 +1,4 @@
-"""The page of a comparison: one HTML file with its pictures in it, readable at a glance, light or dark."""
+"""The HTML report of a comparison: one self-contained file with embedded charts, light or dark."""
 
 from __future__ import annotations
 
@@ -31,37 +31,37 @@ dt { float: left; clear: left; margin-right: .6rem; font-weight: 600; } dd { mar
 pre { white-space: pre-wrap; }
 """
 ALT = {
-    "speed": "Bars: samples per second of every run",
-    "costs": "Bars: bubble, waiting, bytes sent and memory of every run",
-    "losses": "Curves: loss against seconds of training",
-    "traffic": "Curves: loss against the megabytes that all have sent",
+    "speed": "Bar chart of each run's throughput in samples per second",
+    "costs": "Bar charts of each run's pipeline bubble, sync wait, data sent and peak memory",
+    "losses": "Training loss against training time",
+    "traffic": "Training loss against data sent by all workers",
 }
 
 
 class Chart(NamedTuple):
-    """A PNG for light pages, and the same for dark ones."""
+    """A chart as PNGs for the light and the dark theme."""
 
     light: bytes
     dark: bytes
 
 
 class Section(NamedTuple):
-    """One comparison on a page; `pictures` by the names of `ALT`."""
+    """One comparison in the report. `charts` has the same keys as `ALT`."""
 
     heading: str
     comparison: Comparison
     aggregates: Sequence[Aggregate]
-    pictures: Mapping[str, Chart]
+    charts: Mapping[str, Chart]
 
 
 def page(sections: Sequence[Section]) -> str:
-    """The whole file; it needs no other, no network and no script."""
+    """Return the HTML report, which needs no other file, network access or script."""
     body = "\n".join(map(_section, sections))
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         f"<title>heturun compare</title>\n<style>{STYLE}</style>\n</head>\n<body>\n"
-        f"<h1>Ways to train, compared</h1>\n{body}\n</body>\n</html>\n"
+        f"<h1>Comparison of training runs</h1>\n{body}\n</body>\n</html>\n"
     )
 
 
@@ -71,13 +71,13 @@ def _section(section: Section) -> str:
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
         *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in conclusions(section.aggregates)),
-        _picture("speed", section.pictures),
+        _chart("speed", section.charts),
         _table(section.aggregates),
-        _picture("losses", section.pictures),
-        _picture("traffic", section.pictures),
-        _picture("costs", section.pictures),
+        _chart("losses", section.charts),
+        _chart("traffic", section.charts),
+        _chart("costs", section.charts),
         f"<details><summary>What the columns mean</summary><dl>{''.join(meanings)}</dl></details>",
-        _how(section.comparison),
+        _method(section.comparison),
     ]
     return "\n".join(part for part in parts if part)
 
@@ -93,22 +93,22 @@ def _table(aggregates: Sequence[Aggregate]) -> str:
     return f'<div class="wide"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}\n</tbody></table></div>'
 
 
-def _picture(name: str, pictures: Mapping[str, Chart]) -> str:
-    if name not in pictures:
+def _chart(name: str, charts: Mapping[str, Chart]) -> str:
+    if name not in charts:
         return ""
-    light, dark = (f"data:image/png;base64,{b64encode(png).decode('ascii')}" for png in pictures[name])
+    light, dark = (f"data:image/png;base64,{b64encode(png).decode('ascii')}" for png in charts[name])
     source = f'<source media="(prefers-color-scheme: dark)" srcset="{dark}">'
     return f'<picture>{source}<img alt="{ALT[name]}" src="{light}"></picture>'
 
 
-def _how(comparison: Comparison) -> str:
-    """What was run, so that somebody else can run it."""
+def _method(comparison: Comparison) -> str:
+    """Return the commands that reproduce the comparison."""
     if not comparison.command:
         return ""
-    ways = {result.trial.variant: 0 for result in comparison.results}
+    variants = {result.trial.variant: 0 for result in comparison.results}
     lines = [f"heturun {shlex.join([*comparison.launcher, '--', *comparison.command])}"]
-    lines += [f"    {way.label}: {shlex.join(way.options)}" for way in ways]
+    lines += [f"    {variant.label}: {shlex.join(variant.options)}" for variant in variants]
     rounds = max((result.trial.round for result in comparison.results), default=0)
-    told = f"{rounds} round(s) of {comparison.steps} updates after {comparison.warmup} of warm-up."
-    typed = escape("\n".join(lines))
-    return f"<details><summary>How it was measured</summary><p>{told}</p><pre>{typed}</pre></details>"
+    summary = f"{rounds} round(s) of {comparison.steps} measured steps after {comparison.warmup} warm-up steps."
+    commands = escape("\n".join(lines))
+    return f"<details><summary>How it was measured</summary><p>{summary}</p><pre>{commands}</pre></details>"

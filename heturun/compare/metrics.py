@@ -1,7 +1,7 @@
-"""The figures of one training run, from whatever it has left behind: its metrics, its summary, its printed lines.
+"""Extract a training run's metrics from its --metrics file, its summary.json or its printed log.
 
-metrics     window 1   window 2   window 3 ...       a loss and a speed each; those that begin after the warm-up
-update     0         20         40         60        are what the speed is taken from
+The --metrics file reports loss and throughput per window of steps. Throughput is taken from the windows that start
+after the warm-up.
 """
 
 from __future__ import annotations
@@ -22,20 +22,21 @@ SPEED = re.compile(r"Batch \[\d+\]\s+Speed: ([\d.]+) samples/sec")
 EPOCH = re.compile(r"TRAIN\s+loss (\S+).* time ([\d.]+)")
 VALIDATION = re.compile(r"EVAL\s+loss (\S+)")
 IDLE = re.compile(r"--hetero .* has done nothing: .*")
-GROUPS = "groups_of_"  # what counts of groups begin with in a summary
-RECENT = 0.1  # the share of the time whose losses count as the loss at its end
+GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
+RECENT = 0.1  # the loss at time t is averaged over this last fraction of t
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RunMetrics:
-    """What a run has come to; None for what its logs do not tell.
+    """Metrics of one run; None where its output does not give one.
 
     Attributes:
-        samples_per_s, step_s: of all pipelines together, after the warm-up; the seconds of an update.
-        bubble, waited: shares of the whole time in which workers did not compute, and waited for replicas.
-        group: replicas that average together, as one of them meets them.
-        sent_bytes, peak_bytes: of all workers.
-        curve: (seconds of training, loss). validation: the last one's loss.
+        samples_per_s, step_s: total throughput and step time, after the warm-up.
+        bubble, waited: fractions of the run in which workers were idle, and waited for replicas.
+        group: mean size of the averaging group that a replica finds itself in.
+        sent_bytes, peak_bytes: totals over all workers.
+        validation: the last validation loss.
+        curve: (training time in seconds, loss).
     """
 
     samples_per_s: float | None = None
@@ -50,7 +51,7 @@ class RunMetrics:
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
-        """From what JSON has made of `dataclasses.asdict`."""
+        """Rebuild from `dataclasses.asdict` after a JSON round trip."""
         return cls(**{**values, "curve": tuple((at, _number(loss)) for at, loss in values["curve"])})
 
 
@@ -62,25 +63,27 @@ def extract_metrics(
     warmup: int,
     peaks: Callable[[Iterable[float]], float] = sum,
 ) -> RunMetrics:
-    """The figures of a run.
+    """Combine a run's outputs into its metrics, preferring `events` to `summary` and `summary` to `log`.
 
     Args:
-        events: the objects of its --metrics. summary: its summary.json. log: what it printed.
-        warmup: updates that do not count in its speed; of printed lines the first one does not.
-        peaks: of the workers' memory, the whole; `max` where they are threads, each of which tells that of all.
+        events: the records of its --metrics file.
+        summary: its summary.json.
+        log: its printed output.
+        warmup: steps excluded from the throughput; in `log`, the first speed line is excluded instead.
+        peaks: combines the workers' peak memory; `max` for threads, which each report the whole process.
     """
     found: dict[str, Any] = {}
-    for told in (
-        _of_log(log),
-        _of_summary(summary or {}, peaks),
-        _of_events(list(events), warmup),
-    ):  # the best comes last
-        found |= {name: value for name, value in told.items() if value is not None}
+    for source in (
+        _from_log(log),
+        _from_summary(summary or {}, peaks),
+        _from_events(list(events), warmup),
+    ):  # later sources take precedence
+        found |= {name: value for name, value in source.items() if value is not None}
     return RunMetrics(**found)
 
 
 def loss_at(curve: Curve, seconds: float) -> float | None:
-    """The loss after so many seconds: the mean over their last tenth, or the last one before, if none was said in it.
+    """Return the mean loss over the last tenth of `seconds`, or the last earlier loss if that interval has none.
 
     >>> loss_at([(1, 9.0), (9.5, 2.0), (10, 1.0), (20, 0.0)], 10)
     1.5
@@ -90,18 +93,16 @@ def loss_at(curve: Curve, seconds: float) -> float | None:
     return mean(recent) if recent else next((loss for _, loss in reversed(until)), None)
 
 
-def _of_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, Any]:
-    """The windows one after the other; a loss of emulated computing says nothing and is left out."""
+def _from_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, Any]:
+    """Read the --metrics records. Losses under --emulate are meaningless and omitted."""
     windows: list[Mapping[str, Any]] = []
     for event in events:
         if event.get("event") == "window":
-            while (
-                windows and windows[-1]["update"] >= event["update"]
-            ):  # lost in a crash, and done again by a resumed run
+            while windows and windows[-1]["update"] >= event["update"]:  # steps that a resumed run repeated
                 windows.pop()
             windows.append(event)
     update, elapsed_s, curve = 0, 0.0, []
-    samples = counted_s = steps = 0.0  # of the windows after the warm-up
+    samples = counted_s = steps = 0.0  # totals after the warm-up
     for window in windows:
         seconds = window["step_s"] * max(1, window["update"] - update)
         if update >= warmup:
@@ -119,36 +120,36 @@ def _of_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, An
     }
 
 
-def _of_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]], float]) -> dict[str, Any]:
-    """Of all ranks; its losses are by update, and are taken for evenly spread over the time."""
+def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]], float]) -> dict[str, Any]:
+    """Read summary.json. Its losses are indexed by step; steps are assumed to be evenly spaced in time."""
     if not summary:
         return {}
-    whole, losses, validations = summary["totals"], summary["curve"], summary["validations"]
+    totals, losses, validations = summary["totals"], summary["curve"], summary["validations"]
     return {
-        "samples_per_s": whole["samples_per_s"],
-        "bubble": whole["bubble"],
-        "sent_bytes": whole["bytes_sent"],
+        "samples_per_s": totals["samples_per_s"],
+        "bubble": totals["bubble"],
+        "sent_bytes": totals["bytes_sent"],
         "peak_bytes": peaks(rank["peak_bytes"] for rank in summary["ranks"]),
-        "curve": tuple((at * whole["seconds"] / losses[-1][0], _number(loss)) for at, loss in losses) or None,
+        "curve": tuple((at * totals["seconds"] / losses[-1][0], _number(loss)) for at, loss in losses) or None,
         "validation": _number(validations[-1][1]) if validations else None,
-        **_of_mixing([rank for rank in summary["ranks"] if rank["mixing"] and rank["seconds"]]),
+        **_from_mixing([rank for rank in summary["ranks"] if rank["mixing"] and rank["seconds"]]),
     }
 
 
-def _of_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Of those ranks that mix weights with others, or have servers."""
+def _from_mixing(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return sync wait and group size over the ranks that average weights or use parameter servers."""
     sizes = Counter[int]()
     for rank in ranks:
         sizes.update({int(name[len(GROUPS) :]): n for name, n in rank["mixing"].items() if name.startswith(GROUPS)})
-    met = sum(sizes.values())
+    count = sum(sizes.values())
     return {
         "waited": mean(replica_seconds(rank["mixing"]) / rank["seconds"] for rank in ranks) if ranks else None,
-        "group": sum(size * times for size, times in sizes.items()) / met if met else None,
+        "group": sum(size * times for size, times in sizes.items()) / count if count else None,
     }
 
 
-def _of_log(log: str) -> dict[str, Any]:
-    """Lines as the SDPipe reference prints them, too: speeds, and a loss per epoch."""
+def _from_log(log: str) -> dict[str, Any]:
+    """Read throughput and per-epoch losses from printed lines in SDPipe's format, which heturun shares."""
     speeds = [float(found) for found in SPEED.findall(log)]
     elapsed_s, curve = 0.0, []
     for loss, seconds in EPOCH.findall(log):
@@ -156,12 +157,13 @@ def _of_log(log: str) -> dict[str, Any]:
         curve.append((elapsed_s, float(loss)))
     validations = VALIDATION.findall(log)
     return {
-        "samples_per_s": harmonic_mean(speeds[1:] or speeds) if speeds else None,  # windows have as many samples each
+        # all windows have the same sample count
+        "samples_per_s": harmonic_mean(speeds[1:] or speeds) if speeds else None,
         "curve": tuple(curve) or None,
         "validation": float(validations[-1]) if validations else None,
     }
 
 
 def _number(value: float | None) -> float:
-    """What JSON had no word for is no number."""
+    """Map JSON's null, which stands for a non-finite value, to NaN."""
     return math.nan if value is None else value

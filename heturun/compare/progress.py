@@ -1,4 +1,4 @@
-"""How far a comparison is: a bar on a terminal, and a line for every trial that is over."""
+"""Progress output of a comparison: a bar on a terminal, and a line per finished trial."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from heturun.compare.results import WINDOWS
 
 
 class ProgressDisplay:
-    """The bar moves with the speed lines of a trial; no thread draws it, for a trial is started by a fork."""
+    """Progress bar that advances with a trial's speed lines. It has no thread, because trials are started by fork."""
 
     def __init__(self, trials: int) -> None:
         from rich.console import Console as Terminal
@@ -20,7 +20,7 @@ class ProgressDisplay:
         plain: Any = {"auto_refresh": False, "redirect_stdout": False, "redirect_stderr": False}
         self._bar = Progress(*columns, console=terminal, transient=True, disable=not terminal.is_terminal, **plain)
         self._task = self._bar.add_task("", total=trials)
-        self._begun = self._lines = 0
+        self._trial = self._lines = 0
 
     def __enter__(self) -> ProgressDisplay:
         self._bar.start()
@@ -30,15 +30,15 @@ class ProgressDisplay:
         self._bar.stop()
 
     def begin(self, number: int, text: str) -> None:
-        """Trial `number`, from 0, starts."""
-        self._begun, self._lines = number, 0
+        """Show that trial `number`, counted from 0, has started."""
+        self._trial, self._lines = number, 0
         self._bar.update(self._task, completed=number, description=text, refresh=True)
 
     def printed(self, text: str) -> None:
-        """More of what the trial has printed."""
+        """Advance the bar by the speed lines in the trial's new output."""
         self._lines += len(SPEED.findall(text))
-        self._bar.update(self._task, completed=self._begun + min(1.0, self._lines / WINDOWS), refresh=True)
+        self._bar.update(self._task, completed=self._trial + min(1.0, self._lines / WINDOWS), refresh=True)
 
     def say(self, line: str) -> None:
-        """A line above the bar."""
+        """Print a line above the bar."""
         self._bar.console.print(line, markup=False, emoji=False, highlight=False, soft_wrap=True)

@@ -1,8 +1,10 @@
-"""Trials of a comparison: which there are, in which order, and what came out of each, as results.json keeps it.
+"""The trials of a comparison, their order, and their results as stored in results.json.
 
-round 1    allreduce  preduce  adpsgd    without --hetero     a moment in which the machine is busy
-           allreduce  preduce  adpsgd    --hetero slow:...    falls on all, not on one
-round 2    allreduce  preduce  adpsgd    ...
+    round 1    allreduce  preduce  adpsgd    without --hetero
+               allreduce  preduce  adpsgd    --hetero slow:...
+    round 2    allreduce  preduce  adpsgd    ...
+
+Variants are interleaved so that a busy period of the machine affects all of them alike.
 """
 
 from __future__ import annotations
@@ -16,18 +18,18 @@ from heturun.compare.variants import Variant, hetero_label, hetero_options
 from heturun.launch.process_plan import value_of
 from pipeline.errors import UserError
 
-MUST_STAY = {
-    "command": "command behind --",
-    "launcher": "launcher's options",
+MUST_MATCH = {
+    "command": "command after --",
+    "launcher": "set of launcher options",
     "warmup": "--warmup",
     "steps": "--steps",
 }
 RESULTS_FORMAT = 1
-WINDOWS = 25  # speed lines of a run: so fine are the warm-up's end, and the loss over time
+WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
 
 
 class Trial(NamedTuple):
-    """One contender under one --hetero, in one round (from 1)."""
+    """One run of a variant under one --hetero scenario, in one round (counted from 1)."""
 
     variant: Variant
     hetero: str
@@ -40,9 +42,13 @@ class Trial(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
-    """What came out of a trial: figures, or `why` there are none. `folder`: where its output lies.
+    """The outcome of a trial.
 
-    idle: what the run says of a --hetero of which it has seen nothing.
+    Attributes:
+        figures: its metrics.
+        why: the error message if it failed, else empty.
+        folder: its output directory.
+        idle: the run's warning that the --hetero scenario never took effect, if any.
     """
 
     trial: Trial
@@ -52,13 +58,13 @@ class Result:
     idle: str = ""
 
     def __str__(self) -> str:
-        told = self.why or f"{self.figures.samples_per_s:.1f} samples/s"
-        return f"{self.trial}, {told}" + (f"; {self.idle}" if self.idle else "")
+        outcome = self.why or f"{self.figures.samples_per_s:.1f} samples/s"
+        return f"{self.trial}, {outcome}" + (f"; {self.idle}" if self.idle else "")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """Trials of one command. `launcher`: heturun's own options; `results` are in the order of the trials."""
+    """All trials of one command. `launcher` holds heturun's own options; `results` are in trial order."""
 
     command: tuple[str, ...] = ()
     launcher: tuple[str, ...] = ()
@@ -71,8 +77,8 @@ class Comparison:
         """Whether all workers of a trial are threads of one process."""
         return value_of(self.launcher, "--launcher") == "threads"
 
-    def words(self, trial: Trial, folder: str) -> list[str]:
-        """The words behind `heturun` that carry a trial out and leave everything in `folder`."""
+    def argv(self, trial: Trial, folder: str) -> list[str]:
+        """Return the arguments of the `heturun` command that runs `trial` and writes its output to `folder`."""
         total = self.warmup + self.steps
         places = ("--out", folder, "--runs", f"{folder}/tensorboard", "--metrics", f"{folder}/metrics.jsonl")
         lines = () if "--disp-batches" in self.command else ("--disp-batches", str(max(1, total // WINDOWS)))
@@ -80,12 +86,13 @@ class Comparison:
         return ["run", *self.launcher, "--", *self.command, *options, *places]
 
     def with_result(self, result: Result) -> Comparison:
-        """With this result, instead of an earlier one of the same trial."""
-        results = {each.trial: each for each in self.results} | {result.trial: result}  # which keeps its place
+        """Return a copy with `result` added, replacing an earlier result of the same trial."""
+        # a replaced result keeps its position
+        results = {each.trial: each for each in self.results} | {result.trial: result}
         return replace(self, results=tuple(results.values()))
 
     def to_values(self) -> dict[str, Any]:
-        """As JSON-able values."""
+        """Return the content of results.json."""
         results = [
             {**each.trial.variant._asdict(), "hetero": each.trial.hetero, "round": each.trial.round,
              "why": each.why, "folder": each.folder, "idle": each.idle, "figures": vars(each.figures)}
@@ -95,10 +102,10 @@ class Comparison:
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> Comparison:
-        """The inverse of `to_values`, after a journey as JSON.
+        """Rebuild a comparison from the content of results.json.
 
         Raises:
-            KeyError, TypeError: it is something else.
+            KeyError, TypeError: the values have another structure.
         """
         results = tuple(
             Result(
@@ -110,12 +117,12 @@ class Comparison:
             )
             for each in values["results"]
         )
-        words = {name: tuple(values[name]) for name in ("command", "launcher")}
-        return cls(warmup=values["warmup"], steps=values["steps"], results=results, **words)
+        commands = {name: tuple(values[name]) for name in ("command", "launcher")}
+        return cls(warmup=values["warmup"], steps=values["steps"], results=results, **commands)
 
 
 def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int) -> list[Trial]:
-    """All trials in their order."""
+    """Return all trials in the order in which they run."""
     return [
         Trial(variant, hetero, number)
         for number in range(1, rounds + 1)
@@ -125,23 +132,25 @@ def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int
 
 
 def next_trial(trials: Sequence[Trial], comparison: Comparison, failed: Sequence[Trial]) -> Trial | None:
-    """The first one that has no figures yet; what has failed since this start is left alone, in every round."""
+    """Return the first trial without metrics, skipping all rounds of a variant and scenario that is in `failed`."""
     done = {result.trial for result in comparison.results if not result.why}
-    hopeless = {trial[:2] for trial in failed}
-    return next((trial for trial in trials if trial not in done and trial[:2] not in hopeless), None)
+    skipped = {trial[:2] for trial in failed}
+    return next((trial for trial in trials if trial not in done and trial[:2] not in skipped), None)
 
 
-def resume_comparison(begun: Comparison, asked: Comparison, variants: Sequence[Variant], *, where: str) -> Comparison:
-    """The comparison that was begun, if this is the same one; runs, conditions and rounds may have been added.
+def resume_comparison(
+    stored: Comparison, requested: Comparison, variants: Sequence[Variant], *, where: str
+) -> Comparison:
+    """Return `stored` after checking that `requested` continues it; variants, scenarios and rounds may be added.
 
     Raises:
-        UserError: it is another one.
+        UserError: the command, the options or the meaning of a label differ.
     """
-    for name, given in MUST_STAY.items():
-        if getattr(begun, name) != getattr(asked, name):
+    for name, given in MUST_MATCH.items():
+        if getattr(stored, name) != getattr(requested, name):
             raise UserError(f"--out {where} has a comparison with another {given}; give another --out, or remove it")
-    known = {result.trial.variant.label: result.trial.variant for result in begun.results}
+    known = {result.trial.variant.label: result.trial.variant for result in stored.results}
     for each in variants:
         if known.get(each.label, each) != each:
             raise UserError(f"--run {each.label}: in {where} it stands for other options; give it another name")
-    return begun
+    return stored

@@ -1,4 +1,4 @@
-"""A trial is a heturun of its own, from start to end: its output goes to a file, and it ends whenever we do."""
+"""Run each trial as a separate heturun process that logs to a file and never outlives the comparison."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
 from pipeline.errors import UserError
 
-LOOK_S = 0.5  # between two looks at what it has printed
-END_S = 30.0  # for it to end its job, on all hosts
+POLL_S = 0.5  # interval for reading the trial's log
+END_S = 30.0  # time for an interrupted trial to stop its job on all hosts
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def run_heturun(words: Sequence[str], log: Path, *, printed: Callable[[str], object]) -> int:
-    """Runs heturun; its exit status, 128 + signal as a shell has it.
+def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], object]) -> int:
+    """Run heturun with `argv` and return its exit status (128 + signal if killed).
 
-    On the main thread, while there is no other. `printed` is given what is new in the log, now and then.
+    `printed` is called periodically with new log output. Call this on the main thread, with no other thread running.
     """
     with log.open("wb") as output, log.open(encoding="utf-8", errors="replace") as reader:
         process = subprocess.Popen(
-            [sys.executable, "-m", "heturun", *words],
+            [sys.executable, "-m", "heturun", *argv],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            start_new_session=True,  # a Ctrl-C is ours to pass on
+            start_new_session=True,  # Ctrl-C is forwarded below
             preexec_fn=die_with_parent,
         )
         try:
-            while (status := _wait(process, LOOK_S)) is None:
+            while (status := _wait(process, POLL_S)) is None:
                 printed(reader.read())
             return 128 - status if status < 0 else status
         finally:
             if process.poll() is None:
                 process.send_signal(signal.SIGINT)
                 if _wait(process, END_S) is None:
-                    process.kill()  # its agents end what it has started
+                    process.kill()  # its agents then stop the workers
                     process.wait()
 
 
@@ -56,15 +56,15 @@ def _wait(process: subprocess.Popen[bytes], seconds: float) -> int | None:
 
 @contextmanager
 def exit_on_signal() -> Iterator[None]:
-    """The first signal becomes a `SystemExit` here, with its status; while that tidies up, others change nothing."""
-    heard = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    """Turn the first signal into `SystemExit(128 + signal)`, and ignore further ones during cleanup."""
+    handled = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
 
     def leave(number: int, _: object) -> None:
-        for each in heard:
+        for each in handled:
             signal.signal(each, signal.SIG_IGN)
         raise SystemExit(128 + number)
 
-    before = {number: signal.signal(number, leave) for number in heard}
+    before = {number: signal.signal(number, leave) for number in handled}
     try:
         yield
     finally:
@@ -73,25 +73,25 @@ def exit_on_signal() -> Iterator[None]:
 
 
 def run_trial(trial: Trial, comparison: Comparison, out: Path, *, printed: Callable[[str], object]) -> Result:
-    """Carries a trial out in a folder of its own, and reads what it has left there."""
+    """Run a trial in a new directory under `out` and read its metrics."""
     number = next(number for number in count(1) if not (out / "trials" / f"{number:03}").exists())
     folder = out / "trials" / f"{number:03}"
     log = folder / "log.txt"
     try:
         folder.mkdir(parents=True)
-        status = run_heturun(comparison.words(trial, str(folder)), log, printed=printed)
+        status = run_heturun(comparison.argv(trial, str(folder)), log, printed=printed)
     except OSError as error:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
-    why, figures, printed_all = "", RunMetrics(), log.read_text(encoding="utf-8", errors="replace")
+    why, figures, output = "", RunMetrics(), log.read_text(encoding="utf-8", errors="replace")
     if status:
-        why = f"status {status}: {last_line(printed_all)}"
+        why = f"status {status}: {last_line(output)}"
     else:
         figures = read_run(folder, warmup=comparison.warmup, threads=comparison.as_threads)
-        why = "" if figures.samples_per_s else f"it ended well, but said no speed; {log} has what it printed"
-    idle = next(iter(IDLE.findall(printed_all)), "")
+        why = "" if figures.samples_per_s else f"the run succeeded but reported no throughput; see {log}"
+    idle = next(iter(IDLE.findall(output)), "")
     return Result(trial=trial, figures=RunMetrics() if why else figures, why=why, folder=str(folder), idle=idle)
 
 
 def last_line(log: str) -> str:
-    """The last line that says something; heturun prints what went wrong last."""
-    return next((line.strip() for line in reversed(log.splitlines()) if line.strip()), "it said nothing")
+    """Return the last non-blank line of a log, where heturun prints the error."""
+    return next((line.strip() for line in reversed(log.splitlines()) if line.strip()), "no output")

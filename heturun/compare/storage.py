@@ -1,9 +1,9 @@
-"""Folders: what a training run has left in one, and what a comparison keeps and shows in its own.
+"""Files of a comparison, and reading the output directories of training runs.
 
-OUT/results.json    all figures: what an interrupted comparison goes on from
-    index.html      the page, which needs none of the others
+OUT/results.json    all metrics; an interrupted comparison resumes from it
+    index.html      the self-contained report
     table.md, speed.png, costs.png, losses.png, traffic.png
-    trials/001 ...  the output of every trial: log.txt, metrics.jsonl, summary.json, tensorboard/
+    trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ LOGS = (".log", ".txt", ".out")
 
 @contextmanager
 def lock_directory(out: Path) -> Iterator[None]:
-    """One comparison at a time: each keeps all results in mind, and would write over those of another.
+    """Lock `out` for one comparison; two at once would overwrite each other's results.
 
     Raises:
-        UserError: there is another, or the folder cannot be written.
+        UserError: the directory is locked or not writable.
     """
     try:
         out.mkdir(parents=True, exist_ok=True)
@@ -45,28 +45,28 @@ def lock_directory(out: Path) -> Iterator[None]:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
     with lock:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # which ends with this process, however that ends
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released however this process ends
         except BlockingIOError:
             raise UserError(
-                f"--out {out}: another heturun compare writes there; wait for its end, or give this one another folder"
+                f"--out {out}: another heturun compare writes there; wait for it, or choose another directory"
             ) from None
         yield
 
 
 def read_run(place: Path, *, warmup: int, threads: bool = False) -> RunMetrics:
-    """The figures of a run that left its logs in this folder, or in this one file; `threads`: its workers were some.
+    """Read a run's metrics from its output directory or from a single file. `threads`: its workers were threads.
 
     Raises:
-        UserError: a file cannot be read.
+        UserError: a file is unreadable or malformed.
     """
     files = sorted(place.iterdir()) if place.is_dir() else [place]
     events = [event for file in files if file.suffix == ".jsonl" for event in _events(_text(file))]
     summary = next((file for file in files if file.name == SUMMARY), None)
     log = "\n".join(_text(file) for file in files if file.suffix in LOGS and file.is_file())
     try:
-        told = None if summary is None else parse_json(_text(summary))
-        check_format(told, newest=SUMMARY_FORMAT, file=summary)
-        return extract_metrics(events=events, summary=told, log=log, warmup=warmup, peaks=max if threads else sum)
+        values = None if summary is None else parse_json(_text(summary))
+        check_format(values, newest=SUMMARY_FORMAT, file=summary)
+        return extract_metrics(events=events, summary=values, log=log, warmup=warmup, peaks=max if threads else sum)
     except FormatError:
         raise
     except (ValueError, KeyError, TypeError) as error:
@@ -74,7 +74,7 @@ def read_run(place: Path, *, warmup: int, threads: bool = False) -> RunMetrics:
 
 
 def _events(text: str) -> Iterator[Mapping[str, Any]]:
-    """One per line; a run that was killed leaves half of its last one."""
+    """Yield one record per line, skipping broken ones: a killed run leaves a partial last line."""
     for line in text.splitlines():
         try:
             event = parse_json(line)
@@ -92,10 +92,10 @@ def _text(file: Path) -> str:
 
 
 def read_comparison(folder: Path) -> Comparison | None:
-    """What results.json holds; None where there is none.
+    """Read a directory's results.json; return None if there is none.
 
     Raises:
-        UserError: it is something else.
+        UserError: the file is malformed.
     """
     file = folder / RESULTS
     if not file.is_file():
@@ -108,20 +108,21 @@ def read_comparison(folder: Path) -> Comparison | None:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(
-            f"{file}: no results of heturun compare ({describe_parse_error(error)}); remove it, or name another folder"
+            f"{file}: not a results file of heturun compare ({describe_parse_error(error)}); "
+            "remove it, or choose another directory"
         ) from None
 
 
 def find_comparisons(folder: Path) -> list[Path]:
-    """The folders in this one that hold a comparison each, as `make compare` leaves them; none if it is one itself."""
+    """Return the subdirectories that hold comparisons, as from `make compare`; none if `folder` is one itself."""
     return [] if (folder / RESULTS).is_file() else sorted(file.parent for file in folder.glob(f"*/{RESULTS}"))
 
 
 def load_standalone_runs(places: Sequence[Path]) -> Comparison:
-    """Runs of their own, each under the name of its folder or file, as one comparison.
+    """Combine independent training runs into a comparison, each labelled with its path.
 
     Raises:
-        UserError: one of them has no figures.
+        UserError: a path has no metrics.
     """
     results = []
     for place in places:
@@ -135,33 +136,33 @@ def load_standalone_runs(places: Sequence[Path]) -> Comparison:
 
 
 def save_comparison(folder: Path, comparison: Comparison) -> None:
-    """Writes results.json, whole or not at all."""
-    with atomic_replace(f"--out {folder}", folder / RESULTS) as unfinished:
-        unfinished.write_text(to_json(comparison.to_values(), indent=1) + "\n", encoding="utf-8")
+    """Write results.json atomically."""
+    with atomic_replace(f"--out {folder}", folder / RESULTS) as temporary:
+        temporary.write_text(to_json(comparison.to_values(), indent=1) + "\n", encoding="utf-8")
 
 
 def write_report(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
-    """Writes table, pictures and page of comparisons, by their headings; returns the page.
+    """Write the table, charts and HTML report for comparisons, keyed by heading; return the report's path.
 
     Raises:
-        UserError: the folder cannot be written.
+        UserError: the directory is not writable.
     """
     sections, tables = [], []
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
         aggregates = aggregate_results(comparison.results)
         light, dark = draw_charts(aggregates, LIGHT), draw_charts(aggregates, DARK)
-        pictures = {name: Chart(light[name], dark[name]) for name in light}
-        sections.append(Section(heading, comparison, aggregates, pictures))
+        charts = {name: Chart(light[name], dark[name]) for name in light}
+        sections.append(Section(heading, comparison, aggregates, charts))
         tables.append(
             f"## {escape_markdown(heading)}\n\n{markdown(aggregates)}\n" if heading else f"{markdown(aggregates)}\n"
         )
-        for name, picture in pictures.items():
-            _write(folder, f"{name}-{number}.png" if len(comparisons) > 1 else f"{name}.png", picture.light)
+        for name, chart in charts.items():
+            _write(folder, f"{name}-{number}.png" if len(comparisons) > 1 else f"{name}.png", chart.light)
     _write(folder, "table.md", "\n".join(tables).encode())
     return _write(folder, PAGE, page(sections).encode())
 
 
 def _write(folder: Path, name: str, content: bytes) -> Path:
-    with atomic_replace(f"{folder / name}", folder / name) as unfinished:
-        unfinished.write_bytes(content)
+    with atomic_replace(f"{folder / name}", folder / name) as temporary:
+        temporary.write_bytes(content)
     return folder / name

@@ -1,6 +1,6 @@
-"""The table of a comparison: a row per contender and --hetero, each number the median over its rounds.
+"""The table of a comparison: one row per variant and --hetero scenario, with medians over the rounds.
 
-A ratio, and the loss at equal time, are taken within a round, where all met the same machine, and then the median.
+Speed-up and loss at equal time are computed within each round, under the same machine load, before the median.
 """
 
 from __future__ import annotations
@@ -19,13 +19,16 @@ from pipeline.core.io.markdown import escape_markdown
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Aggregate:
-    """A row: the medians of its figures, and what follows from those of the others under the same --hetero.
+    """One row of the table: a variant's median metrics, and its comparison with the others in the same scenario.
 
     Attributes:
-        speeds: samples/s of every round. speed_up: over the first contender.
-        loss, equal_loss: at the end, and when the quickest of the round was through.
-        curves: (seconds, loss) of every round. costs: (MB that all have sent, evenly all the time, loss).
-        why: there is nothing, or less than there should be. idle: as of `Result`.
+        speeds: samples/s of each round.
+        speed_up: throughput relative to the first variant.
+        loss: the final training loss.
+        equal_loss: the loss at the time when the round's fastest run finished.
+        curves: (seconds, loss) of each round.
+        costs: (MB sent by all workers, loss) of each round, assuming a constant sending rate.
+        why, idle: as in `Result`, from the first round that has one.
     """
 
     label: str
@@ -42,28 +45,28 @@ class Aggregate:
 
 
 def aggregate_results(results: Sequence[Result]) -> list[Aggregate]:
-    """The rows: by --hetero, then by contender, each in the order of their first results."""
+    """Return the table's rows, by scenario and then by variant, each in order of first appearance."""
     found = []
     for hetero in dict.fromkeys(result.trial.hetero for result in results):
         here = [result for result in results if result.trial.hetero == hetero]
         labels = list(dict.fromkeys(result.trial.variant.label for result in here))
-        found += [_score(label, labels[0], here) for label in labels]
+        found += [_aggregate(label, labels[0], here) for label in labels]
     return found
 
 
-def _score(label: str, first: str, here: Sequence[Result]) -> Aggregate:
-    own = {result.trial.round: result.figures for result in here if result.trial.variant.label == label}
+def _aggregate(label: str, first: str, here: Sequence[Result]) -> Aggregate:
+    rounds = {result.trial.round: result.figures for result in here if result.trial.variant.label == label}
     base = {result.trial.round: result.figures for result in here if result.trial.variant.label == first}
-    ends = {number: _first_end(here, number) for number in own}
-    each = own.values()
+    ends = {number: _first_end(here, number) for number in rounds}
+    each = rounds.values()
     return Aggregate(
         label=label,
         hetero=here[0].trial.hetero,
         figures=_medians(list(each)),
         speeds=tuple(figures.samples_per_s for figures in each if figures.samples_per_s is not None),
-        speed_up=_median(_ratio(own[number], base[number]) for number in own if number in base),
+        speed_up=_median(_ratio(rounds[number], base[number]) for number in rounds if number in base),
         loss=_median(loss_at(figures.curve, figures.curve[-1][0]) for figures in each if figures.curve),
-        equal_loss=_median(loss_at(figures.curve, ends[number]) for number, figures in own.items()),
+        equal_loss=_median(loss_at(figures.curve, ends[number]) for number, figures in rounds.items()),
         curves=tuple(figures.curve for figures in each if figures.curve),
         costs=tuple(
             _costs(figures.curve, figures.sent_bytes / 1e6) for figures in each if figures.curve and figures.sent_bytes
@@ -74,7 +77,8 @@ def _score(label: str, first: str, here: Sequence[Result]) -> Aggregate:
 
 
 def _costs(curve: Curve, megabytes: float) -> Curve:
-    """
+    """Convert a loss curve's x-axis from seconds to megabytes sent.
+
     >>> _costs([(1.0, 9.0), (4.0, 2.0)], 100)
     ((25.0, 9.0), (100.0, 2.0))
     """
@@ -82,7 +86,7 @@ def _costs(curve: Curve, megabytes: float) -> Curve:
 
 
 def _first_end(here: Iterable[Result], number: int) -> float:
-    """When the quickest of a round was through, in seconds of training."""
+    """Return the training time in seconds of the fastest run in round `number`."""
     curves = [result.figures.curve for result in here if result.trial.round == number]
     return min((curve[-1][0] for curve in curves if curve), default=math.inf)
 
@@ -103,7 +107,7 @@ def _medians(each: Sequence[RunMetrics]) -> RunMetrics:
 
 
 class Column(NamedTuple):
-    """A column: its heading, what it means, what a row has there, and whether those are numbers."""
+    """A column: its title, a description, the function that gives a cell's text, and whether it is numeric."""
 
     title: str
     meaning: str
@@ -112,13 +116,13 @@ class Column(NamedTuple):
 
 
 def _number(value: float | None, unit: float = 1.0) -> str:
-    """Three digits, or all before the point; nothing for what is not known."""
+    """Format with three significant digits, or as an integer from 100 on; None is empty."""
     if value is None:
         return ""
     return f"{value / unit:,.0f}" if abs(value / unit) >= 100 else f"{value / unit:.3g}"
 
 
-def _share(value: float | None) -> str:
+def _percent(value: float | None) -> str:
     return "" if value is None else f"{value:.0%}"
 
 
@@ -134,26 +138,35 @@ def _speed_up(aggregate: Aggregate) -> str:
 
 
 COLUMNS = (
-    Column("samples/s", "of all pipelines after the warm-up: the median of the rounds, and their range", _speed),
-    Column("speed-up", "over the first run, in the same round", _speed_up),
-    Column("step, ms", "from one update to the next, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
-    Column("bubble", "share of the whole run in which workers did not compute", lambda s: _share(s.figures.bubble)),
-    Column("wait", "share of it in which they waited for replicas, and averaged", lambda s: _share(s.figures.waited)),
-    Column("group", "replicas that average together, where groups are formed", lambda s: _number(s.figures.group)),
-    Column("MB sent", "by all workers in the whole run", lambda s: _number(s.figures.sent_bytes, 1e6)),
-    Column("memory, GB", "peaks of all workers together", lambda s: _number(s.figures.peak_bytes, 1e9)),
-    Column("final loss", "of training, over the last tenth of the time", lambda s: _number(s.loss)),
-    Column("loss at equal time", "when the quickest run was through", lambda s: _number(s.equal_loss)),
-    Column("validation", "loss of the last validation", lambda s: _number(s.figures.validation)),
-    Column("failed", "the last words of a run that did not end well", lambda s: s.why, numbers=False),
+    Column("samples/s", "total throughput after the warm-up: median over the rounds, and range", _speed),
+    Column("speed-up", "throughput relative to the first run, within the same round", _speed_up),
+    Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
+    Column("bubble", "fraction of the whole run in which workers were idle", lambda s: _percent(s.figures.bubble)),
+    Column(
+        "sync wait", "fraction of the whole run spent synchronising with replicas", lambda s: _percent(s.figures.waited)
+    ),
+    Column("group size", "mean number of replicas per averaging group", lambda s: _number(s.figures.group)),
+    Column("sent (MB)", "data sent by all workers in the whole run", lambda s: _number(s.figures.sent_bytes, 1e6)),
+    Column("memory (GB)", "sum of all workers' peak memory", lambda s: _number(s.figures.peak_bytes, 1e9)),
+    Column("final loss", "mean training loss over the last tenth of the run", lambda s: _number(s.loss)),
+    Column(
+        "loss at equal time", "training loss at the time when the fastest run finished", lambda s: _number(s.equal_loss)
+    ),
+    Column("validation loss", "loss of the last validation", lambda s: _number(s.figures.validation)),
+    Column("failed", "exit status and last output line of a failed run", lambda s: s.why, numbers=False),
 )
 
 
 def table_cells(aggregates: Sequence[Aggregate]) -> tuple[list[Column], list[list[str]]]:
-    """Those columns in which any row has something, and the rows."""
+    """Return the columns that are not empty, and the rows of cells."""
     named = [
         Column("run", "", lambda s: s.label, numbers=False),
-        Column("machines", "what --hetero made of them", lambda s: hetero_label(s.hetero), numbers=False),
+        Column(
+            "scenario",
+            "the stragglers or faults that --hetero simulated",
+            lambda s: hetero_label(s.hetero),
+            numbers=False,
+        ),
         *COLUMNS,
     ]
     columns = [column for column in named if any(column.cell(aggregate) for aggregate in aggregates)]
@@ -161,7 +174,7 @@ def table_cells(aggregates: Sequence[Aggregate]) -> tuple[list[Column], list[lis
 
 
 def markdown(aggregates: Sequence[Aggregate], *, for_terminal: bool = False) -> str:
-    """The table in Markdown; for a terminal, where people read it as it is, only | is escaped."""
+    """Return the table as Markdown. With `for_terminal`, only | is escaped."""
     columns, rows = table_cells(aggregates)
     rules = ["---:" if column.numbers else "---" for column in columns]
     lines = [[column.title for column in columns], rules, *rows]
@@ -174,23 +187,23 @@ def _escape_pipes(cell: str) -> str:
 
 
 def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
-    """What the table comes to, a sentence for each --hetero."""
-    said = []
+    """Return one summary sentence per --hetero scenario."""
+    sentences = []
     for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
         here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
-        quick = max(
+        fastest = max(
             (aggregate for aggregate in here if aggregate.speed_up), key=lambda s: s.speed_up or 0, default=None
         )
-        if quick is None or len(here) < 2:
+        if fastest is None or len(here) < 2:
             continue
-        first = "is the quickest" if quick is here[0] else f"trains {_speed_up(quick)} as fast as {here[0].label}"
-        learnt = [
+        first = "is the fastest" if fastest is here[0] else f"trains {_speed_up(fastest)} as fast as {here[0].label}"
+        with_loss = [
             aggregate for aggregate in here if aggregate.equal_loss is not None and math.isfinite(aggregate.equal_loss)
         ]
-        best = min(learnt, key=lambda s: s.equal_loss or 0, default=None)
+        best = min(with_loss, key=lambda s: s.equal_loss or 0, default=None)
         second = "" if best is None else f"; {best.label} has the lowest loss at equal time"
         where = f"{hetero_label(hetero)}: " if hetero else ""
-        said.append(f"{where}{quick.label} {first}{second}.")
+        sentences.append(f"{where}{fastest.label} {first}{second}.")
         idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
-        said += idle[:1]
-    return said
+        sentences += idle[:1]
+    return sentences

@@ -1,4 +1,4 @@
-"""What is compared: the options that each --run of a command line stands for.
+"""The variants of a comparison: translates each --run into training options.
 
 preduce                        --sync preduce
 preduce:overlap-sync           --sync preduce --overlap-sync
@@ -19,7 +19,7 @@ from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, SYNCHRONISERS, canonical_sync_name, sync_option
 
-EVEN = "0"  # the --hetero that slows nobody
+NO_STRAGGLERS = "0"  # the --hetero value for no stragglers
 ALL = "all"
 SET_HERE = {
     "--out": "give it before --",
@@ -30,51 +30,51 @@ SET_HERE = {
 
 
 class Variant(NamedTuple):
-    """A way to train: what it is called, and the options that make it."""
+    """One training configuration to compare: its label and its options."""
 
     label: str
     options: tuple[str, ...]
 
 
 def parse_variants(texts: Sequence[str], command: Sequence[str] = ()) -> list[Variant]:
-    """What all --run stand for; `all` is every synchroniser, with what it needs beside it and `command` does not say.
+    """Parse all --run values. `all` expands to every synchroniser, with the options it needs that `command` lacks.
 
     Raises:
         UserError: as `parse_variant`.
     """
     found: list[Variant] = []
     for text in texts:
-        found += _everybody(command) if text == ALL else [parse_variant(text)]
+        found += _all_synchronisers(command) if text == ALL else [parse_variant(text)]
     return found
 
 
-def _everybody(command: Sequence[str]) -> list[Variant]:
+def _all_synchronisers(command: Sequence[str]) -> list[Variant]:
     given = _names(command)
-    everybody = [(name, sync.beside) for name, sync in SYNCHRONISERS.items()]
+    required = [(name, sync.beside) for name, sync in SYNCHRONISERS.items()]
     return [
         Variant(name, ("--sync", name, *(() if beside[:1] and beside[0] in given else beside)))
-        for name, beside in everybody
+        for name, beside in required
     ]
 
 
 def expand_heteros(texts: Sequence[str], *, lacking: Collection[str] = ()) -> list[str]:
-    """All --hetero; `all` is even machines and every profile that comes with heturun, `all:scale=60` at that pace.
+    """Expand the --hetero values: `all` is no stragglers plus every preset, and `all:scale=60` speeds them up 60 times.
 
-    lacking: what the job has not, of `NEEDS`; `all` leaves out what would need it.
+    `all` skips presets that need something in `lacking` (see `NEEDS`).
 
-    >>> expand_heteros(["all:scale=60"])[:2]
-    ['0', 'last_stage:scale=60']
+        >>> expand_heteros(["all:scale=60"])[:2]
+        ['0', 'last_stage:scale=60']
     """
     found: list[str] = []
     named = [name for name in PROFILES if NEEDS.get(name) not in lacking]
     for text in texts:
         name, colon, scale = text.partition(":")
-        found += [EVEN, *(f"{each}{colon}{scale}" for each in named)] if name == ALL else [text]
+        found += [NO_STRAGGLERS, *(f"{each}{colon}{scale}" for each in named)] if name == ALL else [text]
     return list(dict.fromkeys(found))
 
 
 def parse_variant(text: str) -> Variant:
-    """What a --run stands for.
+    """Parse one --run value.
 
     >>> parse_variant("local-sgd:local-steps=8,partition=4,4").options
     ('--sync', 'local_sgd', '--local-steps', '8', '--partition', '4,4')
@@ -84,21 +84,21 @@ def parse_variant(text: str) -> Variant:
     """
     label, colon, flags = text.partition(": ")
     if colon:
-        return Variant(label.strip(), _words(text, flags))
+        return Variant(label.strip(), _split_flags(text, flags))
     name, _, rest = text.partition(":")
     if canonical_sync_name(name) not in SYNCHRONISERS:
         raise UserError(
             f"--run {text}: choose from {', '.join(SYNCHRONISERS)}, or write 'LABEL: --any --flags'"
             f"{did_you_mean(canonical_sync_name(name), SYNCHRONISERS)}"
         )
-    words = ["--sync", sync_option(name)]
-    for part in re.split(r",(?=[a-z])", rest) if rest else ():  # a comma inside a value stands before a number
+    arguments = ["--sync", sync_option(name)]
+    for part in re.split(r",(?=[a-z])", rest) if rest else ():  # a comma within a value is followed by a digit
         field, equals, value = part.partition("=")
-        words += [option(field), value] if equals else [option(field)]
-    return Variant(text, tuple(words))
+        arguments += [option(field), value] if equals else [option(field)]
+    return Variant(text, tuple(arguments))
 
 
-def _words(text: str, flags: str) -> tuple[str, ...]:
+def _split_flags(text: str, flags: str) -> tuple[str, ...]:
     try:
         return tuple(shlex.split(flags))
     except ValueError as error:
@@ -106,20 +106,30 @@ def _words(text: str, flags: str) -> tuple[str, ...]:
 
 
 def hetero_options(hetero: str) -> tuple[str, ...]:
-    """What slows the machines down; nothing does where it is 0, or "" (then the command itself may say)."""
-    return () if hetero in ("", EVEN) else ("--hetero", hetero)
+    """Return the training options for a scenario; none for "0", or for "", where the command may set its own."""
+    return () if hetero in ("", NO_STRAGGLERS) else ("--hetero", hetero)
 
 
 def hetero_label(hetero: str) -> str:
-    """A --hetero in words."""
-    return "even machines" if hetero == EVEN else hetero
+    """Describe a --hetero value for titles and tables.
+
+    >>> hetero_label("0"), hetero_label("0.1"), hetero_label("slow:pipeline=3,factor=5")
+    ('no stragglers', 'random 0.1 s stalls (--hetero 0.1)', '--hetero slow:pipeline=3,factor=5')
+    """
+    if not hetero:
+        return ""
+    try:
+        seconds = float(hetero)
+    except ValueError:
+        return f"--hetero {hetero}"
+    return f"random {seconds:g} s stalls (--hetero {hetero})" if seconds else "no stragglers"
 
 
 def check_variants(variants: Sequence[Variant], heteros: Sequence[str], command: Sequence[str]) -> None:
-    """Every option has one who gives it: compare itself, --run, --hetero, or the command behind `--`.
+    """Check that each option has one source: compare itself, --run, --hetero, or the command after `--`.
 
     Raises:
-        UserError: two give the same one, or two runs have the same name.
+        UserError: an option has two sources, or two runs have the same label.
     """
     labels = [each.label for each in variants]
     twice = next((label for label in labels if labels.count(label) > 1), None)
@@ -127,24 +137,26 @@ def check_variants(variants: Sequence[Variant], heteros: Sequence[str], command:
         raise UserError(f"--run {twice} was given twice; one run is enough, --rounds repeats it")
     taken = {name: f"heturun compare sets it; {instead}" for name, instead in SET_HERE.items()}
     if heteros:
-        taken["--hetero"] = "it stands before --, too; give it once"
+        taken["--hetero"] = "it is also given before --; give it once"
     for each in variants:
         given = _names(each.options)
         wrong = next((name for name in given if name in taken), None)
         if wrong is not None:
             raise UserError(f"{wrong} in --run {each.label}: {taken[wrong]}")
     for each in variants:
-        taken |= dict.fromkeys(_with_rivals(_names(each.options)), f"--run {each.label} gives it, too; give it once")
+        taken |= dict.fromkeys(
+            _with_conflicting(_names(each.options)), f"--run {each.label} gives it, too; give it once"
+        )
     wrong = next((name for name in _names(command) if name in taken), None)
     if wrong is not None:
-        raise UserError(f"{wrong} behind --: {taken[wrong]}")
+        raise UserError(f"{wrong} after --: {taken[wrong]}")
 
 
-def _names(words: Iterable[str]) -> list[str]:
-    return [word.partition("=")[0] for word in words if word.startswith("--")]
+def _names(arguments: Iterable[str]) -> list[str]:
+    return [word.partition("=")[0] for word in arguments if word.startswith("--")]
 
 
-def _with_rivals(names: Sequence[str]) -> list[str]:
-    """These options and, where one of them chooses the synchroniser, all others that do."""
+def _with_conflicting(names: Sequence[str]) -> list[str]:
+    """Return `names` plus, if one of them selects the synchroniser, all other options that do."""
     choosing = ["--sync", *STORE_OPTIONS, *map(option, SWITCHES)]
     return [*names, *(choosing if any(name in choosing for name in names) else ())]

@@ -1,9 +1,10 @@
-"""Who runs where: cluster, layout and command in, the list of processes out; nothing is started here.
+"""Process planning: from a cluster, a layout and a command to the list of processes. Nothing is started here.
 
-cluster  w0: 8 workers, w1: 8        layout pipe_2_2                    processes, by rank
-                                     w0:gpu0  w1:gpu0    --------->     0 w0 0/0   1 w0 1/0
-                                     w0:gpu1  w1:gpu1                   2 w1 0/1   3 w1 1/1    (stage/pipeline)
-Without a layout: as many processes on every host as it has workers, each a pipeline of one stage.
+    cluster  w0: 8 workers, w1: 8        layout pipe_2_2                    processes, by rank
+                                         w0:gpu0  w1:gpu0    --------->     0 w0 0/0   1 w0 1/0
+                                         w0:gpu1  w1:gpu1                   2 w1 0/1   3 w1 1/1    (stage/pipeline)
+
+Without a layout, every host runs one process per worker, and each process is a pipeline of one stage.
 """
 
 from __future__ import annotations
@@ -37,13 +38,13 @@ from pipeline.placement import (
 from pipeline.sync.registry import SERVED, STORE_OPTIONS, SWITCHES, chosen
 from pipeline.sync.registry import is_elastic as survives
 
-MIRRORED = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX")  # as here, also when unset here
+MIRRORED = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX")  # copied exactly; unset if unset here
 FORWARDED = re.compile(
     r"LD_LIBRARY_PATH|CONDA_DEFAULT_ENV|LANG|LC_.*|TZ|PYTHON.*|OMP_.*|MKL_.*|OPENBLAS_.*|KMP_.*|GOMP_.*|NCCL_.*|GLOO_.*"
     r"|UCX_.*|FI_.*|OMPI_MCA_(?!orte|ess|pmix|initial).*|TORCH.*|PYTORCH_.*|CUDA_(?!VISIBLE_DEVICES).*|HF_.*"
     r"|TRANSFORMERS_.*|TOKENIZERS_.*|IMAGENET_.*|HETURUN_.*"
 )
-OF_ANOTHER_JOB = re.compile(
+OUTER_JOB_VARIABLES = re.compile(
     r"PMIX_.*|PMI_.*|PRTE_(?!MCA).*|OMPI_(COMM_WORLD|UNIVERSE|FILE|FIRST|NUM|APP)_.*|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)"
     r"|HETURUN_(HOST|PIPELINE|STAGE|PLACEMENT|ADDRESS|INTERFACE|CONTROL|KEY|HELPER|SERVERS|INCARNATION|THREADS|LOST_AFTER)"
 )
@@ -51,7 +52,7 @@ OF_ANOTHER_JOB = re.compile(
 
 @dataclass(frozen=True, kw_only=True)
 class Process:
-    """One process of the job; `env` is what distinguishes it from the others."""
+    """One worker process. `env` holds the variables specific to it."""
 
     rank: int
     pipeline: int
@@ -63,7 +64,7 @@ class Process:
 
     @property
     def where(self) -> str:
-        """ "w1/0/2": host, stage and pipeline, as lines of output are prefixed."""
+        """The prefix of its output lines: host/stage/pipeline, such as "w1/0/2"."""
         return f"{self.host}/{self.stage}/{self.pipeline}"
 
     @property
@@ -76,20 +77,18 @@ class Process:
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessPlan:
-    """The processes of a job in the order of ranks, what they have in common, and what the user should know."""
+    """The processes of a job in rank order, their common settings, and notes for the user."""
 
     cluster: Cluster
     placement: Placement | None
     processes: tuple[Process, ...]
-    helpers: tuple[Helper, ...]  # all that it may have
+    helpers: tuple[Helper, ...]  # all helpers that the job may start
     command: tuple[str, ...]
     directory: str
-    env: Mapping[str, str | None]  # for every process; None takes the variable away
+    env: Mapping[str, str | None]  # for every process; None unsets a variable
     notes: tuple[str, ...]
-    default_min_replicas: (
-        int | None
-    )  # with how few pipelines an elastic job goes on if the user does not say; else None
-    server_copies: int  # of all that servers keep
+    default_min_replicas: int | None  # the command's --min-replicas; None if the job is not elastic
+    server_copies: int  # replication factor of the parameter servers' shards
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -99,28 +98,28 @@ class ProcessPlan:
 
     @property
     def all_nodes(self) -> tuple[Node, ...]:
-        """The hosts on which something runs, or may: the helpers', too."""
+        """The hosts of the workers and of all possible helpers."""
         used = {node.host for node in self.nodes}
         more = dict.fromkeys(helper.host for helper in self.helpers if helper.host not in used)
         return (*self.nodes, *map(self.node, more))
 
     def who(self, rank: int) -> Process | Helper:
-        """The process or helper of this rank."""
-        everybody: list[Process | Helper] = [*self.processes, *self.helpers]
-        return next(each for each in everybody if each.rank == rank)
+        """Return the worker or helper with this rank."""
+        candidates: list[Process | Helper] = [*self.processes, *self.helpers]
+        return next(each for each in candidates if each.rank == rank)
 
     def node(self, host: str) -> Node:
-        """A host of the cluster, or this machine, which need not be one."""
+        """Return the cluster's entry for `host`, or a default one: the launching host need not be in the cluster."""
         return next((node for node in self.cluster.nodes if node.host == host), Node(host=host))
 
     def pipelines(self) -> tuple[tuple[Process, ...], ...]:
-        """The processes by pipeline, each in the order of stages."""
+        """Return the processes grouped by pipeline, in stage order."""
         numbers = sorted({process.pipeline for process in self.processes})
         return tuple(tuple(p for p in self.processes if p.pipeline == number) for number in numbers)
 
     @property
     def lost_s(self) -> int:
-        """After how much silence a host counts as gone: an elastic job waits longer, for the cable may come back."""
+        """Seconds after which an unresponsive host counts as lost; longer for elastic jobs, which outlast outages."""
         return OUTAGE_S if self.default_min_replicas is not None else LOST_S
 
     @property
@@ -130,13 +129,13 @@ class ProcessPlan:
 
     @property
     def complete_command(self) -> tuple[str, ...]:
-        """The command with the layout that heturun has found for it, for those whom heturun does not start."""
+        """The command with an explicit --placement, for processes that heturun does not start itself."""
         if self.placement is None or self.training_script is None or value_of(self.command, "--placement") is not None:
             return self.command
         return (*self.command, "--placement", self.placement.name)
 
     def worlds(self) -> tuple[tuple[Process, ...], ...]:
-        """The MPI worlds: one per pipeline, its ranks are the stages; without a layout one of all processes."""
+        """Return the MPI worlds: one per pipeline, with the stages as ranks; without a layout, one for all."""
         return (self.processes,) if self.placement is None else self.pipelines()
 
     def on(self, host: str) -> tuple[Process, ...]:
@@ -152,13 +151,13 @@ def plan_job(
     env: Mapping[str, str | None],
     launching_host: str = LOCAL,
 ) -> ProcessPlan:
-    """Puts every process of the job on its host.
+    """Assign every process of the job to a host.
 
     Args:
-        launching_host: this machine, which has the coordinator when the cluster has no servers.
+        launching_host: this machine, which runs the coordinator if the cluster has no servers.
 
     Raises:
-        UserError: the layout does not fit the cluster, or there are fewer servers than copies of what they keep.
+        UserError: the layout does not fit the cluster, or there are fewer servers than --server-replicas.
     """
     synchroniser = synchroniser_of(command)
     served = synchroniser in SERVED
@@ -190,7 +189,7 @@ def plan_job(
 
 
 def as_threads(plan: ProcessPlan) -> ProcessPlan:
-    """One process here, in the place of rank 0, that runs every worker as a thread of its own."""
+    """Return the plan for one local process, as rank 0, that runs every worker as a thread."""
     first = plan.processes[0]
     env = {**first.env, "HETURUN_THREADS": "1"}
     note = f"--launcher threads: one process runs all {len(plan.processes)} workers, as threads"
@@ -198,7 +197,7 @@ def as_threads(plan: ProcessPlan) -> ProcessPlan:
 
 
 def layout_of(command: Sequence[str], *, directory: Path) -> Placement | None:
-    """The layout that a command is started with: its `--placement`, else the device_list.py beside its Python script.
+    """Return a command's layout: its `--placement`, else the device_list.py next to its script, else None.
 
     Raises:
         UserError: as `load_placement`.
@@ -214,41 +213,40 @@ def layout_of(command: Sequence[str], *, directory: Path) -> Placement | None:
 
 
 def fallback_layout(command: Sequence[str], layout: Placement, cluster: Cluster, *, gpus: int) -> Placement | None:
-    """What to take instead of `my_device` as it comes with heturun, on one machine that is none of its hosts.
+    """Return a layout for this machine if the shipped `my_device`, which names other hosts, was left as the default.
 
-    None: the layout was chosen, by the user's own device_list.py or --placement, or it may fit.
-    `gpus`: this machine's.
+    Returns None if the user chose the layout or it may fit the cluster. `gpus` is this machine's GPU count.
     """
     (node, *others), chosen = cluster.nodes, value_of(command, "--placement") is not None
-    if chosen or others or layout.rows != _as_it_comes() or node.host in layout.hosts:
+    if chosen or others or layout.rows != _shipped_default_rows() or node.host in layout.hosts:
         return None
     one_stage = node.workers % 2 or value_of(command, "--pipeline") == "dp"
     stages = 1 if one_stage else 2
     return grid(stages, node.workers // stages, gpu if gpus >= node.workers else cpu)
 
 
-def _as_it_comes() -> tuple[tuple[Device, ...], ...]:
-    """The rows of `my_device` in the device_list.py of this project: four pipelines of four stages on two hosts."""
+def _shipped_default_rows() -> tuple[tuple[Device, ...], ...]:
+    """Return the rows of the shipped `my_device`: four pipelines of four stages on two hosts."""
     return tuple(tuple(rgpu(host, first + stage) for host in ("w0", "w1") for first in (0, 4)) for stage in range(4))
 
 
-def fallback_note(instead: Placement, layout: Placement) -> str:
-    """Says which layout was taken, and why."""
-    kind = {"cpu": "CPUs", "gpu": "GPUs"}[instead.rows[0][0].kind]
+def fallback_note(fallback: Placement, layout: Placement) -> str:
+    """Return the note that explains which layout is used instead, and why."""
+    kind = {"cpu": "CPUs", "gpu": "GPUs"}[fallback.rows[0][0].kind]
     return (
         f"layout {layout.name} is for hosts {', '.join(layout.hosts)}; on this machine's {kind}: --placement "
-        f"{instead.name} ({instead.num_stages} stage(s) x {instead.num_pipelines} pipeline(s)); "
-        "another --placement, or a my_device of your own in device_list.py, is taken instead"
+        f"{fallback.name} ({fallback.num_stages} stage(s) x {fallback.num_pipelines} pipeline(s)); "
+        "to choose another, give --placement or edit my_device in device_list.py"
     )
 
 
 def is_elastic(command: Sequence[str], *, directory: Path) -> bool:
-    """Whether the command asks for replicas that may be lost and come back."""
+    """Return whether the command's synchroniser lets replicas fail and rejoin."""
     return survives(synchroniser_of(command), script=_script(command, directory))
 
 
 def synchroniser_of(command: Sequence[str]) -> str:
-    """What is to keep the replicas of a command together."""
+    """Return the name of the synchroniser that a command selects."""
 
     def given(field: str) -> str | bool | None:
         if field in SWITCHES:
@@ -260,7 +258,7 @@ def synchroniser_of(command: Sequence[str]) -> str:
 
 
 def _number(command: Sequence[str], name: str) -> int:
-    """What a command's own option says, else 1; a wrong one is the command's to complain of."""
+    """Return a command's integer option, or 1; the script itself reports an invalid value."""
     given = value_of(command, name)
     return int(given) if given is not None and given.isdecimal() else 1
 
@@ -268,19 +266,19 @@ def _number(command: Sequence[str], name: str) -> int:
 def on_cluster(
     placement: Placement, cluster: Cluster, *, local_names: Collection[str], here: Collection[str]
 ) -> Placement:
-    """The layout with its hosts named as in the cluster: another name of this machine, or w0 for w0.example.org.
+    """Rename a layout's hosts to the cluster's names, matching aliases of this machine and w0 to w0.example.org.
 
-    `here`: the hosts of the cluster that are this machine.
+    `here` lists the cluster's hosts that are this machine.
     """
     hosts = [node.host for node in cluster.nodes]
 
     def name(host: str) -> str:
         if host in hosts:
             return host
-        alike = (list(here) if host in local_names else []) or [
+        matches = (list(here) if host in local_names else []) or [
             other for other in hosts if other.partition(".")[0] == host.partition(".")[0]
         ]
-        return alike[0] if len(alike) == 1 else host
+        return matches[0] if len(matches) == 1 else host
 
     def move(device: Device) -> Device:
         return replace(device, host=name(device.host))
@@ -296,9 +294,9 @@ def common_environment(
     timeout_s: float | None,
     own_bin: str,
 ) -> dict[str, str | None]:
-    """What every process gets of the launching environment, the cluster file's `env` and `--env`, in rising precedence.
+    """Return the variables for all processes. `--env` overrides the cluster file's `env`, which overrides `environ`.
 
-    `own_bin`, where heturun's Python lies, comes first on the PATH if it was not on it at all.
+    `own_bin`, the directory of heturun's Python, is prepended to PATH if it is missing there.
     """
     here = {
         name: value for name, value in environ.items() if FORWARDED.fullmatch(name) and not is_outer_job_variable(name)
@@ -313,12 +311,12 @@ def common_environment(
 
 
 def is_outer_job_variable(name: str) -> bool:
-    """Whether a variable belongs to a job that heturun itself is part of, and must not reach this one's processes."""
-    return OF_ANOTHER_JOB.fullmatch(name) is not None
+    """Return whether a variable belongs to a job that heturun itself runs in, and so must not be forwarded."""
+    return OUTER_JOB_VARIABLES.fullmatch(name) is not None
 
 
 def shown(command: Sequence[str]) -> str:
-    """The command as one would type it."""
+    """Return the command as a shell line."""
     return shlex.join(command)
 
 
@@ -331,7 +329,7 @@ def _script(command: Sequence[str], directory: Path) -> Path | None:
 
 
 def value_of(command: Sequence[str], name: str) -> str | None:
-    """The value of an option; the last one if it is given again, as scripts have it, too."""
+    """Return the value of a command's option; the last one if it is repeated, as in argparse."""
     found = None
     for word, following in zip(command, [*command[1:], None], strict=True):
         if word == name:
@@ -402,7 +400,7 @@ def _servers_note(cluster: Cluster, *, served: bool) -> str:
         return f"servers: none in the cluster; the job needs one, which is started on {cluster.chief.host}"
     host = next(node.host for node in cluster.nodes if node.servers)
     if served:
-        return f"servers: {cluster.servers} in the cluster keep weights; the coordinator is on {host}"
+        return f"servers: {cluster.servers} in the cluster run as parameter servers; the coordinator is on {host}"
     used = "it" if cluster.servers == 1 else "one of them, on the first such host,"
     return f"servers: {cluster.servers} in the cluster; {used} is started on {host} once the job asks for a coordinator"
 

@@ -46,7 +46,7 @@ class Role:
 
     command: tuple[str, ...]
     places: Places = first_server
-    asked: bool = False
+    on_demand: bool = False
     keeps_weights: bool = False
     grace_s: float = 0.0
     restarts: int = 0
@@ -54,12 +54,12 @@ class Role:
 
 ROLES: dict[str, Role] = {
     "coordinator": Role(
-        command=(sys.executable, "-m", "pipeline.coordination.server"), asked=True, grace_s=LAST_CHECKPOINT_S
+        command=(sys.executable, "-m", "pipeline.coordination.server"), on_demand=True, grace_s=LAST_CHECKPOINT_S
     ),
     "server": Role(
         command=(sys.executable, "-m", "pipeline.replicas.parameter_server.main"),
         places=all_servers,
-        asked=True,
+        on_demand=True,
         keeps_weights=True,
     ),
 }

@@ -1,4 +1,4 @@
-"""Finds the jobs that this user runs on this machine, and looks at one of them."""
+"""Find this user's jobs on this machine and connect to their status servers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OTHER_VERSION = "that job was started with another version of heturun; run `hetu
 
 
 class JobEndpoint(NamedTuple):
-    """A job's window: `pid` is its launcher's, `key` opens the window alone."""
+    """A job's status endpoint. `pid` is the launcher's; `key` grants access only to the status."""
 
     pid: int
     command: str
@@ -30,7 +30,7 @@ class JobEndpoint(NamedTuple):
 
 
 def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
-    """The windows that stand in private folders of this user, also of jobs that were killed; by pid."""
+    """Return the endpoints in this user's job directories, sorted by pid. Killed jobs may be among them."""
     found = {}
     for place in dict.fromkeys((tempfile.gettempdir(), "/tmp") if places is None else places):
         for folder in Path(place).glob("heturun-*"):
@@ -41,37 +41,37 @@ def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
 
 
 def _read(folder: Path) -> JobEndpoint | None:
-    """None for a folder of somebody else, or of anything else."""
+    """Read a job directory's endpoint; return None if it belongs to another user or has none."""
     try:
         if folder.lstat().st_uid != os.geteuid():
             return None
         values = json.loads((folder / FILE).read_text(encoding="utf-8"))
         key = bytes.fromhex(values["key"])
         return JobEndpoint(int(values["pid"]), values["command"], values["address"], key, values.get("cipher"))
-    except (OSError, ValueError, KeyError, TypeError):  # it has just ended, or is a folder of another kind
+    except (OSError, ValueError, KeyError, TypeError):  # the job has just ended, or this is another kind of directory
         return None
 
 
 class StatusClient:
-    """Looks at one job through its window."""
+    """Client of one job's status server."""
 
     def __init__(self, job: JobEndpoint) -> None:
         self.job = job
         self._channel = channel.connect(job.address, job.key, timeout_s=CONNECT_S)
 
     def poll(self) -> JobSnapshot | None:
-        """The job as it is now; None when it has ended."""
+        """Return the job's current snapshot, or None if it has ended."""
         if self.job.cipher != CIPHER_NAME:  # its launcher would hang up, as if the job had ended
             raise UserError(OTHER_VERSION)
         try:
-            self._channel.send({"type": "look"})
+            self._channel.send({"type": "status_request"})
         except OSError:
             return None
-        answer = self._channel.receive()
-        if answer is None:
+        reply = self._channel.receive()
+        if reply is None:
             return None
         try:
-            return JobSnapshot.from_values(answer)
+            return JobSnapshot.from_values(reply)
         except (KeyError, TypeError, ValueError):
             raise UserError(OTHER_VERSION) from None
 
@@ -80,17 +80,17 @@ class StatusClient:
 
 
 def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
-    """To the job whose launcher has this pid, or to the only one.
+    """Connect to the job whose launcher has this pid or, without a pid, to the only job.
 
     Raises:
-        UserError: there is none, or there are several to choose from.
+        UserError: there is no such job, or there are several.
     """
     clients = []
     for job in jobs:
         if pid in (None, job.pid):
             try:
                 clients.append(StatusClient(job))
-            except OSError:  # it was killed, and left its folder behind
+            except OSError:  # a killed job leaves its directory behind
                 continue
     if len(clients) == 1:
         return clients[0]
@@ -101,6 +101,6 @@ def attach(pid: int | None, jobs: Sequence[JobEndpoint]) -> StatusClient:
         raise UserError(f"{len(clients)} jobs run here; choose one:\n{listed}")
     which = "" if pid is None else f" with process {pid}"
     raise UserError(
-        f"no job of yours{which} runs on this machine; call this where heturun was started, by the same user and with "
+        f"no job of yours{which} runs on this machine; run this on the launching host, as the same user and with "
         "the same TMPDIR"
     )

@@ -1,4 +1,4 @@
-"""The page of `heturun top --serve`: one HTML file that asks for its middle again each second; light or dark."""
+"""The page of `heturun top --serve`: self-contained HTML, light or dark, that reloads its body every second."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from html import escape
 from heturun.launch.supervisor.snapshot import JobSnapshot, WorkerSnapshot
 from heturun.top.table import COLUMNS, TableRow, head, losses, notes, select_rows
 
-MOST_ROWS = 200
-BAR = 120  # units of a bar's width
+MAX_ROWS = 200
+BAR = 120  # width of a time bar, in SVG units
 
 STYLE = """
 :root { color-scheme: light dark; --ground: #ffffff; --ink: #24292f; --faint: #66707a; --line: #d9dee3;
@@ -44,7 +44,7 @@ const look = async () => {
     document.querySelector("main").innerHTML = await answer.text();
     document.getElementById("over").textContent = "";
   } catch (why) {
-    document.getElementById("over").textContent = why === 410 ? "The job has ended." : "Nobody answers any more.";
+    document.getElementById("over").textContent = why === 410 ? "The job has ended." : "Connection lost.";
     if (why === 410) return;
   }
   setTimeout(look, 1000);
@@ -54,7 +54,7 @@ setTimeout(look, 1000);
 
 
 def page(snapshot: JobSnapshot) -> str:
-    """The whole file; it needs no other."""
+    """Return the complete HTML page."""
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
@@ -64,8 +64,8 @@ def page(snapshot: JobSnapshot) -> str:
 
 
 def render_body(snapshot: JobSnapshot) -> str:
-    """What changes."""
-    rows, more = select_rows(snapshot, MOST_ROWS)
+    """Return the part of the page that is refreshed."""
+    rows, more = select_rows(snapshot, MAX_ROWS)
     titles = "".join(
         f'<th{_kind(column.numbers)} title="{escape(column.meaning)}">{escape(column.title)}</th>' for column in COLUMNS
     )
@@ -74,9 +74,10 @@ def render_body(snapshot: JobSnapshot) -> str:
         [
             f"<h1>{escape(snapshot.command)}</h1>",
             f'<p class="head">{escape(head(snapshot))}</p>',
-            f'<div class="wide"><table>\n<thead><tr>{titles}<th>its time</th></tr></thead>',
+            f'<div class="wide"><table>\n<thead><tr>{titles}<th>time split</th></tr></thead>',
             f"<tbody>\n{chr(10).join(map(_row, rows))}\n</tbody></table></div>",
-            f'<p class="legend">its time:{_key("own")}computes{_key("waits")}waits for replicas{_key("idle")}other</p>',
+            f'<p class="legend">time split:{_swatch("own")}compute'
+            f"{_swatch('waits')}sync wait{_swatch('idle')}other</p>",
             *(f"<p>{escape(line)}</p>" for line in below),
             '<ul class="notes">',
             *(f"<li>{escape(line)}</li>" for line in reversed(notes(snapshot))),
@@ -96,17 +97,17 @@ def _row(row: TableRow) -> str:
 
 
 def _bar(worker: WorkerSnapshot) -> str:
-    """Where a worker's time goes."""
+    """Return an SVG bar of a worker's compute, sync and other time."""
     if worker.busy is None or worker.waits is None:
         return ""
-    own = round(BAR * worker.busy)
-    waits = min(round(BAR * worker.waits), BAR - own)
+    compute = round(BAR * worker.busy)
+    waits = min(round(BAR * worker.waits), BAR - compute)
     return (
         f'<svg viewBox="0 0 {BAR} 10" preserveAspectRatio="none"><rect class="idle" width="{BAR}" height="10"/>'
-        f'<rect class="own" width="{own}" height="10"/>'
-        f'<rect class="waits" x="{own}" width="{waits}" height="10"/></svg>'
+        f'<rect class="own" width="{compute}" height="10"/>'
+        f'<rect class="waits" x="{compute}" width="{waits}" height="10"/></svg>'
     )
 
 
-def _key(name: str) -> str:
+def _swatch(name: str) -> str:
     return f'<svg viewBox="0 0 10 10"><rect class="{name}" width="10" height="10"/></svg>'

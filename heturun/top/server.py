@@ -1,4 +1,4 @@
-"""Serves the page of a running job to browsers that know its token; on the loopback, unless told otherwise."""
+"""HTTP server of `heturun top --serve`. It requires a token and listens on the loopback interface by default."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from pipeline.cluster.channel import join_address, split_address
 from pipeline.errors import UserError
 
 LOOPBACK = "127.0.0.1"
-FRESH_S = 0.5  # for so long all browsers get the same picture
-FAREWELL_S = 3.0  # after the job's end, for pages to hear of it
+FRESH_S = 0.5  # all browsers share a snapshot for this long
+LINGER_S = 3.0  # keep serving after the job ends, so that open pages notice
 REQUEST_S = 10.0
 HEADERS = {
     "Content-Type": "text/html; charset=utf-8",
@@ -31,12 +31,13 @@ HEADERS = {
 
 
 def page_token(key: bytes) -> str:
-    """What opens the page of a job: the same as long as the job runs, and no way back to the key."""
+    """Derive the page's access token from the status key; it is stable for the job and does not reveal the key."""
     return hmac.digest(key, b"page", "sha256").hex()[:32]
 
 
 def parse_listen_address(text: str) -> tuple[str, int]:
-    """
+    """Parse "[ADDRESS:]PORT".
+
     >>> parse_listen_address("8080"), parse_listen_address("0.0.0.0:8080")
     (('127.0.0.1', 8080), ('0.0.0.0', 8080))
     """
@@ -50,25 +51,25 @@ def parse_listen_address(text: str) -> tuple[str, int]:
 
 
 class CachedStatusClient:
-    """One look for all who ask at about the same time; `over` is set when the job has ended."""
+    """Shares one poll among concurrent requests. `over` is set once the job has ended."""
 
     def __init__(self, client: StatusClient) -> None:
-        self._viewer, self._lock = client, threading.Lock()
-        self._seen: JobSnapshot | None = None
+        self._client, self._lock = client, threading.Lock()
+        self._snapshot: JobSnapshot | None = None
         self._time = 0.0
         self.over = threading.Event()
 
     def poll(self) -> JobSnapshot | None:
         with self._lock:
-            if not self.over.is_set() and (self._seen is None or time.monotonic() >= self._time + FRESH_S):
-                self._seen, self._time = self._viewer.poll(), time.monotonic()
-                if self._seen is None:
+            if not self.over.is_set() and (self._snapshot is None or time.monotonic() >= self._time + FRESH_S):
+                self._snapshot, self._time = self._client.poll(), time.monotonic()
+                if self._snapshot is None:
                     self.over.set()
-            return self._seen
+            return self._snapshot
 
 
 class PageServer(ThreadingHTTPServer):
-    """Answers "/" with the page and "/now" with its middle, each with ?token=TOKEN."""
+    """Serves the page at "/" and its refreshed body at "/now"; both need ?token=TOKEN."""
 
     daemon_threads = True
 
@@ -80,30 +81,29 @@ class PageServer(ThreadingHTTPServer):
     @property
     def url(self) -> str:
         host, port = str(self.server_address[0]), int(self.server_address[1])
-        reached = socket.gethostname() if ip_address(host).is_unspecified else host  # it listens at all addresses
+        reached = socket.gethostname() if ip_address(host).is_unspecified else host  # 0.0.0.0 is no address to open
         return f"http://{join_address(reached, port)}/?token={self.token}"
 
 
 class PageRequest(BaseHTTPRequestHandler):
-    """One request; nothing of it is printed, for it holds the token."""
+    """Handles one request without logging it, because the URL contains the token."""
 
     server: PageServer
     timeout = REQUEST_S
 
     def do_GET(self) -> None:
-        """Answers it."""
-        asked = urlsplit(self.path)
-        (token, *_) = parse_qs(asked.query).get("token", [""])
+        url = urlsplit(self.path)
+        (token, *_) = parse_qs(url.query).get("token", [""])
         if not hmac.compare_digest(token.encode(), self.server.token.encode()):
-            self._answer(HTTPStatus.FORBIDDEN, "Open the address that heturun top has printed: its token is missing.")
-        elif asked.path not in ("/", "/now"):
-            self._answer(HTTPStatus.NOT_FOUND, "There is only one page.")
+            self._respond(HTTPStatus.FORBIDDEN, "Missing or wrong token. Open the URL that heturun top printed.")
+        elif url.path not in ("/", "/now"):
+            self._respond(HTTPStatus.NOT_FOUND, "Not found.")
         elif (snapshot := self.server.shared.poll()) is None:
-            self._answer(HTTPStatus.GONE, "The job has ended.")
+            self._respond(HTTPStatus.GONE, "The job has ended.")
         else:
-            self._answer(HTTPStatus.OK, page(snapshot) if asked.path == "/" else render_body(snapshot))
+            self._respond(HTTPStatus.OK, page(snapshot) if url.path == "/" else render_body(snapshot))
 
-    def _answer(self, status: HTTPStatus, text: str) -> None:
+    def _respond(self, status: HTTPStatus, text: str) -> None:
         body = text.encode()
         self.send_response(status)
         for name, value in {**HEADERS, "Content-Length": str(len(body))}.items():
@@ -116,24 +116,24 @@ class PageRequest(BaseHTTPRequestHandler):
 
 
 def serve(client: StatusClient, where: str) -> None:
-    """Until the job has ended.
+    """Serve the page until the job ends.
 
     Raises:
-        UserError: nobody can listen there.
+        UserError: the address is invalid or cannot be bound.
     """
     host, port = parse_listen_address(where)
     try:
         server = PageServer(client, host, port)
     except OSError as error:
         raise UserError(
-            f"--serve {where}: {error.strerror or error}; give another port, as 0 for a free one"
+            f"--serve {where}: {error.strerror or error}; give another port, or 0 for a free one"
         ) from error
     threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
     print(f"heturun: the job is at {server.url}", flush=True)
     try:
         while not server.shared.over.wait(1.0):
-            server.shared.poll()  # nobody may have the page open when the job ends
-        time.sleep(FAREWELL_S)
+            server.shared.poll()  # detect the job's end even if no page is open
+        time.sleep(LINGER_S)
     finally:
         server.shutdown()
         server.server_close()

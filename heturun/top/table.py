@@ -1,10 +1,12 @@
-"""What a running job looks like as lines of text: pure, from a `JobSnapshot` and the room that there is.
+"""Text rendering of a `JobSnapshot` for `heturun top`, fitted to the terminal's size.
 
-heturun top  python3 train_resnet.py --preduce                       a row per worker, where all fit;
-0:12:31  92.4 samples/s  2 of 2 pipelines train                      else one per pipeline, which is as slow as
-pipeline  stage  device         samples/s     own  ...               its slowest stage;
-0 trains      0  w0:cuda:0           46.7  171 ms  ...               else those that do not train and the slowest
-...
+    heturun top  python3 train_resnet.py --preduce
+    0:12:31  92.4 samples/s  2 of 2 pipelines training
+    pipeline    stage  device     samples/s  compute  ...
+    0 training      0  w0:cuda:0       46.7   171 ms  ...
+
+There is one row per worker if all fit, else one per pipeline (its slowest stage), else rows only for the pipelines that
+are not training and the slowest ones.
 """
 
 from __future__ import annotations
@@ -21,16 +23,16 @@ NARROW = 80
 
 
 class TableRow(NamedTuple):
-    """A worker, or a whole pipeline. `stages`: which, in words."""
+    """A row for one worker or for a whole pipeline. `stages` is the text of the stage column."""
 
     pipeline: PipelineSnapshot
     stages: str
     worker: WorkerSnapshot
-    first: bool  # of its pipeline
+    first: bool  # the first row of its pipeline
 
 
 class TableColumn(NamedTuple):
-    """A column: its title, what it means, the text of a cell, and whether that is a number."""
+    """A column: its title, a description, the function that gives a cell's text, and whether it is numeric."""
 
     title: str
     meaning: str
@@ -43,7 +45,8 @@ def _maybe(value: float | None, show: Callable[[float], str]) -> str:
 
 
 def short_time(seconds: float) -> str:
-    """
+    """Format a duration in milliseconds or seconds.
+
     >>> short_time(0.0042), short_time(0.171), short_time(12.3)
     ('4.2 ms', '171 ms', '12.3 s')
     """
@@ -53,7 +56,7 @@ def short_time(seconds: float) -> str:
 
 
 def _partners(row: TableRow) -> str:
-    """The others of the last group; of many, their number."""
+    """List the other pipelines of the last averaging group, or count them if there are many."""
     others = [str(number) for number in row.worker.together if number != row.pipeline.number]
     return " ".join(others) if len(others) < 4 else f"{len(others)} others"
 
@@ -61,27 +64,27 @@ def _partners(row: TableRow) -> str:
 COLUMNS = (
     TableColumn(
         "pipeline",
-        "its number, and what it does",
+        "pipeline number and state",
         lambda row: f"{row.pipeline.number} {row.pipeline.state}" if row.first else "",
         numbers=False,
     ),
-    TableColumn("stage", "part of the model", lambda row: row.stages),
+    TableColumn("stage", "pipeline stage", lambda row: row.stages),
     TableColumn("device", "host and device", lambda row: row.worker.device, numbers=False),
-    TableColumn("samples/s", "of late", lambda row: _maybe(row.worker.samples_per_s, "{:.1f}".format)),
-    TableColumn("own", "time that it computes for an update", lambda row: _maybe(row.worker.own_s, short_time)),
+    TableColumn("samples/s", "recent throughput", lambda row: _maybe(row.worker.samples_per_s, "{:.1f}".format)),
+    TableColumn("compute", "compute time per step, without waiting", lambda row: _maybe(row.worker.own_s, short_time)),
     TableColumn(
         "idle",
-        "share of time in which it does not compute: it waits for other stages, data or replicas",
+        "fraction of time not computing: waiting for other stages, data or replicas",
         lambda row: _maybe(row.worker.busy, lambda busy: f"{1 - busy:.0%}"),
     ),
     TableColumn(
-        "waits",
-        "share of time in which it waits for replicas",
+        "sync",
+        "fraction of time waiting to synchronise with replicas (part of idle)",
         lambda row: _maybe(row.worker.waits, "{:.0%}".format),
     ),
-    TableColumn("with", "pipelines with which it averaged last", _partners, numbers=False),
-    TableColumn("loss", "of the pipeline alone, when it was last read", lambda row: _maybe(row.worker.loss, _loss)),
-    TableColumn("memory", "the most that it has used", lambda row: _maybe(row.worker.memory_bytes, human_bytes)),
+    TableColumn("peers", "other pipelines in its last averaging group", _partners, numbers=False),
+    TableColumn("loss", "latest training loss of this pipeline", lambda row: _maybe(row.worker.loss, _loss)),
+    TableColumn("memory", "peak memory", lambda row: _maybe(row.worker.memory_bytes, human_bytes)),
 )
 
 
@@ -92,16 +95,16 @@ def _loss(loss: float) -> str:
 # --- rows
 
 
-def select_rows(snapshot: JobSnapshot, room: int | None = None) -> tuple[list[TableRow], str]:
-    """At most `room` rows (None: any number), and a line about pipelines that have none."""
+def select_rows(snapshot: JobSnapshot, max_rows: int | None = None) -> tuple[list[TableRow], str]:
+    """Return at most `max_rows` rows (None: no limit) and a line that summarises the omitted pipelines."""
     workers = [row for pipeline in snapshot.pipelines for row in _stages(pipeline, snapshot.workers)]
-    if room is None or len(workers) <= room:
+    if max_rows is None or len(workers) <= max_rows:
         return workers, ""
     whole = [_as_one(rows) for pipeline in snapshot.pipelines if (rows := _stages(pipeline, snapshot.workers))]
-    if len(whole) <= room:
+    if len(whole) <= max_rows:
         return whole, ""
-    worth_a_look = sorted(whole, key=lambda row: (row.pipeline.state == "trains", row.worker.samples_per_s or 0.0))
-    shown, hidden = worth_a_look[: room - 1], worth_a_look[room - 1 :]
+    by_priority = sorted(whole, key=lambda row: (row.pipeline.state == "training", row.worker.samples_per_s or 0.0))
+    shown, hidden = by_priority[: max_rows - 1], by_priority[max_rows - 1 :]
     states = sorted({row.pipeline.state for row in hidden})
     return sorted(shown, key=lambda row: row.pipeline.number), (
         f"and {len(hidden)} more ({', '.join(states)}), none slower than these"
@@ -114,7 +117,7 @@ def _stages(pipeline: PipelineSnapshot, workers: Iterable[WorkerSnapshot]) -> li
 
 
 def _as_one(rows: Sequence[TableRow]) -> TableRow:
-    """A pipeline in one row: its slowest stage, with the loss of the last one."""
+    """Collapse a pipeline to one row: its slowest stage, with the loss of its last stage."""
     slowest = max((row.worker for row in rows), key=lambda worker: worker.own_s or 0.0)
     losses = [row.worker.loss for row in rows if row.worker.loss is not None]
     worker = replace(slowest, loss=losses[-1] if losses else None)
@@ -125,21 +128,21 @@ def _as_one(rows: Sequence[TableRow]) -> TableRow:
 
 
 def head(snapshot: JobSnapshot) -> str:
-    """How the whole job does, in a line."""
-    trains = sum(pipeline.state == "trains" for pipeline in snapshot.pipelines)
+    """Return the job's summary line."""
+    training = sum(pipeline.state == "training" for pipeline in snapshot.pipelines)
     parts = [
         str(timedelta(seconds=int(snapshot.seconds))),
         f"{snapshot.samples_per_s:.1f} samples/s",
-        f"{trains} of {len(snapshot.pipelines)} pipelines train",
+        f"{training} of {len(snapshot.pipelines)} pipelines training",
         snapshot.progress,
     ]
     return "  ".join(part for part in parts if part)
 
 
 def losses(snapshot: JobSnapshot) -> list[str]:
-    """What became of pipelines that were lost, a line each."""
+    """Return one line for each pipeline that has been lost."""
     return [
-        f"pipeline {one.number}: lost {_times(one.lost)}, joined again {_times(one.joined)}, {_restarts(one.restarts)}"
+        f"pipeline {one.number}: lost {_times(one.lost)}, rejoined {_times(one.joined)}, {_restarts(one.restarts)}"
         for one in snapshot.pipelines
         if one.lost
     ]
@@ -154,27 +157,27 @@ def _restarts(count: int) -> str:
 
 
 def notes(snapshot: JobSnapshot) -> list[str]:
-    """What the launcher said, the last at the end."""
+    """Return the launcher's latest messages, oldest first."""
     return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in snapshot.notes]
 
 
 def render_lines(snapshot: JobSnapshot, *, width: int | None = None, height: int | None = None) -> list[str]:
-    """The whole picture; None: as wide, or as high, as it needs to be."""
+    """Render the whole view; a `width` or `height` of None means no limit."""
     top = [f"heturun top  {snapshot.command}", head(snapshot), ""]
     below = losses(snapshot)
     if height is not None:
         below = below[: max(1, height // 6)]
-    room = None if height is None else max(2, height - len(top) - 2 - len(below))
-    rows, more = select_rows(snapshot, room)
-    lines = [*top, *_aligned(rows, width), *([more] if more else []), *below]
-    said = notes(snapshot)
+    max_rows = None if height is None else max(2, height - len(top) - 2 - len(below))
+    rows, more = select_rows(snapshot, max_rows)
+    lines = [*top, *_table_lines(rows, width), *([more] if more else []), *below]
+    messages = notes(snapshot)
     if height is None or height - len(lines) > 1:
-        lines += ["", *(said if height is None else said[-(height - len(lines) - 1) :])] if said else []
-    return [line.rstrip() if width is None else cut(line.rstrip(), width) for line in lines]
+        lines += ["", *(messages if height is None else messages[-(height - len(lines) - 1) :])] if messages else []
+    return [line.rstrip() if width is None else truncate(line.rstrip(), width) for line in lines]
 
 
-def _aligned(rows: Sequence[TableRow], width: int | None) -> list[str]:
-    """The table; where it is too wide, columns move together, and long names of devices lose their beginning."""
+def _table_lines(rows: Sequence[TableRow], width: int | None) -> list[str]:
+    """Align the table. If it is too wide, narrow the gaps, then cut device names from the left."""
     cells = [[column.title for column in COLUMNS], *([column.text(row) for column in COLUMNS] for row in rows)]
     wide = [max(map(len, column)) for column in zip(*cells, strict=True)]
     gap = 2 if width is None or sum(wide) + 2 * (len(wide) - 1) <= width else 1
@@ -186,9 +189,10 @@ def _aligned(rows: Sequence[TableRow], width: int | None) -> list[str]:
     return align_columns(cells, right=[i for i, column in enumerate(COLUMNS) if column.numbers], gap=gap)
 
 
-def cut(line: str, width: int) -> str:
-    """
-    >>> cut("a long line", 8)
+def truncate(line: str, width: int) -> str:
+    """Truncate a line to `width`.
+
+    >>> truncate("a long line", 8)
     'a long..'
     """
     return line if len(line) <= width else line[: width - 2] + ".."

@@ -1,4 +1,4 @@
-"""The live table of `heturun top`: on a terminal in place, elsewhere one picture after the other."""
+"""Terminal output of `heturun top`: redrawn in place on a terminal, otherwise one table after another."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 EVERY_S = 1.0
-COLOURS = {"trains": "green", "lost": "bold red", "silent": "bold red", "joins": "yellow", "starts": "yellow"}
+COLOURS = {"training": "green", "lost": "bold red", "silent": "bold red", "joining": "yellow", "starting": "yellow"}
 
 
 def show_once(client: StatusClient) -> bool:
-    """Prints the job as it is now; whether it still runs."""
+    """Print the job's current status; return whether it is still running."""
     snapshot = client.poll()
     if snapshot is None:
         return False
@@ -31,7 +31,7 @@ def show_once(client: StatusClient) -> bool:
 
 
 def follow(client: StatusClient) -> None:
-    """Until the job has ended."""
+    """Refresh the view every second until the job ends."""
     if sys.stdout.isatty():
         _follow_in_place(client)
         return
@@ -50,12 +50,12 @@ def _follow_in_place(client: StatusClient) -> None:
             last = snapshot
             live.update(coloured(snapshot, width=console.width, height=console.height), refresh=True)
             time.sleep(EVERY_S)
-    if last is not None:  # what was on the screen is gone with it
+    if last is not None:  # leaving the alternate screen erases the view
         console.print(coloured(last, width=console.width, height=None))
 
 
 def coloured(snapshot: JobSnapshot, *, width: int, height: int | None) -> Text:
-    """The lines of the picture with the states in colours."""
+    """Render the view with coloured pipeline states."""
     from rich.text import Text
 
     lines = render_lines(snapshot, width=width, height=height)

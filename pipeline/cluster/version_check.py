@@ -1,7 +1,7 @@
-"""Which heturun this is: its version and a hash of its sources, so that hosts with different ones notice.
+"""Check that all hosts run the same heturun, by version number and a hash of the sources.
 
-launcher  ◄── hello of an agent: as the launcher's own?          at the start: an error
-launcher  ◄── hello of a process: as that of the first one?      later: a warning, for people edit while a job runs
+An agent is compared with the launcher, a training process with the first one that connected. A mismatch is an error at
+startup, but only a warning after a restart, because people edit code while a job runs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ DIGITS = 12
 
 
 def edition(root: Path | None = None) -> str:
-    """For example "0.1.0 (sources 3fa29c1b77aa)"; `root`: where the packages lie."""
+    """Return the version and source hash, e.g. "0.1.0 (sources 3fa29c1b77aa)". `root` contains the packages."""
     root = Path(__file__).resolve().parents[2] if root is None else root
     found = hashlib.sha256()
     for path in sorted(path for package in PACKAGES for path in (root / package).rglob("*.py")):
@@ -31,21 +31,21 @@ def edition(root: Path | None = None) -> str:
 
 
 def version_info() -> ControlMessage:
-    """What a hello says of this."""
+    """Return the host and version fields of a hello message."""
     return {"host": socket.gethostname(), "edition": edition()}
 
 
 class VersionChecker:
-    """The launcher's own, and that of the first process that introduced itself."""
+    """Compares hello messages with the launcher's version (agents) or with the first process's (processes)."""
 
-    def __init__(self, own: ControlMessage) -> None:
-        self._own = own
+    def __init__(self, launcher: ControlMessage) -> None:
+        self._launcher = launcher
         self._first: ControlMessage | None = None
 
     def complaint(self, hello: ControlMessage) -> str | None:
-        """One line that names both hosts and what they have; None if they have the same."""
+        """Return a line that names both hosts and their versions, or None if the versions match."""
         if hello["type"] == "agent":
-            known = self._own
+            known = self._launcher
         else:
             known = self._first = self._first or hello
         here, there = known.get("edition"), hello.get("edition")

@@ -109,7 +109,7 @@ def test_chaos(tmp_path: Path, name: str) -> None:
             check_final_average(job, segment)
         check_state_transfers(job)
         for pipeline in set(chaos.killed):
-            assert f"pipeline {pipeline} (rank " in job.text().rpartition("the job ended well")[2], said
+            assert f"pipeline {pipeline} (rank " in job.text().rpartition("the job succeeded")[2], said
         losses = [
             line["loss"] for line in map(json.loads, metrics.read_text().splitlines()) if line["event"] == "train"
         ]

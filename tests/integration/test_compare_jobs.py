@@ -53,9 +53,9 @@ def test_every_run_is_a_row_and_the_same_command_goes_on_with_what_is_missing(fo
     table = (folder / "results" / "table.md").read_text()
     assert table.strip() in done.stdout and done.stdout.endswith("results/index.html\n")
     rows = {tuple(row.split(" | ")[:2]): row for row in table.splitlines()[2:]}
-    assert "| 40 | 4.00x | 200 |" in rows["| quick", "even machines"]
-    assert "| 20 | 4.00x | 400 |" in rows["| quick", "slow:factor=2"]
-    assert "status 1: it is broken" in rows["| wrong", "even machines"]
+    assert "| 40 | 4.00x | 200 |" in rows["| quick", "no stragglers"]
+    assert "| 20 | 4.00x | 400 |" in rows["| quick", "--hetero slow:factor=2"]
+    assert "status 1: it is broken" in rows["| wrong", "no stragglers"]
 
     kept = json.loads((folder / "results" / "results.json").read_text())
     kept["results"] = [each for each in kept["results"] if each["label"] == "quick"]
@@ -105,7 +105,7 @@ def test_whatever_ends_it_ends_the_job_and_what_was_done_is_kept(folder: Path, n
         os.kill(process.pid, number)
         said, _ = process.communicate(timeout=30)
         assert process.returncode == (130 if number == signal.SIGINT else -number), said
-        assert ("the same command goes on" in said) == (number == signal.SIGINT)
+        assert ("repeat the command to resume" in said) == (number == signal.SIGINT)
         assert (folder / "results" / "index.html").exists() == (number == signal.SIGINT), "of what there is"
         until(lambda: not processes_with(marker))
     finally:
@@ -139,7 +139,7 @@ def test_report_shows_comparisons_and_plain_logs_on_one_page(folder: Path) -> No
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["nowhere"], "nowhere: no such folder"),
+        (["nowhere"], "nowhere: no such file"),
         (["train.py", "--out", "x"], "train.py: no training run; expected results.json"),
         (["train.py", "train.py"], "train.py"),
     ],

@@ -467,8 +467,8 @@ def test_a_killed_rank_costs_its_pipeline_and_the_job_ends_well(launcher: str, f
     with job(*options, code=code, coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 0, running.lines
         assert running.left(within_s=3) == []
-    assert f"heturun: pipeline 1 is lost: {KILLED}; 1 pipeline goes on" in running.lines
-    assert running.lines[-1] == f"heturun: the job ended well, though it lost pipeline 1 ({KILLED})"
+    assert f"heturun: pipeline 1 is lost: {KILLED}; 1 pipeline continues" in running.lines
+    assert running.lines[-1] == f"heturun: the job succeeded, but lost pipeline 1 ({KILLED})"
     assert [line for line in running.lines if line.startswith("[localhost/coordinator] COORDINATOR 4 ")]
     assert said(running.lines, "COORDINATOR")[0].endswith("127.0.0.1 4")
 
@@ -501,7 +501,7 @@ def test_the_last_replica_takes_the_job_along_and_the_checkpoint_is_named(launch
         assert running.finish(within_s=20) == 128 + signal.SIGKILL, running.lines
         assert running.left(within_s=3) == []
     second = "rank 1 (localhost, stage 1, pipeline 0) exited with status 5 (no memory)"
-    assert f"heturun: pipeline 0 is lost: {second}; no pipelines go on" in running.lines
+    assert f"heturun: pipeline 0 is lost: {second}; no pipelines continue" in running.lines
     assert running.lines[-1] == "heturun: all replicas of stage 0 are gone; last checkpoint: /c/step-7"
 
 

@@ -24,7 +24,7 @@ def test_a_killed_stage_takes_its_pipeline_with_it_and_the_others_end_well(tmp_p
         killed = job.kill(0, stage=0)
         assert job.finish(within_s=PATIENCE_S) == 0, job.text()
         assert job.entries("update", pipeline=1, after=killed + 0.5)
-        assert "the job ended well, though it lost pipeline 0" in job.text() and "SIGKILL" in job.text()
+        assert "the job succeeded, but lost pipeline 0" in job.text() and "SIGKILL" in job.text()
         batch_indices = {entry.values["ticket"] for entry in job.entries("update", pipeline=1, stage=1)}
         batch_indices |= {e.values["ticket"] for e in job.entries("update", pipeline=0, stage=1) if e.time < killed}
         assert batch_indices == set(range(2 * 125)), "every batch was done by somebody"
@@ -41,7 +41,7 @@ def test_a_job_begins_without_a_pipeline_that_dies_before_it_has_said_hello(tmp_
         assert job.finish(within_s=PATIENCE_S) == 0, job.text()
         lost = "rank 1 (localhost, stage 1, pipeline 0) was ended by signal 9 (SIGKILL)"
         assert f"heturun: pipeline 0 is lost: {lost}" in job.text()
-        assert job.tail(1) == f"heturun: the job ended well, though it lost pipeline 0 ({lost})"
+        assert job.tail(1) == f"heturun: the job succeeded, but lost pipeline 0 ({lost})"
         assert job.entries("update", pipeline=1)
         assert not job.processes()
 

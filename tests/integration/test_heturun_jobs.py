@@ -385,7 +385,7 @@ def test_a_start_that_takes_too_long_names_who_is_missing(tmp_path: Path) -> Non
 def test_an_ssh_that_fails_is_the_error(tmp_path: Path) -> None:
     done = over_an_ssh_that("echo 'Permission denied' >&2; exit 255", tmp_path)
     assert done.returncode == 2
-    assert "Permission denied; let this machine in: ssh-copy-id far.invalid" in done.stderr.splitlines()[-1]
+    assert "Permission denied; authorise this machine with ssh-copy-id far.invalid" in done.stderr.splitlines()[-1]
 
 
 def over_an_ssh_that(does: str, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -136,5 +136,5 @@ def test_a_job_goes_on_when_one_of_two_servers_is_killed_or_frozen(tmp_path: Pat
             assert longest_pause(times, harmed, harmed + HEARTBEAT_S + 2.0) < HEARTBEAT_S + 1.0, job.text()
         assert len(check_final_average(job, 0)[0]) == len(check_final_average(job, 1)[0]) == 2
         assert job.text().count(" was declared lost: ") == 1, job.text()
-        assert job.tail(1).startswith("heturun: the job ended well, though it lost server"), job.text()
+        assert job.tail(1).startswith("heturun: the job succeeded, but lost server"), job.text()
         assert not job.processes()

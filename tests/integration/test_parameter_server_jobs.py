@@ -37,7 +37,7 @@ def test_synchronous_servers_are_an_all_reduce(tmp_path: Path, clip: float | Non
         kvstore="dist_sync", **more,
     )  # fmt: skip
     heturun(tmp_path / "b", "2x2", checkpoint=str(tmp_path / "two"), **more)
-    assert "servers: 3 in the cluster keep weights" in served
+    assert "servers: 3 in the cluster run as parameter servers" in served
     assert_close(final(tmp_path / "one"), final(tmp_path / "two"), 1e-7 if clip else 0)  # a norm is another sum
 
 
@@ -92,5 +92,5 @@ def test_without_its_server_a_job_ends_and_says_where_to_go_on(tmp_path: Path) -
         os.kill(server, signal.SIGKILL)
         status = job.finish(within_s=60)
         assert status != 0 and "the server (localhost) was ended by signal 9" in job.text(), job.text()
-        assert f"nobody else had the weights that it kept; last checkpoint: {tmp_path / 'ck'}" in job.text()
+        assert f"no other server had a replica of its weights; last checkpoint: {tmp_path / 'ck'}" in job.text()
         assert not job.processes(), job.text()

@@ -168,7 +168,7 @@ class LaunchCommands:
         return LaunchCommand(name, tuple(argv), ranks, key_on_stdin=bool(remote), incarnation=incarnation)
 
     def _mpi_agent(self, process: Process, remote_dir: str, incarnation: int) -> list[str]:
-        """Return an agent command for mpirun. Local agents get the key from the environment, remote ones from a file."""
+        """Return an agent command for mpirun. Local agents inherit the key; remote ones read it from a file."""
         agent = self._agent([process], incarnation)
         if process.host in self.routes.here:
             return agent

@@ -1,7 +1,7 @@
-"""The launcher's end of the control channel: starts agents' work, keeps the published values, passes events on.
+"""The launcher's end of the control channel: assigns work to agents, stores published values and emits events.
 
-One thread per connection, for a job has two per rank; every event goes to `deliver`, in the order in which it
-arrived on its connection.
+A job has about two connections per rank, each served by its own thread. Events from one connection reach `deliver` in
+the order in which they arrived.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from pipeline.cluster.pending_connections import PendingConnections, raise_file_
 from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.io.encoding import describe_parse_error
 
-SILENT_S = 5.0  # an agent's host that has not answered for so long is said to be silent
-LOOK_EVERY_S = 0.5
-WENT_AWAY = "the agent that ran it went away: it was killed, or its host was cut off"
+SILENT_S = 5.0  # an agent's host is reported as unresponsive after this long
+MONITOR_EVERY_S = 0.5
+WENT_AWAY = "the agent that ran it went away: it was killed, or its host is unreachable"
 
 
 class KeyValueStore:
-    """Values under keys, and who waits for them."""
+    """Thread-safe store of published values, with callbacks for keys that are not published yet."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -54,22 +54,22 @@ class KeyValueStore:
         with self._lock:
             self._values[key] = value
             waiting = self._waiting.pop(key, [])
-        for answer in waiting:
-            answer(value)
+        for reply in waiting:
+            reply(value)
 
-    def lookup(self, key: str, answer: Callable[[str], None]) -> bool:
-        """Calls `answer` with the value: now, or when it is published; whether it was there."""
+    def lookup(self, key: str, reply: Callable[[str], None]) -> bool:
+        """Call `reply` with the value, now or once it is published; return whether it was already there."""
         with self._lock:
             if key not in self._values:
-                self._waiting.setdefault(key, []).append(answer)
+                self._waiting.setdefault(key, []).append(reply)
                 return False
             value = self._values[key]
-        answer(value)
+        reply(value)
         return True
 
 
 class PushQueues:
-    """Messages for processes, by rank; those for one that is not connected wait until it is."""
+    """Delivers unsolicited messages to processes by rank, queueing them until the process connects."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -77,7 +77,7 @@ class PushQueues:
         self._waiting: dict[int, list[wire.ControlMessage]] = {}
 
     def connected(self, rank: int, channel: wire.Channel) -> None:
-        """From now on `channel` leads to the process; of several connections the latest counts."""
+        """Route the rank's messages to `channel` from now on, and send those that are queued."""
         with self._lock:
             self._channels[rank] = channel
             for message in self._waiting.pop(rank, []):
@@ -92,21 +92,22 @@ class PushQueues:
 
 
 class AgentRanks(NamedTuple):
-    """Whom an agent serves."""
+    """The ranks that an agent runs."""
 
     ranks: tuple[int, ...]
     incarnation: int
 
 
 class ControlServer:
-    """Listens for the agents and the processes of one job.
+    """Server for the agents and training processes of one job.
 
     Args:
-        key: the job's secret.
-        local_only: listen on the loopback alone.
-        lost_s: silence of a host that ends its connections; if it is long, silent agents are told of before.
-        start: the start message for an agent's ranks in an incarnation.
-        deliver: is called with every event, by several threads.
+        key: the job's key.
+        local_only: listen only on the loopback interface.
+        lost_s: seconds without a response after which a host's connections fail. If this exceeds `SILENT_S`, a
+            `HostUnresponsive` event comes first.
+        start: builds the start message for an agent's ranks and incarnation.
+        deliver: called with every event, from several threads.
     """
 
     def __init__(
@@ -119,46 +120,46 @@ class ControlServer:
         deliver: Callable[[JobEvent], None],
     ) -> None:
         self._key, self._start, self._deliver, self._lost_s = key, start, deliver, lost_s
-        self._board, self._mail = KeyValueStore(), PushQueues()
+        self._values_store, self._pushes = KeyValueStore(), PushQueues()
         self.poller = StatusPoller()
-        self._inquiry = HangReporter(self.poller, deliver)
+        self._hang_reporter = HangReporter(self.poller, deliver)
         self._agents: dict[wire.Channel, AgentRanks] = {}
-        self._silent: set[wire.Channel] = set()  # agents that were said to be
+        self._silent: set[wire.Channel] = set()  # agents reported as unresponsive
         self._closed = threading.Event()
-        self._order: str | None = None  # what agents that come late are told as well
-        self._given_up: set[tuple[int, int]] = set()  # ranks and incarnations that must not start any more
+        self._stop_request: str | None = None  # "stop" or "kill"; also sent to agents that connect later
+        self._abandoned: set[tuple[int, int]] = set()  # (rank, incarnation) pairs that must not start
         self._lock = threading.Lock()
-        self._editions = VersionChecker(version_info())
+        self._versions = VersionChecker(version_info())
         listener = wire.listen(local_only=local_only)
         self.port = int(listener.getsockname()[1])
         self._pending = PendingConnections(listener)
 
     def serve(self) -> None:
-        """Begins to accept connections, in threads; two per rank, beside those of strangers."""
+        """Start accepting connections in background threads."""
         raise_file_limit()
-        threading.Thread(target=self._accept, name="hub", daemon=True).start()
+        threading.Thread(target=self._accept, name="control-server", daemon=True).start()
         if self._lost_s > SILENT_S:
-            threading.Thread(target=self._watch, name="hub-watch", daemon=True).start()
+            threading.Thread(target=self._watch, name="host-monitor", daemon=True).start()
 
-    def order(self, what: str) -> None:
-        """Tells every agent, also one yet to come, to "stop" (SIGTERM, then SIGKILL) or to "kill" at once."""
+    def broadcast_stop(self, what: str) -> None:
+        """Send "stop" (SIGTERM, then SIGKILL) or "kill" to every agent, including those that connect later."""
         with self._lock:
-            self._order = what
+            self._stop_request = what
             agents = list(self._agents)
         for agent in agents:
             _send(agent, {"type": what})
 
-    def give_up(self, ranks: Collection[int], incarnation: int) -> None:
-        """Tells the agents of these ranks, also those yet to come, to end them ("stop") and none of their others."""
+    def abandon(self, ranks: Collection[int], incarnation: int) -> None:
+        """Stop only these ranks, and keep agents that connect later from starting them."""
         with self._lock:
-            self._given_up.update((rank, incarnation) for rank in ranks)
+            self._abandoned.update((rank, incarnation) for rank in ranks)
             agents = [agent for agent, theirs in self._agents.items() if set(theirs.ranks) & set(ranks)]
         for agent in agents:
             _send(agent, {"type": "stop", "ranks": sorted(ranks)})
 
     def push(self, rank: int, message: wire.ControlMessage) -> None:
-        """Sends a process a message that it did not ask for, as soon as it is connected."""
-        self._mail.send(rank, message)
+        """Send an unsolicited message to a process as soon as it is connected."""
+        self._pushes.send(rank, message)
 
     def has_agents(self) -> bool:
         """Whether any agent is still connected."""
@@ -166,7 +167,7 @@ class ControlServer:
             return bool(self._agents)
 
     def close(self) -> None:
-        """Stops listening; agents that are still connected take it as an order to end everything."""
+        """Stop listening and disconnect the agents, which then end their processes."""
         self._closed.set()
         self._pending.close()
         with self._lock:
@@ -177,13 +178,13 @@ class ControlServer:
     def _accept(self) -> None:
         for sock in self._pending.arrivals():
             try:
-                threading.Thread(target=self._greet, args=(sock,), daemon=True).start()
-            except RuntimeError:  # no more threads for now
+                threading.Thread(target=self._handle_connection, args=(sock,), daemon=True).start()
+            except RuntimeError:  # out of threads
                 self._pending.reject(sock)
 
     def _watch(self) -> None:
-        """Tells of agents whose hosts fall silent, and of those that speak again."""
-        while not self._closed.wait(LOOK_EVERY_S):
+        """Emit `HostUnresponsive` when an agent's host stops or resumes responding."""
+        while not self._closed.wait(MONITOR_EVERY_S):
             with self._lock:
                 agents = dict(self._agents)
             now = {channel for channel in agents if channel.silent_s >= SILENT_S}
@@ -193,7 +194,7 @@ class ControlServer:
                 ranks, incarnation = agents[channel]
                 self._deliver(HostUnresponsive(ranks, channel in now, incarnation))
 
-    def _greet(self, sock: socket.socket) -> None:
+    def _handle_connection(self, sock: socket.socket) -> None:
         nonces = self._pending.admit(sock, self._key)
         if nonces is None:
             return
@@ -203,35 +204,35 @@ class ControlServer:
             return
         try:
             self._serve(channel, hello)
-        except (KeyError, TypeError, ValueError) as error:  # the right key, but not our language
-            why = f"whose messages make no sense: {describe_parse_error(error)}"
-            print(f"heturun: hung up on {channel.peer_address}, {why}", file=sys.stderr)
+        except (KeyError, TypeError, ValueError) as error:  # authenticated, but malformed
+            why = f"which sent a malformed message: {describe_parse_error(error)}"
+            print(f"heturun: disconnected {channel.peer_address}, {why}", file=sys.stderr)
         channel.close()
 
     def _serve(self, channel: wire.Channel, hello: wire.ControlMessage) -> None:
-        """To the end of the connection."""
+        """Check the peer's version, then serve it until the connection ends."""
         incarnation = int(hello.get("incarnation", 0))
         ranks = tuple(int(rank) for rank in (hello["ranks"] if hello["type"] == "agent" else [hello["rank"]]))
         with self._lock:
-            complaint = self._editions.complaint(hello)
-        if complaint is not None and incarnation == 0:
-            self._deliver(Failed(ranks[0], complaint, secondary=False, status=USER_ERROR_STATUS))
-            self._deliver(Lost(ranks, complaint))
+            mismatch = self._versions.complaint(hello)
+        if mismatch is not None and incarnation == 0:
+            self._deliver(Failed(ranks[0], mismatch, secondary=False, status=USER_ERROR_STATUS))
+            self._deliver(Lost(ranks, mismatch))
             return
-        if complaint is not None:
-            self._deliver(RankOutput(ranks[0], "stderr", [f"WARNING: {complaint}"]))
+        if mismatch is not None:
+            self._deliver(RankOutput(ranks[0], "stderr", [f"WARNING: {mismatch}"]))
         if hello["type"] == "agent":
             self._serve_agent(channel, ranks, incarnation)
         else:
             self._serve_process(channel, ranks[0], incarnation)
 
     def _serve_agent(self, channel: wire.Channel, ranks: tuple[int, ...], incarnation: int) -> None:
-        self._deliver(AgentJoined(ranks, incarnation))  # before it can have anything to say
+        self._deliver(AgentJoined(ranks, incarnation))  # precedes all other events of this agent
         with self._lock:
             self._agents[channel] = AgentRanks(ranks, incarnation)
-            wanted = [rank for rank in ranks if (rank, incarnation) not in self._given_up]
-            order = self._order if wanted else "stop"
-        _send(channel, self._start(wanted, incarnation) if order is None else {"type": order})
+            wanted = [rank for rank in ranks if (rank, incarnation) not in self._abandoned]
+            broadcast_stop = self._stop_request if wanted else "stop"
+        _send(channel, self._start(wanted, incarnation) if broadcast_stop is None else {"type": broadcast_stop})
         why = None
         try:
             while (message := channel.receive()) is not None:
@@ -240,29 +241,29 @@ class ControlServer:
                 else:
                     self._deliver(_event(message, incarnation))
                     if message["type"] == "output":
-                        _send(channel, {"type": "output_ack"})  # the agent sends no more than fits before it hears so
+                        _send(channel, {"type": "output_ack"})  # flow control: see `SendQueue`
         finally:
             with self._lock:
                 del self._agents[channel]
             self._deliver(Lost(ranks, why or WENT_AWAY, incarnation, explained=why is not None))
 
     def _serve_process(self, channel: wire.Channel, rank: int, incarnation: int) -> None:
-        self._mail.connected(rank, channel)
+        self._pushes.connected(rank, channel)
         self.poller.connected(rank, channel)
         try:
             while (message := channel.receive()) is not None:
-                self._hear(channel, message, rank, incarnation)
+                self._handle_message(channel, message, rank, incarnation)
         finally:
-            self.poller.gone(rank, channel)
+            self.poller.disconnected(rank, channel)
 
-    def _hear(self, channel: wire.Channel, message: wire.ControlMessage, rank: int, incarnation: int) -> None:
-        """One message of a process."""
+    def _handle_message(self, channel: wire.Channel, message: wire.ControlMessage, rank: int, incarnation: int) -> None:
+        """Handle one message from a training process."""
         kind = message["type"]
         if kind == "publish":
-            self._board.publish(message["key"], message["value"])
+            self._values_store.publish(message["key"], message["value"])
             self._deliver(Published(rank, str(message["key"]), str(message["value"])))
         elif kind == "lookup":
-            if not self._board.lookup(message["key"], _answerer(channel, int(message["number"]))):
+            if not self._values_store.lookup(message["key"], _reply_with_value(channel, int(message["number"]))):
                 self._deliver(KeyRequested(rank, str(message["key"])))
         elif kind == "time":
             _send(channel, {"type": "time", "number": message["number"], "now_s": time.time()})
@@ -276,18 +277,18 @@ class ControlServer:
             self._deliver(_failed(message, rank, incarnation))
             _send(channel, {"type": "ack", "number": message["number"]})
         elif kind == "status_reply":
-            self.poller.told(rank, list(message["rows"]))
+            self.poller.record_reply(rank, list(message["rows"]))
         elif kind == "overdue":
-            noted = {"type": "ack", "number": message["number"]}
-            self._inquiry.begin(rank, then=partial(_send, channel, noted))
+            ack = {"type": "ack", "number": message["number"]}
+            self._hang_reporter.begin(rank, then=partial(_send, channel, ack))
 
 
-def _answerer(channel: wire.Channel, number: int) -> Callable[[str], None]:
+def _reply_with_value(channel: wire.Channel, number: int) -> Callable[[str], None]:
     return lambda value: _send(channel, {"type": "value", "number": number, "value": value})
 
 
 def _send(channel: wire.Channel, message: wire.ControlMessage) -> None:
-    """Sends; a peer that is gone is noticed where its messages are received."""
+    """Send a message, ignoring errors: the receive loop detects a closed connection."""
     try:
         channel.send(message)
     except OSError:
@@ -310,4 +311,4 @@ def _event(message: wire.ControlMessage, incarnation: int) -> JobEvent:
         return Exited(rank, int(message["status"]), bool(message["killed"]), incarnation)
     if kind == "closed":
         return Closed(rank, incarnation)
-    raise ValueError(f"there is no message {kind!r}")
+    raise ValueError(f"unknown message type {kind!r}")

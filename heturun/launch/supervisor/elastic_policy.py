@@ -1,15 +1,15 @@
-"""What an elastic job survives: one `RankStates` per pipeline; events and times in, orders and a verdict out.
+"""The fault-tolerance policy of a job, as a pure state machine: events and times in, actions and a verdict out.
 
-a failure before "elastic" was said       the end of the job, as `outcome` has it
-      but: killed, or its host gone       of a job that is to be elastic: as below, the others begin without it
-after it: rank 4 of pipeline 2 fails      Tell the helpers, at once
-          why is known                    AbandonPipeline the other ranks; the end of the job if too few pipelines go on
-          all its ranks are closed        Gone; Restart, if that is allowed and somebody is left to copy from
-a helper fails that may not start again   the workers get its role's patience to end by themselves
-      but: a server of whose weights others   the job goes on Without it; when nobody asks for it any more, it starts
-      have copies                             again as often as a pipeline may, and its copies bring it up to date
-a pipeline ended well                     the others get END_S; one that is frozen would never end
-                                          and nobody waits for one whose host does not answer
+a failure before the job is elastic      ends the job; `root_cause` picks the failure to report
+  unless: killed, or host lost           a job that will be elastic starts without that pipeline
+a rank of an elastic job fails           NotifyHelpers, at once
+  once the cause is known                AbandonPipeline; the job ends if too few pipelines remain
+  once all its ranks are closed          CleanUpPipeline; RestartPipeline, if allowed and a replica is left
+a helper fails and may not restart       the workers get its role's `grace_s` to exit by themselves
+  unless: a fully replicated server      DropServer; once evicted it restarts as often as a pipeline may,
+                                         and recovers its shards from their replicas
+a pipeline finishes successfully         the others get END_S, since a frozen one would never finish;
+                                         those on unresponsive hosts are not waited for
 """
 
 from __future__ import annotations
@@ -25,15 +25,17 @@ from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED
 from pipeline.core.server_ring import ServerRing
 
-HOST_UNREACHABLE = "its host was switched off or cut off"
-END_S = 20.0  # for the other pipelines when one has ended well: they end together, but one may be frozen or starting
+HOST_UNREACHABLE = "its host is down or unreachable"
+END_S = 20.0  # wait for the other pipelines after one has finished; one may be frozen or starting
 
 
 class FaultPolicy(NamedTuple):
-    """What the user allows.
+    """The user's fault-tolerance options.
 
-    min_replicas: fewer pipelines are an error (None: as the processes say). max_restarts: of each pipeline.
-    start_s: for the processes of a restarted pipeline to check in.
+    Attributes:
+        min_replicas: fewer pipelines end the job; None uses the value that the processes report.
+        max_restarts: restarts allowed per pipeline.
+        start_s: time for the processes of a (re)started pipeline to start.
     """
 
     min_replicas: int | None = None
@@ -42,7 +44,7 @@ class FaultPolicy(NamedTuple):
 
 
 class NotifyHelpers(NamedTuple):
-    """Tell the helpers that this incarnation of a pipeline is lost."""
+    """Action: notify the helpers that this incarnation of a pipeline is lost."""
 
     pipeline: int
     incarnation: int
@@ -50,7 +52,7 @@ class NotifyHelpers(NamedTuple):
 
 
 class AbandonPipeline(NamedTuple):
-    """Say why a pipeline is lost and how many go on, and end those of its ranks that are still there."""
+    """Action: report why a pipeline is lost and how many are left, and stop its remaining ranks."""
 
     pipeline: int
     incarnation: int
@@ -59,21 +61,21 @@ class AbandonPipeline(NamedTuple):
 
 
 class CleanUpPipeline(NamedTuple):
-    """Nothing of a lost pipeline runs any more; what started it may end."""
+    """Action: end the launch commands of a lost pipeline, all of whose ranks have exited."""
 
     pipeline: int
     incarnation: int
 
 
 class RestartPipeline(NamedTuple):
-    """Start the processes of a pipeline again, in this incarnation."""
+    """Action: restart a pipeline's processes as this incarnation."""
 
     pipeline: int
     incarnation: int
 
 
 class RestartHelper(NamedTuple):
-    """Say why a helper ended, and start it again, in this incarnation."""
+    """Action: report why a helper ended, and restart it as this incarnation."""
 
     rank: int
     incarnation: int
@@ -81,7 +83,7 @@ class RestartHelper(NamedTuple):
 
 
 class DropServer(NamedTuple):
-    """Say why a server ended, and that the job goes on: others have copies of all that it kept."""
+    """Action: report that a parameter server failed and that the job continues on the replicas of its shards."""
 
     rank: int
     verdict: RootCause
@@ -91,7 +93,7 @@ SupervisorAction = NotifyHelpers | AbandonPipeline | CleanUpPipeline | RestartPi
 
 
 class TooFewPipelines(NamedTuple):
-    """The end of an elastic job: `left` pipelines, though `wanted` are needed; and the loss that led to it."""
+    """Verdict of an elastic job: `left` pipelines remain, `wanted` are required, and `first` is the cause."""
 
     left: int
     wanted: int
@@ -99,32 +101,32 @@ class TooFewPipelines(NamedTuple):
 
 
 class PipelineLoss(NamedTuple):
-    """A pipeline was lost, and why; `follows`: it had only waited for others."""
+    """Record of a lost pipeline. `secondary`: it failed only because it was waiting for others."""
 
     pipeline: int
     incarnation: int
     verdict: RootCause
-    follows: bool
+    secondary: bool
 
 
 @dataclass(frozen=True)
 class PipelineState:
-    """One pipeline: what is known of its ranks in their present incarnation, and how far its loss was dealt with.
+    """State of one pipeline's current incarnation, and how far its loss has been handled.
 
-    `silent`: ranks whose hosts do not answer at present.
+    `silent` holds the ranks whose hosts are currently unresponsive.
     """
 
     number: int
     outcome: RankStates
     incarnation: int = 0
     start_by: float = inf
-    told: bool = False
+    notified: bool = False
     lost: bool = False
     gone: bool = False
     silent: frozenset[int] = frozenset()
 
     def after(self, event: JobEvent, now: float) -> PipelineState:
-        """With one more event; those of an earlier incarnation change nothing."""
+        """Return the state after `event`; events of other incarnations are ignored."""
         if getattr(event, "incarnation", self.incarnation) != self.incarnation:
             return self
         if isinstance(event, HostUnresponsive):
@@ -133,18 +135,18 @@ class PipelineState:
         return replace(self, outcome=self.outcome.after(event, now))
 
     def at(self, now: float) -> PipelineState:
-        """At a time when those who have not started may have to be given up."""
+        """Return the state at time `now`, in which ranks that missed the start deadline are lost."""
         missing = self.outcome.missing
         if self.lost or now < self.start_by or not missing:
             return self
         return self.after(Lost(missing, "it did not start in time", self.incarnation), now)
 
     def again(self, start_by: float) -> PipelineState:
-        """The next incarnation, of which nothing is known yet."""
+        """Return the initial state of the next incarnation."""
         return PipelineState(self.number, RankStates(self.outcome.ranks), self.incarnation + 1, start_by)
 
-    def given_up(self, text: str, now: float) -> PipelineState:
-        """Nobody waits any longer for those of its ranks that are not through."""
+    def abandoned(self, text: str, now: float) -> PipelineState:
+        """Return the state with all unfinished ranks marked as lost."""
         return self.after(Lost(tuple(self.outcome.ranks), text, self.incarnation), now)
 
     @property
@@ -164,62 +166,64 @@ class PipelineState:
 
 @dataclass(frozen=True)
 class HelperState:
-    """What is known of a helper in its present incarnation.
+    """State of a helper's current incarnation.
 
-    usable: it has said that it can be used. spared: it is a server that the job goes on without, whatever it does.
-    evicted: the coordinator has said so to all.
+    Attributes:
+        ready: it has published its address.
+        dropped: it is a parameter server that the job continues without.
+        evicted: the coordinator has announced that to all workers.
     """
 
     helper: Helper
     outcome: RankStates
     incarnation: int = 0
-    usable: bool = False
+    ready: bool = False
     dropped: bool = False
     evicted: bool = False
 
     def after(self, event: JobEvent, now: float) -> HelperState:
-        """With one more event; those of an earlier incarnation change nothing."""
+        """Return the state after `event`; events of other incarnations are ignored."""
         if isinstance(event, Published):
             if event.key in (SERVER_LOST, SERVER_RETURNED) and event.value == self.helper.name:
                 lost = event.key == SERVER_LOST
                 return replace(self, dropped=lost, evicted=lost)
-            return replace(self, usable=self.usable or event.key == self.helper.name)
+            return replace(self, ready=self.ready or event.key == self.helper.name)
         if getattr(event, "incarnation", self.incarnation) != self.incarnation:
             return self
         return replace(self, outcome=self.outcome.after(event, now))
 
     @property
     def failed_at(self) -> float:
-        """When it failed for good; inf while it has not, may start again, or is not needed."""
+        """The time of its fatal failure; inf if it has not failed, may restart or is not needed."""
         if self.dropped:
             return inf
         final = self.incarnation >= self.helper.role.restarts or self.outcome.mistake is not None
         return self.outcome.failures[0].time if self.outcome.failures and final else inf
 
     def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[RestartHelper]]:
-        """It after it was started again, if that is due, and the order to do so; `max_restarts`: of a lost server."""
+        """Return the new state and the restart action, if one is due. `max_restarts` applies to evicted servers."""
         may = self.incarnation < max_restarts if self.evicted else not self.dropped and self.failed_at == inf
         verdict = self.outcome.verdict(now) if may and self.outcome.over else None
         if verdict is None:
             return self, []
-        known = {"spared": self.dropped, "unasked": self.evicted}
+        known = {"dropped": self.dropped, "evicted": self.evicted}
         state = HelperState(self.helper, RankStates(self.outcome.ranks), self.incarnation + 1, **known)
         return state, [RestartHelper(self.helper.rank, state.incarnation, verdict)]
 
 
 @dataclass(frozen=True)
 class SupervisorState:
-    """All pipelines of a job and its helpers.
+    """Immutable state of all pipelines and helpers of a job.
 
     Attributes:
-        whole: all ranks as one, which is what counts until the job is elastic.
-        helpers: all that it may have.
-        least: the least number of replicas of a job that is to become elastic; None of one that never will.
-        elastic: what the processes asked for; None until they have begun, all of them.
-        losses: so far, in their order.
-        end_by: when a pipeline that still runs is given up, since another has ended well.
-        stopped: whether the coordinator has seen too few pipelines left: none is started again.
-        server_copies: of all that servers keep.
+        whole: all worker ranks as one group, which decides until the job is elastic.
+        helpers: all helpers that the job may start.
+        least: the minimum number of pipelines of a job that will become elastic; None for any other job.
+        elastic: the minimum number of pipelines that the processes reported; None until all have started training.
+        losses: the pipeline losses so far, in order.
+        end_by: deadline for the remaining pipelines once one has finished.
+        stopped: the coordinator found too few pipelines left, so none is restarted.
+        server_copies: the replication factor of the parameter servers' shards.
     """
 
     pipelines: tuple[PipelineState, ...]
@@ -243,7 +247,7 @@ class SupervisorState:
         least: int | None = None,
         server_copies: int = 1,
     ) -> SupervisorState:
-        """A job of which nothing is known yet, from the ranks of its pipelines."""
+        """Return the initial state, given the ranks of each pipeline."""
         return cls(
             pipelines=tuple(PipelineState(number, RankStates(tuple(ranks))) for number, ranks in enumerate(pipelines)),
             whole=RankStates(tuple(sorted(rank for ranks in pipelines for rank in ranks))),
@@ -254,7 +258,7 @@ class SupervisorState:
         )
 
     def after(self, event: JobEvent, now: float) -> SupervisorState:
-        """What is known after one more event, which arrived at time `now`."""
+        """Return the state after `event`, which arrived at time `now`."""
         if isinstance(event, Elastic):
             begins = self.elastic is None and not self._at_fault.failures
             return replace(self, elastic=event.min_replicas) if begins else self
@@ -271,37 +275,37 @@ class SupervisorState:
             helpers=tuple(helper.after(event, now) for helper in self.helpers),
         )
 
-    # --- orders
+    # --- actions
 
     def orders(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
-        """What is to be done now about pipelines and helpers that were lost, and the fleet after it."""
-        job_state, orders = self._with_copies(now)
+        """Return the new state and the actions that are due at `now` for lost pipelines and helpers."""
+        job_state, orders = self._drop_replicated_servers(now)
         if any(helper.failed_at < inf for helper in job_state.helpers):
             return job_state, orders
-        job_state, more = job_state._with_helpers(now)
+        job_state, more = job_state._restart_helpers(now)
         job_state, orders = job_state._at(now), [*orders, *more]
         for pipeline in job_state.pipelines:
             if job_state.elastic is not None or pipeline.number in job_state._excused:
-                job_state, more = job_state._orders(pipeline.at(now), now)
+                job_state, more = job_state._pipeline_actions(pipeline.at(now), now)
                 orders += more
         return job_state, orders
 
-    def _with_copies(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
-        """The job goes on without a server that was of use and failed, if others have copies of all that it kept."""
+    def _drop_replicated_servers(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
+        """Drop failed parameter servers whose shards are all replicated on other servers."""
         servers = [helper for helper in self.helpers if helper.helper.role.keeps_weights]
         lost = frozenset(number for number, server in enumerate(servers) if server.dropped)
         ring = ServerRing(len(servers), self.server_copies, lost)
         for number, server in enumerate(servers):
-            verdict = server.outcome.verdict(now) if server.usable and server.failed_at < inf else None
+            verdict = server.outcome.verdict(now) if server.ready and server.failed_at < inf else None
             if verdict is not None and ring.without(number).whole:
                 dropped = replace(server, dropped=True)
                 helpers = tuple(dropped if helper is server else helper for helper in self.helpers)
-                job_state, more = replace(self, helpers=helpers)._with_copies(now)
+                job_state, more = replace(self, helpers=helpers)._drop_replicated_servers(now)
                 return job_state, [DropServer(server.helper.rank, verdict), *more]
         return self, []
 
-    def _with_helpers(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
-        """Helpers start again as long as there is somebody to help."""
+    def _restart_helpers(self, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
+        """Restart failed helpers as long as a pipeline is running."""
         if self.closed:
             return self, []
         states = [helper.again(now, self.rules.max_restarts) for helper in self.helpers]
@@ -309,7 +313,7 @@ class SupervisorState:
 
     @property
     def _excused(self) -> frozenset[int]:
-        """Pipelines that were lost before the job had begun, which begins without them."""
+        """The pipelines lost before training began; the job starts without them."""
         if self.elastic is not None or self.least is None:
             return frozenset()
         lost = {loss.pipeline for loss in self.losses}
@@ -317,32 +321,34 @@ class SupervisorState:
 
     @property
     def _at_fault(self) -> RankStates:
-        """The failures that end a job which has not begun."""
+        """The rank states without the failures of excused pipelines; the rest end a job that is not yet elastic."""
         excused = {rank for number in self._excused for rank in self.pipelines[number].outcome.ranks}
         if not excused:
             return self.whole
         return replace(self.whole, failures=tuple(c for c in self.whole.failures if c.rank not in excused))
 
     def _at(self, now: float) -> SupervisorState:
-        """Once a pipeline has ended well, nothing is left to do for the others."""
-        ended_well = any(pipeline.outcome.over and not pipeline.outcome.failures for pipeline in self.pipelines)
-        if self.elastic is None or not ended_well:
+        """Once a pipeline has finished, give up on the others that are unreachable or past `end_by`."""
+        finished = any(pipeline.outcome.over and not pipeline.outcome.failures for pipeline in self.pipelines)
+        if self.elastic is None or not finished:
             return self
         end_by = min(self.end_by, now + END_S)
         late = f"it had not ended {END_S:g} s after the others" if now >= end_by else None
-        whys = [HOST_UNREACHABLE if pipeline.unreachable else late for pipeline in self.pipelines]
-        pipelines = [p if why is None else p.given_up(why, now) for p, why in zip(self.pipelines, whys, strict=True)]
+        reasons = [HOST_UNREACHABLE if pipeline.unreachable else late for pipeline in self.pipelines]
+        pipelines = [
+            p if reason is None else p.abandoned(reason, now) for p, reason in zip(self.pipelines, reasons, strict=True)
+        ]
         return replace(self, end_by=end_by, pipelines=tuple(pipelines))
 
-    def _orders(self, pipeline: PipelineState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
+    def _pipeline_actions(self, pipeline: PipelineState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
         job_state, orders, known = self, list[SupervisorAction](), (pipeline.number, pipeline.incarnation)
-        if pipeline.outcome.failures and not pipeline.told:
-            pipeline = replace(pipeline, told=True)
+        if pipeline.outcome.failures and not pipeline.notified:
+            pipeline = replace(pipeline, notified=True)
             orders.append(NotifyHelpers(*known, _last_line(pipeline.outcome.failures[0].message) or "a process ended"))
         verdict = None if pipeline.lost else pipeline.outcome.verdict(now)
         if verdict is not None:
             pipeline = replace(pipeline, lost=True)
-            loss = PipelineLoss(*known, verdict, follows=pipeline.outcome.primary is None)
+            loss = PipelineLoss(*known, verdict, secondary=pipeline.outcome.primary is None)
             job_state = replace(job_state._with(pipeline), losses=(*job_state.losses, loss))
             orders.append(AbandonPipeline(*known, verdict, job_state.left))
         if pipeline.lost and not pipeline.gone and pipeline.outcome.over:
@@ -364,116 +370,117 @@ class SupervisorState:
             and any(other.runs for other in self.pipelines if other.number != pipeline.number)
         )
 
-    # --- what it comes to
+    # --- verdict
 
     @property
     def left(self) -> int:
-        """How many pipelines were not lost."""
+        """The number of pipelines that are not lost."""
         return sum(not pipeline.lost for pipeline in self.pipelines)
 
     @property
     def wanted(self) -> int:
-        """The least number of pipelines."""
-        asked = self.least if self.elastic is None else self.elastic
-        return max(1, asked or 1) if self.rules.min_replicas is None else self.rules.min_replicas
+        """The minimum number of pipelines."""
+        requested = self.least if self.elastic is None else self.elastic
+        return max(1, requested or 1) if self.rules.min_replicas is None else self.rules.min_replicas
 
     def verdict(self, now: float) -> RootCause | TooFewPipelines | None:
-        """Why the job must end; None while it may go on."""
+        """Return why the job must end, or None if it may continue."""
         failed = self._failed
         if failed is not None:
-            return failed.outcome.verdict(now) if now >= self._judged_at(failed) else None
+            return failed.outcome.verdict(now) if now >= self._fatal_at(failed) else None
         if self.elastic is None:
-            return self._verdict_at_the_beginning(now)
-        mistakes = (pipeline.outcome.mistake for pipeline in self.pipelines)
-        mistake = next((found for found in mistakes if found is not None), None)
+            return self._startup_verdict(now)
+        user_errors = (pipeline.outcome.mistake for pipeline in self.pipelines)
+        mistake = next((found for found in user_errors if found is not None), None)
         if mistake is not None:
             return mistake
-        if self.left >= self.wanted or now < self._blamed_at:
+        if self.left >= self.wanted or now < self._settled_at:
             return None
         return TooFewPipelines(self.left, self.wanted, self._cause)
 
-    def _verdict_at_the_beginning(self, now: float) -> RootCause | TooFewPipelines | None:
+    def _startup_verdict(self, now: float) -> RootCause | TooFewPipelines | None:
         verdict = self._at_fault.verdict(now)
         if verdict is not None or not self.losses:
             return verdict
         if self.left < self.wanted:
             return TooFewPipelines(self.left, self.wanted, self._cause)
-        return self.losses[0].verdict if self.closed else None  # the others have ended: it never was elastic
+        # the others finished without the job ever becoming elastic
+        return self.losses[0].verdict if self.closed else None
 
     @property
     def _cause(self) -> RootCause:
-        """Why the first pipeline was lost that had not only waited for others; if all had, the first."""
-        return min(self.losses, key=lambda loss: loss.follows).verdict
+        """The cause of the first primary pipeline loss, else of the first loss."""
+        return min(self.losses, key=lambda loss: loss.secondary).verdict
 
     @property
-    def _blamed_at(self) -> float:
-        """Until then a failure of a helper may yet be heard of, of which those of the pipelines only follow."""
+    def _settled_at(self) -> float:
+        """The time until which a helper's failure may still arrive and explain the pipelines' secondary failures."""
         outcomes = [pipeline.outcome for pipeline in self.pipelines]
-        helped = any(helper.usable for helper in self.helpers)
+        helped = any(helper.ready for helper in self.helpers)
         if not helped or any(outcome.primary is not None for outcome in outcomes):
             return 0.0
-        times = [complaint.time for outcome in outcomes for complaint in outcome.failures]
+        times = [failure.time for outcome in outcomes for failure in outcome.failures]
         return max(times, default=0.0) + SETTLE_S
 
     @property
     def _failed(self) -> HelperState | None:
-        """The helper whose failure ends the job, unless that of a worker came first."""
+        """The helper whose failure ends the job, unless a worker failed first."""
         others = self._at_fault.primary if self.elastic is None else None
         failed = min(self.helpers, key=lambda helper: helper.failed_at, default=None)
         if failed is None or failed.failed_at == inf or (others is not None and others.time < failed.failed_at):
             return None
         return failed
 
-    def _judged_at(self, failed: HelperState) -> float:
-        """When its failure ends the job: the workers have ended, had their time to, or never began."""
-        waits = failed.usable and not self.closed
+    def _fatal_at(self, failed: HelperState) -> float:
+        """Return when a helper's failure ends the job: after its grace period if it was ready and workers still run."""
+        waits = failed.ready and not self.closed
         return failed.failed_at + (failed.helper.role.grace_s if waits else 0.0)
 
     def next_deadline(self, now: float) -> float | None:
-        """When time alone may bring orders or a verdict."""
+        """Return the next time at which an action or a verdict may become due without a new event."""
         failed = self._failed
         if failed is not None:
-            return self._judged_at(failed) if now < self._judged_at(failed) else failed.outcome.next_deadline(now)
+            return self._fatal_at(failed) if now < self._fatal_at(failed) else failed.outcome.next_deadline(now)
         helped = [helper.outcome.next_deadline(now) for helper in self.helpers]
-        times = [self._look_at_pipelines_at(now), *[time for time in helped if time is not None and time > now]]
+        times = [self._pipeline_deadline(now), *[time for time in helped if time is not None and time > now]]
         return min((time for time in times if time is not None), default=None)
 
-    def _look_at_pipelines_at(self, now: float) -> float | None:
+    def _pipeline_deadline(self, now: float) -> float | None:
         if self.elastic is None:
             times = [self.pipelines[number].next_deadline(now) for number in self._excused]
             times.append(self._at_fault.next_deadline(now))
             return min((time for time in times if time is not None and time < inf), default=None)
         times = [pipeline.next_deadline(now) for pipeline in self.pipelines]
         times.append(self.end_by if now < self.end_by and not self.closed else None)
-        times.append(self._blamed_at if self.left < self.wanted else None)
+        times.append(self._settled_at if self.left < self.wanted else None)
         return min((time for time in times if time is not None and time < inf), default=None)
 
     @property
     def over(self) -> bool:
-        """Every rank of every pipeline has ended, for good if `orders` were asked for, and nothing failed."""
+        """Whether the job has ended successfully. Call `orders` first, since it may restart a pipeline."""
         enough = not self.losses if self.elastic is None else self.left >= self.wanted
         judged = all(pipeline.lost or not pipeline.outcome.failures for pipeline in self.pipelines)
         return self.closed and enough and judged and all(helper.failed_at == inf for helper in self.helpers)
 
     @property
     def closed(self) -> bool:
-        """Nothing of any pipeline runs."""
+        """Whether all ranks of all pipelines have exited."""
         return all(pipeline.outcome.over for pipeline in self.pipelines)
 
     @property
     def missing(self) -> tuple[int, ...]:
-        """Ranks that have never started though they should have."""
+        """The ranks that should have started but never did."""
         expected = [pipeline for pipeline in self.pipelines if not pipeline.lost and pipeline.incarnation == 0]
         outcomes = [pipeline.outcome for pipeline in expected]
-        outcomes += [each.outcome for each in self.helpers if not each.helper.role.asked and each.incarnation == 0]
+        outcomes += [each.outcome for each in self.helpers if not each.helper.role.on_demand and each.incarnation == 0]
         return tuple(sorted(rank for outcome in outcomes for rank in outcome.missing))
 
     def unstarted(self, ranks: Collection[int], incarnation: int) -> tuple[int, ...]:
-        """Those of `ranks` that have not started in this incarnation, which is their present one."""
+        """Return those of `ranks` whose current incarnation is `incarnation` and has not started."""
         return tuple(rank for part in self._parts(incarnation) for rank in part.missing if rank in ranks)
 
     def open(self, ranks: Collection[int], incarnation: int) -> tuple[int, ...]:
-        """Those of `ranks` that are not through in this incarnation, which is their present one."""
+        """Return those of `ranks` whose current incarnation is `incarnation` and is not closed."""
         return tuple(
             rank
             for part in self._parts(incarnation)
@@ -492,5 +499,5 @@ class SupervisorState:
 
 
 def _last_line(message: str | None) -> str:
-    """Of a traceback, what went wrong."""
+    """Return the last line of a traceback, which names the error."""
     return (message or "").strip().rpartition("\n")[2].strip()

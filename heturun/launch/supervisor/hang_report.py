@@ -1,8 +1,8 @@
-"""When a deadline has passed in a job: asks every worker where it stands, and makes one table of it.
+"""Hang reports: after a timeout on any rank, collect what every worker is doing and print it as one table.
 
-rank 2 ── "overdue" ──► hub ── "look" ──► all workers
-                        hub ◄── "seen" ── each, but those that are frozen or cut off ──► table
-rank 2 ◄── "ack" ──── hub                                      and only now it fails, and takes others along
+rank 2 ── "overdue" ──► launcher ── "status_request" ──► all workers
+                        launcher ◄── "status_reply" ──── all but the frozen or unreachable ──► table
+rank 2 ◄── "ack" ────── launcher            only now does rank 2 fail, which ends the others
 """
 
 from __future__ import annotations
@@ -17,64 +17,62 @@ from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.core.io.formatting import align_columns
 from pipeline.core.worker_status import WorkerStatus
 
-PATIENCE_S = 1.0  # for answers; less than processes wait for their "ack"
-AGAIN_S = 30.0  # deadlines that pass so soon after another tell of the same
+REPLY_S = 1.0  # wait for replies; shorter than the processes' wait for the "ack"
+SAME_HANG_S = 30.0  # timeouts within this interval belong to the same hang
 
 
 class HangReporter:
-    """Asks the workers once, however many of them complain.
-
-    Args:
-        poller: the way to them. deliver: is called with what they have said.
-    """
+    """Polls the workers once per hang, however many of them time out, and passes a `HangReport` to `deliver`."""
 
     def __init__(self, poller: StatusPoller, deliver: Callable[[HangReport], None]) -> None:
-        self._looks, self._deliver = poller, deliver
-        self._one = threading.Lock()  # inquiry at a time
-        self._ended = -AGAIN_S
+        self._poller, self._deliver = poller, deliver
+        self._lock = threading.Lock()  # one report at a time
+        self._ended = -SAME_HANG_S
 
     def begin(self, rank: int, *, then: Callable[[], object]) -> None:
-        """Asks because a deadline has passed at `rank`; returns at once, and calls `then` when all is said."""
-        threading.Thread(target=self._hold, args=(rank, then), daemon=True).start()
+        """Start a report for a timeout on `rank` in the background; call `then` when it is done."""
+        threading.Thread(target=self._report, args=(rank, then), daemon=True).start()
 
-    def _hold(self, rank: int, then: Callable[[], object]) -> None:
+    def _report(self, rank: int, then: Callable[[], object]) -> None:
         try:
-            with self._one:
-                if time.monotonic() >= self._ended + AGAIN_S:
-                    told = self._ask_all()
-                    if told:
-                        self._deliver(HangReport(rank, told))
+            with self._lock:
+                if time.monotonic() >= self._ended + SAME_HANG_S:
+                    statuses = self._collect()
+                    if statuses:
+                        self._deliver(HangReport(rank, statuses))
                     self._ended = time.monotonic()
         finally:
             then()
 
-    def _ask_all(self) -> dict[int, WorkerStatus | None]:
-        """By rank; None: no answer. A process answers for one worker as a rule, and for all where they are threads."""
-        began = time.monotonic() - PATIENCE_S  # somebody else may have asked just now
-        accounts = {rank: told for rank, told in self._looks.poll(within_s=PATIENCE_S).items() if told.time >= began}
-        silent: dict[int, WorkerStatus | None] = dict.fromkeys(self._looks.ranks - accounts.keys())
-        return silent | {row["rank"]: _whereabouts(*row["standing"]) for told in accounts.values() for row in told.rows}
+    def _collect(self) -> dict[int, WorkerStatus | None]:
+        """Return each worker's status by rank, or None if it did not reply. One process may run several workers."""
+        began = time.monotonic() - REPLY_S  # `heturun top` may have just polled
+        replies = {rank: reply for rank, reply in self._poller.poll(within_s=REPLY_S).items() if reply.time >= began}
+        silent: dict[int, WorkerStatus | None] = dict.fromkeys(self._poller.ranks - replies.keys())
+        return silent | {
+            row["rank"]: _parse_status(*row["standing"]) for reply in replies.values() for row in reply.rows
+        }
 
 
-def _whereabouts(doing: str, seconds: float, whom: str, before: Sequence[str]) -> WorkerStatus:
+def _parse_status(doing: str, seconds: float, whom: str, before: Sequence[str]) -> WorkerStatus:
     return WorkerStatus(doing, seconds, whom, tuple(before))
 
 
-def format_hang_report(stood: HangReport, processes: Sequence[Process]) -> list[str]:
-    """The table: a line for each worker, in the order of ranks."""
+def format_hang_report(report: HangReport, processes: Sequence[Process]) -> list[str]:
+    """Return the lines of the report: a heading and one row per worker, in rank order."""
     where = {process.rank: process.where for process in processes}
-    rows = [("rank", "where", "does", "for", "waits for", "did before")]
-    for rank in sorted(where.keys() | stood.statuses.keys()):
-        standing = stood.statuses.get(rank)
-        if standing is not None:
-            does, seconds, whom, before = standing
-            told = (does, f"{seconds:.1f} s", whom or "nobody", " ".join(before) or "-")
+    rows = [("rank", "where", "action", "for", "waiting for", "previous actions")]
+    for rank in sorted(where.keys() | report.statuses.keys()):
+        status = report.statuses.get(rank)
+        if status is not None:
+            does, seconds, whom, before = status
+            cells = (does, f"{seconds:.1f} s", whom or "nobody", " ".join(before) or "-")
         else:
-            told = (
-                "no answer: frozen, ended or cut off" if rank in stood.statuses else "not yet training",
+            cells = (
+                "no reply (hung or unreachable)" if rank in report.statuses else "not yet training",
                 "-",
                 "-",
                 "-",
             )
-        rows.append((str(rank), where.get(rank, "-"), *told))
-    return [f"a deadline has passed at rank {stood.rank}; where everybody stood:", *align_columns(rows)]
+        rows.append((str(rank), where.get(rank, "-"), *cells))
+    return [f"timeout on rank {report.rank}; status of all workers:", *align_columns(rows)]

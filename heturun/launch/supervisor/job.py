@@ -1,9 +1,10 @@
-"""Runs one job: starts it, listens to it, and ends it, whatever happens.
+"""The supervisor's event loop: starts a job, reacts to its events and always shuts it down.
 
-start ---> events ---> over, or a verdict, or a signal ---> "stop" to all agents ---> (STOP_S) "kill" ---> last words
-            |    ^
-            +----+  orders of an elastic job: end one pipeline, start it again; and helpers, when they are wanted
-One Ctrl-C is a signal; a second one goes to "kill" at once.
+    start ──► events ──► success, failure or signal ──► "stop" to all agents ──► (STOP_S) "kill" ──► final message
+               │  ▲
+               └──┘  actions of `elastic_policy`: abandon or restart a pipeline; start helpers on demand
+
+The first Ctrl-C stops the job; a second one kills it at once.
 """
 
 from __future__ import annotations
@@ -74,20 +75,21 @@ from heturun.launch.supervisor.status_server import StatusServer
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
 
-START_S = 60.0  # for all processes to check in, unless --timeout says otherwise
+START_S = 60.0  # for all processes to start, unless --timeout is given
 STOP_S = 3.5  # from "stop" to "kill"; agents themselves send SIGKILL 2 s after SIGTERM
-KILL_S = 1.0  # from "kill" to leaving
-LEAVE_S = 0.5  # for mpirun or ssh to end after its agents, unless the way to their host is cut
+KILL_S = 1.0  # from "kill" to the launcher's exit
+LEAVE_S = 0.5  # for mpirun or ssh to exit after its agents, unless their host is unreachable
 FINISH_S = 10.0  # for mpirun to end after its processes did
-CHECKPOINT = "last checkpoint"  # under this key the workers publish its path
+CHECKPOINT = "last checkpoint"  # key under which the workers publish the latest checkpoint's path
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Job:
-    """The events of one job and what follows from them.
+    """Supervisor of one job: feeds events to `SupervisorState` and carries out its actions.
 
     Args:
-        mpirun: None for plain processes. folder: a private directory.
+        mpirun: None for plain processes.
+        folder: the job's private temporary directory.
     """
 
     def __init__(
@@ -102,11 +104,11 @@ class Job:
     ) -> None:
         self.plan, self.console, self.rules = plan, console, rules
         self.key = secrets.token_bytes(32)
-        told = start_message(plan, routes, {} if mpirun is None else mpi_environment())
+        base_message = start_message(plan, routes, {} if mpirun is None else mpi_environment())
         ignored = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
 
         def start(ranks: Sequence[int], incarnation: int) -> ControlMessage:
-            return {**told(ranks, incarnation), "ignored": ignored}
+            return {**base_message(ranks, incarnation), "ignored": ignored}
 
         self.control = ControlServer(
             self.key, local_only=routes.local_only, lost_s=plan.lost_s, start=start, deliver=self.deliver
@@ -117,17 +119,17 @@ class Job:
         self.job_state = SupervisorState.of(
             ranks, helpers=plan.helpers, rules=rules, least=plan.default_min_replicas, server_copies=plan.server_copies
         )
-        console.on_broken = self._nobody_reads
+        console.on_broken = self._on_broken_pipe
         self.running: list[LaunchedProcess] = []
-        self.speaking: set[tuple[int, int]] = set()  # ranks and incarnations whose agents may have more to say
-        self.ended: list[LaunchEnded] = []  # starters that are believed when these have said it
-        self.helping: set[int] = set()  # ranks of helpers that were started
+        self.connected: set[tuple[int, int]] = set()  # (rank, incarnation) pairs whose agents are connected
+        self.ended: list[LaunchEnded] = []  # handled once their agents have disconnected
+        self.started_helpers: set[int] = set()  # ranks of helpers that were started
         self.stopping = False
-        self.otherwise = 1  # the exit status after a failure that has none
+        self.fallback_status = 1  # exit status for a failure that has none
         self.checkpoint: str | None = None
 
     def deliver(self, event: JobEvent) -> None:
-        """Takes an event from the hub, on any thread."""
+        """Accept an event from the control server. Thread-safe."""
         if isinstance(event, RankOutput):
             self.console.output(event)
         elif isinstance(event, ProgressUpdate):
@@ -135,26 +137,26 @@ class Job:
         else:
             self.events.put(event)
 
-    def _nobody_reads(self) -> None:
+    def _on_broken_pipe(self) -> None:
         if not self.stopping:
             self.events.put(Signalled(signal.SIGPIPE))
 
     def start(self) -> None:
-        """Starts the workers, and helpers that begin with them.
+        """Start the workers and the helpers that are not on demand.
 
-        On the main thread and before any other exists, as `die_with_parent` needs.
+        Call it on the main thread before any other thread exists, as `die_with_parent` requires.
         """
-        helpers = [helper for helper in self.plan.helpers if not helper.role.asked]
-        for starter in [*self.launch_commands.first(), *map(self._expect, helpers)]:
+        helpers = [helper for helper in self.plan.helpers if not helper.role.on_demand]
+        for starter in [*self.launch_commands.first(), *map(self._register_helper, helpers)]:
             self._spawn(starter, starter.argv, die_with_parent)
 
-    def _expect(self, helper: Helper) -> LaunchCommand:
-        self.helping.add(helper.rank)
+    def _register_helper(self, helper: Helper) -> LaunchCommand:
+        self.started_helpers.add(helper.rank)
         self.console.add(helper)
         return self.launch_commands.helper(helper, 0)
 
     def _start_more(self, *more: LaunchCommand) -> None:
-        """Starts something when the launcher has threads; on the main thread, whose end the kernel watches."""
+        """Start launch commands once the launcher has threads. Call it on the main thread, to which they are tied."""
         for starter in more:
             running = self._spawn(starter, tied(starter.argv), None)
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
@@ -174,7 +176,7 @@ class Job:
         running = LaunchedProcess(starter, process)
         self.running.append(running)
         if process.stdin is not None:
-            with contextlib.suppress(BrokenPipeError):  # its exit tells
+            with contextlib.suppress(BrokenPipeError):  # its exit status will show the failure
                 process.stdin.write(f"{self.key.hex()}\n".encode())
                 process.stdin.flush()
         return running
@@ -200,14 +202,14 @@ class Job:
             StatusServer(folder, {"pid": os.getpid(), "command": command}, snapshot)
 
     def run(self) -> int:
-        """From the first event to the last word; the exit status."""
+        """Supervise the job until it ends; return the exit status."""
         for running in self.running:
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
         self.control.serve()
-        end = self._until_something_ends_it()
+        end = self._supervise()
         if end is None:
             self.stopping = True
-            self.control.order("stop")  # the helpers, for everybody else has ended
+            self.control.broadcast_stop("stop")  # only helpers are left
             self._until(lambda: all(self._is_lost(running) for running in self._alive()), FINISH_S)
         else:
             self._stop()
@@ -215,40 +217,40 @@ class Job:
         return self._conclude(end)
 
     def _watch(self, running: LaunchedProcess) -> None:
-        """Keeps what a starter itself has to say, for it matters only if the start fails, and tells that it ended."""
+        """Collect a launch command's output, which is shown only if it fails, and emit an event when it exits."""
         assert running.process.stdout is not None
         for raw in running.process.stdout:
             line = raw.decode(errors="replace").rstrip().strip("\0")
             running.output.append(line)
         self.events.put(LaunchEnded(running, running.process.wait()))
 
-    def _until_something_ends_it(self) -> RootCause | TooFewPipelines | Signalled | None:
-        """None when every process ended well."""
+    def _supervise(self) -> RootCause | TooFewPipelines | Signalled | None:
+        """Run the event loop; return the reason for ending the job, or None on success."""
         deadline = time.monotonic() + self.rules.start_s
         while True:
             now = time.monotonic()
             self.job_state, orders = self.job_state.orders(now)
-            for order in orders:
-                self._carry_out(order)
+            for action in orders:
+                self._execute(action)
             verdict = self.job_state.verdict(now)
             if verdict is not None:
                 return verdict
             if self.job_state.over:
                 return None
             if self.job_state.missing and now >= deadline:
-                return self._late()
-            signalled = self._take(self._next_look(now, deadline))
+                return self._start_timeout()
+            signalled = self._handle_next_event(self._wake_time(now, deadline))
             if signalled is not None:
                 return signalled
 
-    def _next_look(self, now: float, deadline: float) -> float | None:
-        """When to look again, though nothing may have happened."""
+    def _wake_time(self, now: float, deadline: float) -> float | None:
+        """Return when the event loop must wake up even without an event."""
         times = [self.job_state.next_deadline(now), deadline if self.job_state.missing else None]
         known = [when for when in times if when is not None]
         return min(known) if known else None
 
-    def _take(self, until: float | None) -> Signalled | None:
-        """Waits for one event, at most `until`, and notes it; a signal is returned."""
+    def _handle_next_event(self, until: float | None) -> Signalled | None:
+        """Wait for one event, at the latest until `until`, and handle it. A signal is returned instead."""
         wait_s = None if until is None else max(0.0, until - time.monotonic())
         try:
             event = self.events.get(timeout=wait_s)
@@ -259,140 +261,148 @@ class Job:
         if isinstance(event, LaunchEnded):
             self.ended.append(event)
         else:
-            self._note(event)
-        self._believe_what_ended()
+            self._handle_event(event)
+        self._handle_launch_exits()
         return None
 
-    def _note(self, event: JobEvent) -> None:
+    def _handle_event(self, event: JobEvent) -> None:
         if isinstance(event, AgentJoined):
-            self.speaking.update((rank, event.incarnation) for rank in event.ranks)
+            self.connected.update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Lost):
-            self.speaking.difference_update((rank, event.incarnation) for rank in event.ranks)
+            self.connected.difference_update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Published) and event.key == CHECKPOINT:
             self.checkpoint = event.value
         elif isinstance(event, HangReport) and not self.stopping:
             self.console.note(*format_hang_report(event, self.plan.processes))
         elif isinstance(event, KeyRequested) and not self.stopping:
             roles = [each.role for each in self.plan.helpers if each.name == event.key]
-            wanted = [each for each in self.plan.helpers if each.role in roles and each.rank not in self.helping]
-            self._start_more(*map(self._expect, wanted))
+            wanted = [
+                each for each in self.plan.helpers if each.role in roles and each.rank not in self.started_helpers
+            ]
+            self._start_more(*map(self._register_helper, wanted))
         self.job_state = self.job_state.after(event, time.monotonic())
 
-    def _believe_what_ended(self) -> None:
-        """Starters whose agents have said all they had to say; this launcher may have slept, and not yet read it."""
+    def _handle_launch_exits(self) -> None:
+        """Handle the exits of launch commands whose agents have disconnected.
+
+        Until then, events may be unread, for example because the launcher was suspended.
+        """
         for event in list(self.ended):
             starter = event.running.starter
-            if not any((rank, starter.incarnation) in self.speaking for rank in starter.ranks):
+            if not any((rank, starter.incarnation) in self.connected for rank in starter.ranks):
                 self.ended.remove(event)
-                self.job_state = self.job_state.after(self._left_alone(event), time.monotonic())
+                self.job_state = self.job_state.after(self._launch_failure(event), time.monotonic())
 
-    def _carry_out(self, order: SupervisorAction) -> None:
-        """Does what an elastic job's losses ask for; helpers are told first, for the other pipelines wait."""
-        if isinstance(order, RestartHelper):
-            self._help_again(order)
+    def _execute(self, action: SupervisorAction) -> None:
+        """Carry out one action of the elastic policy."""
+        if isinstance(action, RestartHelper):
+            self._restart_helper(action)
             return
-        if isinstance(order, DropServer):
-            self.console.note(
-                f"{self._why(order.verdict)}; the job goes on, for others have copies of all that it kept"
-            )
+        if isinstance(action, DropServer):
+            self.console.note(f"{self._describe(action.verdict)}; the job continues on the replicas of its shards")
             return
-        pipeline = self.plan.pipelines()[order.pipeline]
+        pipeline = self.plan.pipelines()[action.pipeline]
         number, ranks = pipeline[0].pipeline, [process.rank for process in pipeline]
-        if isinstance(order, NotifyHelpers):
-            told = {"type": "lost", "pipeline": number, "incarnation": order.incarnation, "message": order.message}
+        if isinstance(action, NotifyHelpers):
+            notice = {"type": "lost", "pipeline": number, "incarnation": action.incarnation, "message": action.message}
             for helper in self.plan.helpers:
-                self.control.push(helper.rank, told)
-        elif isinstance(order, AbandonPipeline):
-            self.console.note(f"pipeline {number} is lost: {self._why(order.verdict)}; {_go_on(order.left)}")
-            self.control.give_up(ranks, order.incarnation)
-            self._dismiss(lambda starter: bool(self.job_state.unstarted(starter.ranks, starter.incarnation)), ranks)
-        elif isinstance(order, CleanUpPipeline):
-            self._dismiss(lambda starter: not self.job_state.open(starter.ranks, starter.incarnation), ranks)
+                self.control.push(helper.rank, notice)
+        elif isinstance(action, AbandonPipeline):
+            self.console.note(
+                f"pipeline {number} is lost: {self._describe(action.verdict)}; {_pipelines_left(action.left)}"
+            )
+            self.control.abandon(ranks, action.incarnation)
+            self._terminate(lambda starter: bool(self.job_state.unstarted(starter.ranks, starter.incarnation)), ranks)
+        elif isinstance(action, CleanUpPipeline):
+            self._terminate(lambda starter: not self.job_state.open(starter.ranks, starter.incarnation), ranks)
         else:
             allowed = self.rules.max_restarts
-            self.console.note(f"pipeline {number} starts again ({order.incarnation} of {allowed} restarts)")
-            self._start_more(*self.launch_commands.again(pipeline, order.incarnation))
+            self.console.note(f"pipeline {number} starts again ({action.incarnation} of {allowed} restarts)")
+            self._start_more(*self.launch_commands.again(pipeline, action.incarnation))
 
-    def _help_again(self, order: RestartHelper) -> None:
-        helper = next(helper for helper in self.plan.helpers if helper.rank == order.rank)
-        times = f"{order.incarnation} of {helper.role.restarts or self.rules.max_restarts} restarts"
-        self.console.note(f"{self._why(order.verdict)}; it starts again ({times})")
-        self._start_more(self.launch_commands.helper(helper, order.incarnation))
+    def _restart_helper(self, action: RestartHelper) -> None:
+        helper = next(helper for helper in self.plan.helpers if helper.rank == action.rank)
+        times = f"{action.incarnation} of {helper.role.restarts or self.rules.max_restarts} restarts"
+        self.console.note(f"{self._describe(action.verdict)}; it starts again ({times})")
+        self._start_more(self.launch_commands.helper(helper, action.incarnation))
 
-    def _dismiss(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
-        """Ends starters of these ranks: they may still be on their way to the host, or not notice that it is gone."""
+    def _terminate(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
+        """Terminate launch commands of `ranks` that meet `condition`; they may be stuck on a dead host."""
         for running in self._alive():
             if set(running.starter.ranks) & set(ranks) and condition(running.starter):
                 running.signal(signal.SIGTERM)
 
-    def _why(self, verdict: RootCause) -> str:
-        """A failure in one line, for example "rank 4 (w0, stage 0, pipeline 2) exited with status 1 (KeyError: 7)"."""
-        words = [line for line in self._words(verdict) if line.strip()]
-        return f"{self._who(verdict)} {_how(verdict.exited)}" + (f" ({words[-1].strip()})" if words else "")
+    def _describe(self, verdict: RootCause) -> str:
+        """Describe a failure in one line: "rank 4 (w0, stage 0, pipeline 2) exited with status 1 (KeyError: 7)"."""
+        lines = [line for line in self._error_lines(verdict) if line.strip()]
+        return f"{self._rank_name(verdict)} {_describe_exit(verdict.exited)}" + (
+            f" ({lines[-1].strip()})" if lines else ""
+        )
 
-    def _who(self, verdict: RootCause) -> str:
+    def _rank_name(self, verdict: RootCause) -> str:
         return str(self.plan.who(verdict.rank))
 
-    def _words(self, verdict: RootCause) -> list[str]:
+    def _error_lines(self, verdict: RootCause) -> list[str]:
         return verdict.message.splitlines() if verdict.message is not None else self.console.tail(verdict.rank)
 
-    def _left_alone(self, ended: LaunchEnded) -> JobEvent:
-        """A starter that ended before its processes did: its own words are the error.
+    def _launch_failure(self, ended: LaunchEnded) -> JobEvent:
+        """Turn the exit of a launch command into a `Lost` event for its unfinished ranks, with its output as the error.
 
-        One that a signal ended, and not ours, has taken its processes along, even if its agents still ended them.
+        If a signal from elsewhere killed it, it is the cause for all its ranks, even those that their agents then
+        stopped.
         """
-        starter, words = ended.running.starter, ssh_errors_last(ended.running.output)
+        starter, lines = ended.running.starter, ssh_errors_last(ended.running.output)
         status = _shell_status(ended.status)
-        taken = ended.status < 0 and not ended.running.signalled
-        ranks = starter.ranks if taken else self.job_state.open(starter.ranks, starter.incarnation)
+        killed = ended.status < 0 and not ended.running.signalled
+        ranks = starter.ranks if killed else self.job_state.open(starter.ranks, starter.incarnation)
         unstarted = self.job_state.unstarted(ranks, starter.incarnation)
         when = "before its processes had started" if unstarted else "before its processes"
-        first = f"{starter.name} {_how(status)} {when}"
-        if words and unstarted and not taken:
-            words[-1] = self._with_remedy(words[-1], ranks)
-        if words and self.job_state.elastic is not None:  # a line will do, for the job goes on
-            first, words = f"{first}: {words[-1]}", []
-        text = "\n".join([f"{first}:", *words] if words else [first])
-        return Lost(ranks, text, starter.incarnation, status if taken else None)
+        first = f"{starter.name} {_describe_exit(status)} {when}"
+        if lines and unstarted and not killed:
+            lines[-1] = self._with_remedy(lines[-1], ranks)
+        if lines and self.job_state.elastic is not None:  # one line suffices, since the job continues
+            first, lines = f"{first}: {lines[-1]}", []
+        text = "\n".join([f"{first}:", *lines] if lines else [first])
+        return Lost(ranks, text, starter.incarnation, status if killed else None)
 
-    def _with_remedy(self, said: str, ranks: Sequence[int]) -> str:
-        """What a starter said of one of these ranks' hosts, and what helps; if that is known, it is the user's turn."""
+    def _with_remedy(self, message: str, ranks: Sequence[int]) -> str:
+        """Append the remedy, if one is known, to an error about a host of `ranks`; the job then exits with status 2."""
         hosts = [self.plan.who(rank).host for rank in ranks]
-        about = next((host for host in hosts if re.search(rf"\b{re.escape(host)}\b", said)), hosts[0])
-        remedy = hint_for(said, self.plan.node(about))
+        about = next((host for host in hosts if re.search(rf"\b{re.escape(host)}\b", message)), hosts[0])
+        remedy = hint_for(message, self.plan.node(about))
         if remedy is None:
-            return said
-        self.otherwise = USER_STATUS
-        return f"{said.rstrip('.')}; {remedy}"
+            return message
+        self.fallback_status = USER_STATUS
+        return f"{message.rstrip('.')}; {remedy}"
 
-    def _late(self) -> RootCause:
+    def _start_timeout(self) -> RootCause:
         missing = [str(self.plan.who(rank)) for rank in self.job_state.missing]
         named = ", ".join(missing[:4]) + (f" and {len(missing) - 4} more" if len(missing) > 4 else "")
         first = (
             f"not started within {self.rules.start_s:g} s: {named}; check those hosts, or give more time with --timeout"
         )
         late = [running for running in self.running if set(running.starter.ranks) & set(self.job_state.missing)]
-        words = [f"{running.starter.name}: {word}" for running in late for word in ssh_errors_last(running.output)]
-        return RootCause(self.job_state.missing[0], None, "\n".join([*words, first]))
+        lines = [f"{running.starter.name}: {line}" for running in late for line in ssh_errors_last(running.output)]
+        return RootCause(self.job_state.missing[0], None, "\n".join([*lines, first]))
 
     def _alive(self) -> list[LaunchedProcess]:
         return [running for running in self.running if running.process.poll() is None]
 
     def _stop(self) -> None:
-        """Asks everything to end; returns when it has, after STOP_S, or at a second signal."""
+        """Ask all processes to stop; return when they have, after `STOP_S`, or on a second signal."""
         self.stopping = True
-        self.control.order("stop")
+        self.control.broadcast_stop("stop")
         for running in self._alive():
             if self.job_state.unstarted(running.starter.ranks, running.starter.incarnation):
-                running.signal(signal.SIGTERM)  # it may still be on its way to the host
+                running.signal(signal.SIGTERM)  # it may still be connecting
         if self._until(lambda: self.job_state.closed and not self.control.has_agents(), STOP_S):
             self._until(self._ended, LEAVE_S)
 
     def kill_all(self) -> None:
-        """Ends what is still there, at once; harmless when nothing is, or done twice."""
+        """Kill whatever is still running. Idempotent."""
         self.stopping = True
         if not self._ended():
-            self.control.order("kill")
+            self.control.broadcast_stop("kill")
             for running in self._alive():
                 running.signal(signal.SIGTERM)
             self._until(self._ended, KILL_S)
@@ -401,23 +411,23 @@ class Job:
         self.control.close()
 
     def _is_lost(self, running: LaunchedProcess) -> bool:
-        """Whether nobody waits for a starter: it may be on a host that is gone."""
+        """Return whether a launch command belongs to a lost pipeline; its host may be down, so it is not waited for."""
         return self.job_state.has_lost(running.starter.ranks, running.starter.incarnation)
 
     def _ended(self) -> bool:
-        """Whether nothing is left, here or on another host: agents leave when all of theirs has ended."""
+        """Return whether nothing runs on any host; an agent disconnects once all its processes have exited."""
         return not self._alive() and not self.control.has_agents()
 
     def _until(self, done: Callable[[], bool], within_s: float) -> bool:
-        """Handles events until `done()`, the deadline, or a signal; whether it is done."""
+        """Handle events until `done()`, the timeout or a signal; return `done()`."""
         deadline = time.monotonic() + within_s
         while not done() and time.monotonic() < deadline:
-            if self._take(deadline) is not None:
+            if self._handle_next_event(deadline) is not None:
                 break
         return done()
 
     def _conclude(self, end: RootCause | TooFewPipelines | Signalled | None) -> int:
-        """The last words, and the exit status."""
+        """Print the final message and return the exit status."""
         if end is None:
             self.console.finish(*self._summary(), give_up=self._interrupted)
             return 128 + signal.SIGPIPE if self.console.broken else 0
@@ -427,48 +437,48 @@ class Job:
             )
             return 128 + end.number
         verdict = end.first if isinstance(end, TooFewPipelines) else end
-        words = self._words(verdict)
-        first = f"heturun: {self._who(verdict)} {_how(verdict.exited)}"
-        last = [f"{first}:" if words else first, *words, *self._what_remains(end)]
+        lines = self._error_lines(verdict)
+        first = f"heturun: {self._rank_name(verdict)} {_describe_exit(verdict.exited)}"
+        last = [f"{first}:" if lines else first, *lines, *self._closing_lines(end)]
         self.console.finish(*last, give_up=self._interrupted)
         if isinstance(end, TooFewPipelines):
-            return 1 if end.left else verdict.exited or self.otherwise
-        return 1 if isinstance(self.plan.who(end.rank), Helper) else end.exited or self.otherwise
+            return 1 if end.left else verdict.exited or self.fallback_status
+        return 1 if isinstance(self.plan.who(end.rank), Helper) else end.exited or self.fallback_status
 
     def _interrupted(self) -> bool:
-        """Whether a signal came since the job has ended; nothing else is of interest any more."""
+        """Return whether a signal has arrived since the job ended, discarding all other events."""
         with contextlib.suppress(Empty):
             while True:
                 if isinstance(self.events.get_nowait(), Signalled):
                     return True
         return False
 
-    def _what_remains(self, end: RootCause | TooFewPipelines) -> list[str]:
-        """The sentence with which a job ends that has lost too many pipelines, or weights that were on a server."""
+    def _closing_lines(self, end: RootCause | TooFewPipelines) -> list[str]:
+        """Return the closing line, with the last checkpoint, of a job that lost too many pipelines or a server."""
         checkpoint = f"last checkpoint: {self.checkpoint or 'none was written'}"
         if isinstance(end, RootCause):
             who = self.plan.who(end.rank)
             lost = isinstance(who, Helper) and who.role.keeps_weights
-            return [f"heturun: nobody else had the weights that it kept; {checkpoint}"] if lost else []
+            return [f"heturun: no other server had a replica of its weights; {checkpoint}"] if lost else []
         if end.left == 0:
             return [f"heturun: all replicas of stage 0 are gone; {checkpoint}"]
         left = f"{end.left} pipeline{'s are' if end.left > 1 else ' is'} left"
         return [f"heturun: {left}, --min-replicas asks for {end.wanted}; {checkpoint}"]
 
     def _summary(self) -> list[str]:
-        """What an elastic job that ended well has lost on the way."""
+        """Return a line that lists what a successful elastic job lost on the way."""
         helpers = [each for each in self.job_state.helpers if each.helper.role.keeps_weights]
         servers = [str(each.helper) for each in helpers if each.dropped]
         servers += [f"{each.helper}, and started it again" for each in helpers if each.incarnation and not each.dropped]
         lost = "; ".join([*(self._summary_of(loss) for loss in self.job_state.losses), *servers])
-        return [f"heturun: the job ended well, though it lost {lost}"] if lost else []
+        return [f"heturun: the job succeeded, but lost {lost}"] if lost else []
 
     def _summary_of(self, loss: PipelineLoss) -> str:
         again = (
             ", and started it again" if self.job_state.pipelines[loss.pipeline].incarnation > loss.incarnation else ""
         )
         number = self.plan.pipelines()[loss.pipeline][0].pipeline
-        return f"pipeline {number} ({self._why(loss.verdict)}){again}"
+        return f"pipeline {number} ({self._describe(loss.verdict)}){again}"
 
 
 def run_job(
@@ -481,7 +491,7 @@ def run_job(
     min_replicas: int | None = None,
     max_restarts: int = 0,
 ) -> int:
-    """Starts the processes of a plan and returns the exit status: 0, the first failing rank's, or 128 + signal."""
+    """Run the job of `plan`; return 0, the exit status of the first failing rank, or 128 + signal."""
     rules = FaultPolicy(min_replicas, max_restarts, START_S if timeout_s is None else timeout_s)
     mpirun = choose(launcher, plan)
     with _private_folder() as folder, _signals() as signals:
@@ -499,15 +509,15 @@ def run_job(
 
 
 def _shell_status(status: int) -> int:
-    """The exit status as a shell has it: 128 + number for a signal."""
+    """Convert a Popen status to a shell's: 128 + number for a signal."""
     return 128 - status if status < 0 else status
 
 
-def _go_on(left: int) -> str:
-    return f"{left or 'no'} pipeline{' goes' if left == 1 else 's go'} on"
+def _pipelines_left(left: int) -> str:
+    return f"{left or 'no'} pipeline{' continues' if left == 1 else 's continue'}"
 
 
-def _how(status: int | None) -> str:
+def _describe_exit(status: int | None) -> str:
     if status is None:
         return "failed"
     with contextlib.suppress(ValueError):
@@ -516,7 +526,7 @@ def _how(status: int | None) -> str:
 
 
 class _Signals:
-    """Where signals go: into the queue of the job, once there is one."""
+    """Signal handler that forwards to the job's event queue, or exits if there is no job yet."""
 
     forward: SimpleQueue[JobEvent | LaunchEnded] | None = None
 
@@ -528,10 +538,10 @@ class _Signals:
 
 @contextlib.contextmanager
 def _signals() -> Iterator[_Signals]:
-    """Those that are ignored, as SIGHUP is under nohup, stay ignored; Python calls a handler of C's None."""
+    """Install the handler, except for ignored signals such as SIGHUP under nohup, and restore the old ones after."""
     signals = _Signals()
-    heard = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, signals.handle) for number in heard}
+    handled = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, signals.handle) for number in handled}
     try:
         yield signals
     finally:
@@ -541,7 +551,7 @@ def _signals() -> Iterator[_Signals]:
 
 @contextlib.contextmanager
 def _private_folder() -> Iterator[Path]:
-    """Of this job, for files; where the user's temporary directory has a name that mpirun would cut in two, in /tmp."""
+    """Create the job's temporary directory; in /tmp if mpirun would split the name of the user's TMPDIR."""
     simple = re.fullmatch(r"[\w./+-]*", tempfile.gettempdir(), re.ASCII)
     folder = Path(tempfile.mkdtemp(prefix="heturun-", dir=None if simple else "/tmp"))
     try:

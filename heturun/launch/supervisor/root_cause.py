@@ -1,10 +1,11 @@
-"""Which failure was the first real one: events and times in, a verdict out.
+"""Root-cause analysis of a failed job, as a pure state machine: events and times in, the failure to report out.
 
-rank 3 exits with 1, no word sent        primary: a failure of its own
-rank 1 says failed(..., secondary)       secondary: it lost its peer; wait SETTLE_S for the peer's own report
-rank 2 ended by mpirun or by us          secondary
-mpirun itself is killed                  primary: what it had started ended for that reason only
-the first primary failure wins; without one, the first secondary, when SETTLE_S have passed
+    rank 3 exits with status 1, no report      primary: its own failure
+    rank 1 reports failed(secondary=True)      secondary: it lost a peer; wait SETTLE_S for the peer's report
+    rank 2 is killed by mpirun or heturun      secondary
+    mpirun itself is killed                    primary: its processes ended only because of that
+
+The first primary failure is reported; if none arrives within SETTLE_S, the first secondary one.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from heturun.launch.events import (
 )
 
 SETTLE_S = 1.5  # how long secondary failures wait for a primary one
-USER_ERROR_STATUS = 2  # the exit status
-SIGNALLED = 128  # a status above it: a signal ended the process
-EXIT_S = 2.0  # how long a rank that said why it fails is given to exit with its own status
+USER_ERROR_STATUS = 2
+SIGNALLED = 128  # statuses above this mean death by signal
+EXIT_S = 2.0  # time for a rank that reported a failure to exit with its own status
 
 
 class RootCause(NamedTuple):
-    """The first real failure: its exit status, None when none is known; and its own words, if any."""
+    """The failure to report: the rank, its exit status if known, and its error message if any."""
 
     rank: int
     exited: int | None
@@ -40,9 +41,13 @@ class RootCause(NamedTuple):
 
 
 class FailureRecord(NamedTuple):
-    """A sign of failure: when, whose, in what words, and whether it only follows from another failure.
+    """One sign of failure of a rank.
 
-    `status`: what the rank said that it would end with, or what ended its starter. `said`: by the rank itself.
+    Attributes:
+        secondary: it only follows from another failure.
+        status: the exit status that the rank announced, or that of its killed launch command.
+        reported: the rank itself reported it.
+        explained: no better explanation will arrive.
     """
 
     time: float
@@ -50,23 +55,23 @@ class FailureRecord(NamedTuple):
     message: str | None
     secondary: bool
     status: int | None = None
-    said: bool = False
+    reported: bool = False
     explained: bool = True
 
 
 @dataclass(frozen=True)
 class RankStates:
-    """What is known of some ranks so far: exit statuses, complaints in the order of arrival, and who is through."""
+    """Immutable record of a group of ranks: which have started, exited and closed, and their failures in order."""
 
     ranks: Collection[int]
     started: frozenset[int] = frozenset()
     exits: Mapping[int, int] = field(default_factory=dict)
     failures: tuple[FailureRecord, ...] = ()
     closed: frozenset[int] = frozenset()
-    killed: frozenset[int] = frozenset()  # those among the exits that were told to end
+    killed: frozenset[int] = frozenset()  # exited ranks that heturun or mpirun ended
 
     def after(self, event: JobEvent, now: float) -> RankStates:
-        """The outcome with one more event, which arrived at time `now`; events of other ranks change nothing."""
+        """Return the state after `event`, which arrived at time `now`; events of other ranks are ignored."""
         if isinstance(event, Lost):
             return self._lost(event, now)
         if isinstance(event, HostUnresponsive | Signalled | AgentJoined) or event.rank not in self.ranks:
@@ -76,8 +81,8 @@ class RankStates:
         if isinstance(event, Closed):
             return replace(self, closed=self.closed | {event.rank})
         if isinstance(event, Failed):
-            complaint = FailureRecord(now, event.rank, event.message, event.secondary, event.status, said=True)
-            return self._complained(complaint)
+            failure = FailureRecord(now, event.rank, event.message, event.secondary, event.status, reported=True)
+            return self._with_failure(failure)
         if isinstance(event, Exited):
             return self._exited(event, now)
         return self
@@ -87,25 +92,25 @@ class RankStates:
         known = replace(self, exits={**self.exits, rank: event.status}, started=self.started | {rank})
         if event.killed:
             known = replace(known, killed=self.killed | {rank})
-        complaint = FailureRecord(
+        failure = FailureRecord(
             now, rank, None, event.killed, explained=not event.killed
-        )  # who told it may yet come out
-        return known if event.status == 0 else known._complained(complaint)
+        )  # the reason for the kill may still arrive
+        return known if event.status == 0 else known._with_failure(failure)
 
     def _lost(self, event: Lost, now: float) -> RankStates:
         ranks = [rank for rank in event.ranks if rank in self.ranks]
         known = replace(self, closed=self.closed | frozenset(ranks))
-        if event.status is not None:  # whatever became of them by then, unless they ended by themselves
+        if event.status is not None:  # all ranks except those that exited by themselves
             victims = [rank for rank in ranks if rank not in self.exits or rank in self.killed]
         else:
             victims = [rank for rank in ranks if rank not in self.exits and rank not in self.closed]
         if not victims:
             return known
-        complaint = FailureRecord(now, victims[0], event.message, event.status is None, event.status)
-        return known._complained(complaint._replace(explained=event.explained))
+        failure = FailureRecord(now, victims[0], event.message, event.status is None, event.status)
+        return known._with_failure(failure._replace(explained=event.explained))
 
-    def _complained(self, complaint: FailureRecord) -> RankStates:
-        return replace(self, failures=(*self.failures, complaint))
+    def _with_failure(self, failure: FailureRecord) -> RankStates:
+        return replace(self, failures=(*self.failures, failure))
 
     @property
     def missing(self) -> tuple[int, ...]:
@@ -114,31 +119,31 @@ class RankStates:
 
     @property
     def over(self) -> bool:
-        """Every rank has ended and all its output is here."""
+        """Whether every rank has exited and all its output has arrived."""
         return len(self.closed) == len(self.ranks)
 
     @property
     def mistake(self) -> RootCause | None:
-        """The first rank that ended with status 2, or said that it would, which means a mistake of the user's."""
-        for complaint in self.failures:
-            rank = complaint.rank
-            status = self.exits[rank] if complaint.message is None else complaint.status
-            if not complaint.secondary and status == USER_ERROR_STATUS:
-                return RootCause(rank, USER_ERROR_STATUS, self._words(rank, None))
+        """The first primary failure with exit status 2, actual or announced, which means a usage error."""
+        for failure in self.failures:
+            rank = failure.rank
+            status = self.exits[rank] if failure.message is None else failure.status
+            if not failure.secondary and status == USER_ERROR_STATUS:
+                return RootCause(rank, USER_ERROR_STATUS, self._message(rank, None))
         return None
 
     def verdict(self, now: float) -> RootCause | None:
-        """The failure to report; None while there is none or while its status or a more primary one may yet come."""
+        """Return the failure to report; None if there is none, or its status or a primary failure may still arrive."""
         chosen = self._chosen(now)
         if chosen is None:
             return None
         rank = chosen.rank
         if self._may_exit(rank) and chosen.message is not None and now < chosen.time + EXIT_S:
             return None
-        return RootCause(rank, self._status(rank), self._words(rank, chosen.message))
+        return RootCause(rank, self._status(rank), self._message(rank, chosen.message))
 
     def next_deadline(self, now: float) -> float | None:
-        """When time alone turns the complaints into a verdict."""
+        """Return when the recorded failures turn into a verdict even without a new event."""
         if not self.failures:
             return None
         chosen = self._chosen(now)
@@ -146,50 +151,52 @@ class RankStates:
 
     @property
     def primary(self) -> FailureRecord | None:
-        """The first primary complaint of a rank that did not itself say it was secondary."""
+        """The first primary failure, ignoring the exit of a rank that had reported its failure as secondary."""
         excused = {c.rank for c in self.failures if c.secondary and c.message is not None}
-        for complaint in self.failures:
-            if not complaint.secondary and (complaint.message is not None or complaint.rank not in excused):
-                return complaint
+        for failure in self.failures:
+            if not failure.secondary and (failure.message is not None or failure.rank not in excused):
+                return failure
         return None
 
     def _chosen(self, now: float) -> FailureRecord | None:
-        """The first primary complaint; without one, in time, the first."""
+        """Return the first primary failure or, once no better one can be expected, the first failure."""
         if self.primary is not None:
             return self.primary
-        known = self.over and all(complaint.explained for complaint in self.failures)
+        known = self.over and all(failure.explained for failure in self.failures)
         if self.failures and (known or now >= self.failures[0].time + SETTLE_S):
             return self.failures[0]
         return None
 
     @property
     def killed_externally(self) -> bool:
-        """Whether these ranks did nothing wrong: a signal ended the first of them, or its host went away."""
+        """Whether the first failure was an external signal or a lost host, rather than an error in these ranks."""
         if self.primary is not None:
-            return self._taken(self.primary.rank)
-        return any(self._taken(complaint.rank) for complaint in self.failures)
+            return self._was_killed(self.primary.rank)
+        return any(self._was_killed(failure.rank) for failure in self.failures)
 
-    def _taken(self, rank: int) -> bool:
-        """Whether a rank that had started was ended by a signal or lost, and had not said that it would fail."""
-        own = any(c.said and not c.secondary for c in self.failures if c.rank == rank)
+    def _was_killed(self, rank: int) -> bool:
+        """Return whether a started rank was killed or lost without having reported a failure of its own."""
+        own = any(c.reported and not c.secondary for c in self.failures if c.rank == rank)
         by_signal = self.exits.get(rank, 0) > SIGNALLED and rank not in self.killed
-        ended = any(c.status is not None and not c.said for c in self.failures if c.rank == rank)  # its starter
+        ended = any(
+            c.status is not None and not c.reported for c in self.failures if c.rank == rank
+        )  # its launch command
         lost = rank in self.closed and rank not in self.exits
         return rank in self.started and not own and (by_signal or ended or lost)
 
     def _status(self, rank: int) -> int | None:
-        """What a rank said that it would end with, else how it ended by itself, else what ended it."""
+        """Return the status that a rank announced, else its own exit status, else that of what killed it."""
         own = [c for c in self.failures if c.rank == rank and c.status is not None]
-        if rank in self.exits and rank not in self.killed and not any(c.said and not c.secondary for c in own):
+        if rank in self.exits and rank not in self.killed and not any(c.reported and not c.secondary for c in own):
             return self.exits[rank]
-        said = sorted(own, key=lambda c: c.secondary)
-        return said[0].status if said else self.exits.get(rank)
+        ordered = sorted(own, key=lambda c: c.secondary)
+        return ordered[0].status if ordered else self.exits.get(rank)
 
     def _may_exit(self, rank: int) -> bool:
-        """Whether the status of a rank may yet come."""
+        """Return whether the rank's exit status may still arrive."""
         return rank not in self.exits and rank not in self.closed
 
-    def _words(self, rank: int, message: str | None) -> str | None:
-        """The rank's own explanation, a primary one before a secondary one."""
-        said = sorted((c.secondary, c.message) for c in self.failures if c.rank == rank and c.message is not None)
-        return said[0][1] if said else message
+    def _message(self, rank: int, message: str | None) -> str | None:
+        """Return the rank's own error message, preferring a primary one, else `message`."""
+        messages = sorted((c.secondary, c.message) for c in self.failures if c.rank == rank and c.message is not None)
+        return messages[0][1] if messages else message

@@ -1,4 +1,4 @@
-"""A running job as somebody sees who looks at it: one value, made of what the launcher knows and its workers say."""
+"""Snapshots of a running job for `heturun top`, built from the supervisor's state and the workers' status replies."""
 
 from __future__ import annotations
 
@@ -10,17 +10,19 @@ from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import PipelineState, SupervisorState
 from heturun.launch.supervisor.status_poll import StatusReply
 
-SILENT_S = 3.0  # a worker that says nothing for longer, though it was asked, is frozen or cut off
+SILENT_S = 3.0  # a worker whose last reply is older than this is frozen or unreachable
 
-WorkerReport = Mapping[str, Any]  # what a worker says of itself: `pipeline.train.trainer.Trainer.build_snapshot`
+WorkerReport = Mapping[str, Any]  # one status row, from the provider that the trainer registers
 
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerSnapshot:
-    """A worker; None is what it has not said (yet).
+    """Status of one worker; None marks a value that it has not reported.
 
-    own_s: seconds of its own computing for an update. busy, waits: the shares of time in which it computes, in which
-    it waits for replicas. together: the pipelines that averaged last, this one among them.
+    Attributes:
+        own_s: compute time per step, without waiting.
+        busy, waits: fractions of time spent computing and waiting for replicas.
+        together: the pipelines of its last averaging group, including its own.
     """
 
     pipeline: int
@@ -37,7 +39,7 @@ class WorkerSnapshot:
 
 @dataclass(frozen=True, kw_only=True)
 class PipelineSnapshot:
-    """A pipeline: what it does, in a word, and how often it was lost, came back, and was started again."""
+    """Status of one pipeline: its state, and how often it was lost, rejoined and restarted."""
 
     number: int
     state: str
@@ -48,10 +50,7 @@ class PipelineSnapshot:
 
 @dataclass(frozen=True, kw_only=True)
 class JobSnapshot:
-    """A job that has run for `seconds`.
-
-    progress: how far it is, in words. notes: what the launcher said last, each with its age in seconds.
-    """
+    """Status of a job that has run for `seconds`. `notes` holds the latest launcher messages as (age in s, line)."""
 
     command: str
     seconds: float
@@ -62,19 +61,19 @@ class JobSnapshot:
 
     @property
     def samples_per_s(self) -> float:
-        """Of all pipelines that train: every stage of one sees the same samples."""
-        trains = [pipeline.number for pipeline in self.pipelines if pipeline.state == "trains"]
+        """Total throughput of the training pipelines; all stages of a pipeline process the same samples."""
+        training = [pipeline.number for pipeline in self.pipelines if pipeline.state == "training"]
         return sum(
-            max((w.samples_per_s or 0.0 for w in self.workers if w.pipeline == one), default=0.0) for one in trains
+            max((w.samples_per_s or 0.0 for w in self.workers if w.pipeline == one), default=0.0) for one in training
         )
 
     def to_values(self) -> dict[str, Any]:
-        """As JSON-able values."""
+        """Return the snapshot as JSON values."""
         return asdict(self)
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> JobSnapshot:
-        """The inverse of `to_values`, also when they have been JSON."""
+        """Rebuild a snapshot from `to_values`, also after a JSON round trip."""
         workers = (WorkerSnapshot(**{**each, "together": tuple(each["together"])}) for each in values["workers"])
         return cls(
             **{
@@ -89,7 +88,7 @@ class JobSnapshot:
 def build_snapshot(
     processes: Sequence[Process],
     job_state: SupervisorState,
-    told: Mapping[int, StatusReply],
+    replies: Mapping[int, StatusReply],
     *,
     now: float,
     command: str,
@@ -97,18 +96,18 @@ def build_snapshot(
     progress: str = "",
     notes: Sequence[tuple[float, str]] = (),
 ) -> JobSnapshot:
-    """The job at time `now`; `notes` are (time, line), and `told` is by rank."""
-    rows = {rank: [row for row in said.rows if now - said.time < SILENT_S] for rank, said in told.items()}
+    """Return the job's snapshot at time `now`. `replies` is by rank; `notes` holds (time, line)."""
+    rows = {rank: [row for row in reply.rows if now - reply.time < SILENT_S] for rank, reply in replies.items()}
     workers = [worker for process in processes for worker in _workers(process, rows.get(process.rank, []))]
-    silent = {rank for rank, said in told.items() if now - said.time >= SILENT_S}
-    everything = [row for said in rows.values() for row in said]
+    silent = {rank for rank, reply in replies.items() if now - reply.time >= SILENT_S}
+    all_rows = [row for reply in rows.values() for row in reply]
     by_rank = {rank: part for part in job_state.pipelines for rank in part.outcome.ranks}
     states = {process.pipeline: by_rank[process.rank] for process in processes}
-    several = {worker.pipeline: job_state.pipelines[0] for worker in workers}  # of one process, where they are threads
+    several = {worker.pipeline: job_state.pipelines[0] for worker in workers}  # for --launcher threads
     return JobSnapshot(
         command=command,
         seconds=seconds,
-        pipelines=tuple(_pipeline(*item, everything, silent) for item in sorted({**several, **states}.items())),
+        pipelines=tuple(_pipeline(*item, all_rows, silent) for item in sorted({**several, **states}.items())),
         workers=tuple(sorted(workers, key=lambda worker: (worker.pipeline, worker.stage))),
         progress=progress,
         notes=tuple((now - time, line) for time, line in notes),
@@ -116,7 +115,7 @@ def build_snapshot(
 
 
 def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerSnapshot]:
-    """Those of a process, as they say, or as it was planned."""
+    """Return the workers of a process as it reported them, or as planned if it has not replied."""
     if not rows:
         return [WorkerSnapshot(pipeline=process.pipeline, stage=process.stage, device=process.device)]
     return [
@@ -134,7 +133,7 @@ def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerSnaps
 
 
 def _pipeline(number: int, ranks: PipelineState, rows: Sequence[WorkerReport], silent: set[int]) -> PipelineSnapshot:
-    """Who was lost and is back knows best who has seen the most losses."""
+    """Summarise a pipeline. Losses are taken from the worker that has seen the most, since a rejoined one saw fewer."""
     own = [row for row in rows if row["pipeline"] == number]
     witness = max(rows, key=lambda row: len(row["lost"]), default=None)
     away = witness is None or number not in witness["live"]
@@ -149,19 +148,19 @@ def _pipeline(number: int, ranks: PipelineState, rows: Sequence[WorkerReport], s
 
 
 def _state(ranks: PipelineState, rows: Sequence[WorkerReport], *, away: bool, silent: bool) -> str:
-    """What a pipeline does, in a word."""
+    """Return a pipeline's state as one word."""
     if ranks.lost:
         return "lost"
     if ranks.outcome.over:
-        return "ended"
+        return "finished"
     if silent or ranks.unreachable:
         return "silent"
     if ranks.outcome.missing:
-        return "starts"
+        return "starting"
     if not rows:
-        return "runs"
+        return "running"
     if away:
-        return "joins"
+        return "joining"
     if any(row["trains"] for row in rows):
-        return "trains"
-    return "pauses" if any(row["updates"] for row in rows) else "begins"
+        return "training"
+    return "paused" if any(row["updates"] for row in rows) else "loading"

@@ -1,10 +1,10 @@
-"""Where others on this machine, of the same user, look at a running job: `heturun top`.
+"""The launcher's status endpoint for `heturun top`.
 
-    heturun top ── "look" ──► StatusServer ── "look" ──► every worker        (`heturun.launch.supervisor.status_poll`)
-                ◄── the job ──          ◄── "seen" ──
+    heturun top ── request ──► StatusServer ── request ──► every worker    (see `status_poll`)
+                ◄─ snapshot ──              ◄── status ───
 
-The window is a port of the loopback with a key of its own, which opens nothing else. Both stand in a file of the job's
-private folder, which only its user can read: that is how `heturun top` finds the jobs of a machine.
+It listens on the loopback interface with its own key, which grants nothing else. Address and key are in a file in the
+job's private directory, readable only by its user; `heturun top` finds jobs by these files.
 """
 
 from __future__ import annotations
@@ -27,34 +27,34 @@ FILE = "window.json"
 
 
 class StatusServer:
-    """Where others on this machine, of the same user, can look at a job.
+    """Serves snapshots of a job to local clients of the same user.
 
     Args:
-        folder: private; the file with address and key is written there.
-        about: what stands in that file besides.
-        picture: of the job as it is now, as JSON-able values; is called by several threads.
+        folder: private directory for the endpoint file.
+        about: additional entries of that file.
+        snapshot: returns the current state as JSON values; called from several threads.
     """
 
-    def __init__(self, folder: Path, about: Mapping[str, Any], picture: Callable[[], dict[str, Any]]) -> None:
-        self._key, self._picture = secrets.token_bytes(32), picture
+    def __init__(self, folder: Path, about: Mapping[str, Any], snapshot: Callable[[], dict[str, Any]]) -> None:
+        self._key, self._snapshot = secrets.token_bytes(32), snapshot
         listener = wire.listen(local_only=True)
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
         self._pending = PendingConnections(listener)
-        threading.Thread(target=self._accept, name="window", daemon=True).start()
+        threading.Thread(target=self._accept, name="status-server", daemon=True).start()
         text = json.dumps({**about, "address": address, "key": self._key.hex(), "cipher": CIPHER_NAME})
         file = os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(file, "w", encoding="utf-8") as opened:
             opened.write(text)
 
     def close(self) -> None:
-        """Nobody looks any more."""
+        """Stop accepting clients."""
         self._pending.close()
 
     def _accept(self) -> None:
         for sock in self._pending.arrivals():
             try:
                 threading.Thread(target=self._serve, args=(sock,), daemon=True).start()
-            except RuntimeError:  # no more threads for now
+            except RuntimeError:  # out of threads
                 self._pending.reject(sock)
 
     def _serve(self, sock: socket.socket) -> None:
@@ -62,7 +62,7 @@ class StatusServer:
         if nonces is None:
             return
         channel = wire.accepted(sock, self._key, nonces)
-        with suppress(OSError):  # whoever looked has gone
+        with suppress(OSError):  # the client has disconnected
             while channel.receive() is not None:
-                channel.send(self._picture())
+                channel.send(self._snapshot())
         channel.close()

@@ -104,7 +104,7 @@ def test_a_server_whose_cable_was_pulled_counts_again_after_the_next_stop(tmp_pa
         running.until(r"server 0 was declared lost: nobody listens there any more")
         running.until(r"^\[w0/0/0\] Epoch\[0\] Batch ")
         lines = running.end()
-    assert lines[-1] == "heturun: the job ended well, though it lost server0 (w0)"
+    assert lines[-1] == "heturun: the job succeeded, but lost server0 (w0)"
 
 
 @thorough

@@ -28,13 +28,13 @@ def test_a_seal_holds_for_one_value_under_one_name_with_one_key() -> None:
         (b"K" * 32, "joined/1", written), (KEY, "joined/2", written), (KEY, "joined/1", written + b"!"),
         (KEY, "joined/1", b"\x00value"), (KEY, "joined/1", b""), (KEY, "joined/1\x00", written[:-6] + b"value"),
     ]:  # fmt: skip
-        with pytest.raises(UntrustedMessage, match="not sealed with this job's key"):
+        with pytest.raises(UntrustedMessage, match="not signed with this job's key"):
             verify(key, name, value)
 
 
 @pytest.mark.parametrize("text", ["x", "0" * 31, "00" * 15])
 def test_a_key_that_is_none_is_one_line(text: str) -> None:
-    with pytest.raises(UserError, match="HETURUN_KEY is no key of at least 32 hexadecimal digits; give every process"):
+    with pytest.raises(UserError, match="HETURUN_KEY must have at least 32 hexadecimal digits; give every process"):
         job_key({"HETURUN_KEY": text})
     assert job_key({}) is None and job_key({"HETURUN_KEY": "00" * 16}) == b"\0" * 16
 
@@ -105,7 +105,7 @@ def test_a_stranger_cannot_join_a_job_and_finds_it_on_its_interface_only(tmp_pat
     stranger.set("heturun/0/joined/1", '["here", false, false, [0]]')
     status, errors = finish(job)
     assert (status, errors) == (
-        1, "error: 27 bytes in the store under 'heturun/0/joined/1' are not sealed with this job's key: refused\n"
+        1, "error: 27 bytes in the store under 'heturun/0/joined/1' are not signed with this job's key\n"
     )  # fmt: skip
 
 

@@ -188,7 +188,7 @@ def test_a_holder_of_the_key_that_speaks_another_language_ends_only_its_own_conn
         control.publish("still", "here")
         assert control.lookup("still", timeout_s=20) == "here"
     said = capsys.readouterr().err
-    assert said.count("\n") == said.count("heturun: hung up on 127.0.0.1") == 3
+    assert said.count("\n") == said.count("heturun: disconnected 127.0.0.1") == 3
     assert "Traceback" not in said
 
 

@@ -72,7 +72,10 @@ def test_three_processes_gather_broadcast_and_fail_together(tmp_path: Path) -> N
         assert said["at one"] == ([[0], [1], [2]] if rank == 1 else None)
         assert said["from two"] == ["of", 2]
         assert said["mistake"] == said["mistake of one"] == "UserError: profile bad.json: damaged; delete it"
-        assert said["no JSON"] == "TypeError: rank 2 of the group: the value['a'][1] is a PosixPath, which is no JSON"
+        assert (
+            said["no JSON"]
+            == "TypeError: rank 2 of the group: the value['a'][1] is a PosixPath, which is not JSON-serialisable"
+        )
         assert said["after all"] == [0, 1, 2]
     assert [said["pair"] for said in everyone[1:]] == [[[1, 2], 2]] * 2
     assert [said["pair at one"] for said in everyone[1:]] == [[1, 2], None]
@@ -88,9 +91,9 @@ def test_a_process_alone_gets_what_others_would() -> None:
 @pytest.mark.parametrize(
     ("value", "complaint"),
     [
-        ({1: "a number as a key would come back as text"}, "the value has the key 1, which is no text"),
-        ([{"a": {2, 3}}], r"the value\[0\]\['a'\] is a set, which is no JSON"),
-        (ValueError("not a mistake of the user's"), "the value is a ValueError, which is no JSON"),
+        ({1: "a number as a key would come back as text"}, "the value has the key 1, but JSON keys must be strings"),
+        ([{"a": {2, 3}}], r"the value\[0\]\['a'\] is a set, which is not JSON-serialisable"),
+        (ValueError("not a mistake of the user's"), "the value is a ValueError, which is not JSON-serialisable"),
         ("x" * MAX_BYTES, f"a value of {MAX_BYTES + 12} bytes is longer than {MAX_BYTES}"),
     ],
 )

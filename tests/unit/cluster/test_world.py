@@ -370,7 +370,7 @@ def test_a_rank_zero_that_never_publishes_is_named_and_not_our_fault(tmp_path: P
     job = start(tmp_path, FILES, **heturun_environment(2), HETURUN_ADDRESS="127.0.0.1", SECONDS="1")
     status, errors = finish(job)
     assert status == 1
-    assert "PeerLost: waited 1 s for rank 0 (w0) to say where it listens" in errors
+    assert "PeerLost: waited 1 s for rank 0 (w0) to publish its address" in errors
     assert (tmp_path / "failed-True").exists()
 
 
@@ -456,7 +456,7 @@ def test_gloo_and_nccl_get_the_interface_that_owns_the_address() -> None:
     environment: dict[str, str] = {"NCCL_SOCKET_IFNAME": "mine"}
     set_interface(environment, "fd00::2", HERE)
     assert environment == {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "mine"}
-    with pytest.raises(UserError, match=r"address 10.9.9.9 is not of this host, which has lo 127.0.0.1, "):
+    with pytest.raises(UserError, match=r"address 10.9.9.9 is not on this host, which has lo 127.0.0.1, "):
         set_interface({}, "10.9.9.9", HERE)
 
 

@@ -32,7 +32,7 @@ def test_a_subcommand_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytes
     assert capsys.readouterr().err == "heturun: toy wrong: give something else\n"
     with pytest.raises(SystemExit):
         main(["--help"])
-    assert "  tinker   does next to nothing" in capsys.readouterr().out
+    assert "  tinker          does next to nothing" in capsys.readouterr().out
     assert main(["tinkr"]) == 2
     assert capsys.readouterr().err.endswith("; did you mean tinker?\n")
 

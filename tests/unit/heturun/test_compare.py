@@ -15,7 +15,7 @@ from heturun.compare.metrics import IDLE, RunMetrics, extract_metrics, loss_at
 from heturun.compare.results import Comparison, Result, Trial, next_trial, plan_trials, resume_comparison
 from heturun.compare.storage import lock_directory
 from heturun.compare.table import aggregate_results, conclusions, markdown
-from heturun.compare.variants import Variant, check_variants, parse_variant
+from heturun.compare.variants import Variant, check_variants, hetero_label, parse_variant
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.placement import Place
@@ -68,12 +68,12 @@ def test_a_run_that_means_nothing_is_refused(text: str, said: str) -> None:
 @pytest.mark.parametrize(
     ("runs", "heteros", "command", "said"),
     [
-        (["hetpipe:staleness=1"], [], "--staleness 2", "--staleness behind --: --run hetpipe:staleness=1 gives it"),
-        (["allreduce"], [], "--preduce", "--preduce behind --: --run allreduce gives it"),
-        (["x: --local-sgd"], [], "--kvstore=dist_sync", "--kvstore behind --"),
-        (["allreduce"], ["0"], "--hetero 0.1", "--hetero behind --: it stands before --"),
-        (["x: --hetero 0.1"], ["0"], "", "--hetero in --run x: it stands before --"),
-        (["allreduce"], [], "--metrics=m.jsonl", "--metrics behind --: heturun compare sets it"),
+        (["hetpipe:staleness=1"], [], "--staleness 2", "--staleness after --: --run hetpipe:staleness=1 gives it"),
+        (["allreduce"], [], "--preduce", "--preduce after --: --run allreduce gives it"),
+        (["x: --local-sgd"], [], "--kvstore=dist_sync", "--kvstore after --"),
+        (["allreduce"], ["0"], "--hetero 0.1", "--hetero after --: it is also given before --"),
+        (["x: --hetero 0.1"], ["0"], "", "--hetero in --run x: it is also given before --"),
+        (["allreduce"], [], "--metrics=m.jsonl", "--metrics after --: heturun compare sets it"),
         (["allreduce"], [], "--max-steps 9", "give --warmup and --steps before --"),
         (["allreduce", "allreduce"], [], "", "given twice"),
     ],
@@ -164,12 +164,12 @@ def test_another_comparison_does_not_go_on_with_this_one() -> None:
 
 def test_a_trial_is_a_heturun_that_leaves_everything_in_one_folder() -> None:
     asked = Comparison(command=("python3", "t.py"), launcher=("-w", "4"), warmup=20, steps=80)
-    said = " ".join(asked.words(Trial(B, SLOW, 1), "d"))
+    said = " ".join(asked.argv(Trial(B, SLOW, 1), "d"))
     assert said == (
         f"run -w 4 -- python3 t.py --sync preduce --hetero {SLOW} --max-steps 100 --disp-batches 4 "
         "--out d --runs d/tensorboard --metrics d/metrics.jsonl"
     )
-    assert "--hetero" not in asked.words(Trial(B, "0", 1), "d")
+    assert "--hetero" not in asked.argv(Trial(B, "0", 1), "d")
 
 
 def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path: Path) -> None:
@@ -297,7 +297,9 @@ def test_at_equal_time_a_slow_run_has_not_learnt_all_that_it_will() -> None:
     slow, quick = aggregate_results([line(A, 1, 100, 50, 0.0), line(B, 1, 500, 10, 1.0)])
     assert slow.loss is not None and slow.loss < 1 and slow.equal_loss == pytest.approx(8.1, abs=0.2)
     assert quick.loss == quick.equal_loss, "it was the first to be through"
-    assert conclusions([slow, quick]) == [f"{SLOW}: b trains 5.00x as fast as a; b has the lowest loss at equal time."]
+    assert conclusions([slow, quick]) == [
+        f"--hetero {SLOW}: b trains 5.00x as fast as a; b has the lowest loss at equal time."
+    ]
 
 
 def test_a_run_that_failed_is_a_row_that_says_why() -> None:
@@ -305,11 +307,17 @@ def test_a_run_that_failed_is_a_row_that_says_why() -> None:
         aggregate_results([result(Trial(A, "0", 1), 12.345), result(Trial(B, "0", 1), why="status 2: a|b")])
     )
     assert text == (
-        "| run | machines | samples/s | speed-up | failed |\n"
+        "| run | scenario | samples/s | speed-up | failed |\n"
         "| --- | --- | ---: | ---: | --- |\n"
-        "| a | even machines | 12.3 | 1.00x |  |\n"
-        "| b | even machines |  |  | status 2: a\\|b |"
+        "| a | no stragglers | 12.3 | 1.00x |  |\n"
+        "| b | no stragglers |  |  | status 2: a\\|b |"
     )
+
+
+def test_a_scenario_is_never_labelled_with_a_bare_number() -> None:
+    assert hetero_label("0.1") == "random 0.1 s stalls (--hetero 0.1)"
+    assert hetero_label("0") == hetero_label("0.0") == "no stragglers"
+    assert (hetero_label("gc"), hetero_label("")) == ("--hetero gc", "")
 
 
 def test_rounds_show_their_range() -> None:

@@ -39,7 +39,7 @@ def test_the_page_says_what_the_table_says_and_needs_nothing_else(tmp_path: Path
     assert f"{SLOW}: b trains 5.00x as fast as a" in said
     for words in ("95 (90 to 100)", "475 (450 to 500)", "status 1: MemoryError", "&lt;b&gt;odd&lt;/b&gt; &amp; $x_1$"):
         assert words in said, words
-    assert "2 round(s) of 50 updates after 5 of warm-up" in said and "--a &#x27;b c&#x27;" in said
+    assert "2 round(s) of 50 measured steps after 5 warm-up steps" in said and "--a &#x27;b c&#x27;" in said
     assert not re.search(r"<script|<link|@import|https?:", page), "it asks for nothing from elsewhere"
     sources = re.findall(r'(?:src|srcset)="(.{22})', page)
     assert sources == ["data:image/png;base64,"] * 4, "speeds and losses, for light and for dark pages"

@@ -50,11 +50,11 @@ def process(rank: int) -> Process:
 def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> None:
     stood = HangReport(1, {0: WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
     assert format_hang_report(stood, [process(0), process(1), process(2)]) == [
-        "a deadline has passed at rank 1; where everybody stood:",
-        "rank  where   does                                 for     waits for  did before",
-        "0     w0/0/0  RG0                                  30.0 s  stage 1    F0 SA0",
-        "1     w0/1/0  no answer: frozen, ended or cut off  -       -          -",
-        "2     w0/2/0  not yet training                     -       -          -",
+        "timeout on rank 1; status of all workers:",
+        "rank  where   action                          for     waiting for  previous actions",
+        "0     w0/0/0  RG0                             30.0 s  stage 1      F0 SA0",
+        "1     w0/1/0  no reply (hung or unreachable)  -       -            -",
+        "2     w0/2/0  not yet training                -       -            -",
     ]
 
 
@@ -69,7 +69,7 @@ def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all
 
         def send(self, message: Any) -> None:
             asked.append(self.rank)
-            poller.told(self.rank, [{"rank": self.rank, "standing": ["F0", 1.0, "", []]}])
+            poller.record_reply(self.rank, [{"rank": self.rank, "standing": ["F0", 1.0, "", []]}])
 
     for rank in (0, 1):
         poller.connected(rank, Line(rank))  # type: ignore[arg-type]
@@ -103,9 +103,9 @@ def test_the_table_is_printed_before_the_job_ends() -> None:
     with job("-w", "2", "--launcher", "local", code=STUCK) as running:
         assert running.finish(within_s=60) == 1
         text = "\n".join(running.lines)
-    assert text.index("where everybody stood") < text.index("stage 1 does not answer")
+    assert text.index("status of all workers") < text.index("stage 1 does not answer")
     rows = [line for line in running.lines if "RG7" in line]
-    assert [row.split()[1] for row in rows] == ["0", "1"] and all(row.endswith("stage 1    F7 SA7") for row in rows)
+    assert [row.split()[1] for row in rows] == ["0", "1"] and all(row.endswith("stage 1      F7 SA7") for row in rows)
 
 
 @thorough
@@ -130,4 +130,4 @@ tiny.main()
     with job("-w", "2", "--launcher", "local", code=code, more=("--placement", "2x1")) as running:
         assert running.finish(within_s=120) != 0
     rows = {line.split()[1]: line for line in running.lines if line.startswith("heturun: ") and "localhost/" in line}
-    assert "stage 1" in rows["0"] and "no answer" in rows["1"], running.lines
+    assert "stage 1" in rows["0"] and "no reply" in rows["1"], running.lines

@@ -65,7 +65,7 @@ def test_jobs_side_by_side_have_names_of_their_own_and_what_was_asked_for(
 @pytest.mark.parametrize("option", ["--max-restarts=3", "--min-replicas=1", "--log-dir=logs"])
 def test_what_pods_would_not_heed_is_refused(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["-w", "2", option, "--print", "k8s", "true"]) == 2
-    assert f"does not go with {option.partition('=')[0]}: " in capsys.readouterr().err
+    assert f"cannot be combined with {option.partition('=')[0]}: " in capsys.readouterr().err
 
 
 def test_hosts_that_are_not_alike_are_refused(
@@ -74,7 +74,7 @@ def test_hosts_that_are_not_alike_are_refused(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "c.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 2}]")
     assert main(["-c", "c.yml", "--print", "k8s", "true"]) == 2
-    assert "hosts are not (w0 1, w1 2)" in capsys.readouterr().err
+    assert "but found w0 1, w1 2" in capsys.readouterr().err
 
 
 def test_pods_have_the_layout_that_was_found_for_the_command(
@@ -88,7 +88,10 @@ def test_pods_have_the_layout_that_was_found_for_the_command(
 
 @pytest.mark.parametrize(
     ("layout", "said"),
-    [("two_hosts_2x2", "has pipelines that cross hosts"), ("auto", "--placement auto makes a file that is only here")],
+    [
+        ("two_hosts_2x2", "has pipelines that cross hosts"),
+        ("auto", "--placement auto writes a file that the pods cannot read"),
+    ],
 )
 def test_a_layout_that_pods_cannot_have_is_refused(
     layout: str, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

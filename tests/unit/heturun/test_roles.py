@@ -182,9 +182,9 @@ def toys(code: str, *, places: str = "[here, here]", **rules: object) -> list[st
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("asked", [False, True])
-def test_two_helpers_start_with_a_job_are_heard_under_their_names_and_end_with_it(asked: bool) -> None:
-    with job("-w", "2", "--launcher", "local", code=WORK, starter=toys(WAIT, asked=asked)) as running:
+@pytest.mark.parametrize("on_demand", [False, True])
+def test_two_helpers_start_with_a_job_are_heard_under_their_names_and_end_with_it(on_demand: bool) -> None:
+    with job("-w", "2", "--launcher", "local", code=WORK, starter=toys(WAIT, on_demand=on_demand)) as running:
         assert running.finish(within_s=30) == 0, running.lines
         assert running.left(within_s=5) == []
     assert sorted(running.lines) == sorted(

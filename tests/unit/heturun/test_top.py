@@ -135,23 +135,23 @@ def states(snapshot: JobSnapshot) -> list[str]:
 
 def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
     everybody = {rank: row(rank) for rank in range(4)}
-    assert states(poll(job_state(), everybody)) == ["trains", "trains"]
-    assert states(poll(job_state(), {})) == ["runs", "runs"]  # a program that says nothing
+    assert states(poll(job_state(), everybody)) == ["training", "training"]
+    assert states(poll(job_state(), {})) == ["running", "running"]  # a program that says nothing
     assert states(poll(job_state(), everybody, now=9.0)) == ["silent", "silent"]
     at_a_stop = {rank: row(rank, trains=False, updates=9 * (rank < 2)) for rank in range(4)}
-    assert states(poll(job_state(), at_a_stop)) == ["pauses", "begins"]
+    assert states(poll(job_state(), at_a_stop)) == ["paused", "loading"]
     assert states(poll(SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy()), {})) == [
-        "starts",
-        "starts",
+        "starting",
+        "starting",
     ]
 
 
 def test_losses_are_counted_until_a_pipeline_is_back() -> None:
     """One that was frozen was never started again: the others have seen its loss."""
     frozen = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)} | {rank: row(rank) for rank in (2, 3)}
-    assert poll(job_state(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joins", lost=1, joined=0)
+    assert poll(job_state(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joining", lost=1, joined=0)
     back = {rank: row(rank, lost=[1] * (rank < 2)) for rank in range(4)}
-    assert poll(job_state(), back).pipelines[1] == PipelineSnapshot(number=1, state="trains", lost=1, joined=1)
+    assert poll(job_state(), back).pipelines[1] == PipelineSnapshot(number=1, state="training", lost=1, joined=1)
 
 
 def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
@@ -160,7 +160,7 @@ def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
     killed, _ = killed.orders(9.0)
     assert poll(killed, left).pipelines[1] == PipelineSnapshot(number=1, state="lost", lost=1)
     killed, _ = killed.after(Closed(3), 9.0).orders(9.0)
-    again = PipelineSnapshot(number=1, state="starts", lost=1, restarts=1)
+    again = PipelineSnapshot(number=1, state="starting", lost=1, restarts=1)
     assert poll(killed, left).pipelines[1] == again
     assert poll(killed.after(Published(0, "x", "y"), 9.0), left).pipelines[1] == again
 
@@ -170,7 +170,7 @@ def test_threads_of_one_process_are_workers_all_the_same() -> None:
     told = {0: StatusReply(1.0, [row(rank) for rank in range(4)])}
     snapshot = build_snapshot((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
     assert [(each.pipeline, each.stage) for each in snapshot.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
-    assert states(snapshot) == ["trains", "trains"]
+    assert states(snapshot) == ["training", "training"]
 
 
 def test_a_sight_is_the_same_after_its_journey() -> None:
@@ -185,12 +185,12 @@ def test_the_table_of_a_small_job() -> None:
     snapshot = poll(job_state(), {rank: row(rank) for rank in range(4)})
     assert render_lines(snapshot)[:7] == [
         "heturun top  train.py",
-        "0:01:01  84.0 samples/s  2 of 2 pipelines train",
+        "0:01:01  84.0 samples/s  2 of 2 pipelines training",
         "",
-        "pipeline  stage  device     samples/s     own  idle  waits  with    loss  memory",
-        "0 trains      0  w0:cuda:0       40.0  100 ms   30%    10%  1               2 GB",
-        "              1  w0:cuda:1       41.0  100 ms   30%    10%  1     0.5000    2 GB",
-        "1 trains      0  w0:cuda:2       42.0  100 ms   30%    10%  0               2 GB",
+        "pipeline    stage  device     samples/s  compute  idle  sync  peers    loss  memory",
+        "0 training      0  w0:cuda:0       40.0   100 ms   30%   10%  1                2 GB",
+        "                1  w0:cuda:1       41.0   100 ms   30%   10%  1      0.5000    2 GB",
+        "1 training      0  w0:cuda:2       42.0   100 ms   30%   10%  0                2 GB",
     ]
 
 
@@ -200,7 +200,7 @@ def large(pipelines: int, stages: int, *, lost: int) -> JobSnapshot:
         command="python3 train_resnet.py " + "--and-so-on " * 20,
         seconds=1e6,
         pipelines=tuple(
-            PipelineSnapshot(number=n, state="lost" if n == lost else "trains", lost=int(n == lost))
+            PipelineSnapshot(number=n, state="lost" if n == lost else "training", lost=int(n == lost))
             for n in range(pipelines)
         ),
         workers=tuple(
@@ -224,7 +224,7 @@ def test_every_job_fits_a_terminal_of_80_by_24(pipelines: int, stages: int) -> N
     lines = render_lines(snapshot, width=80, height=24)
     assert len(lines) <= 24 and max(map(len, lines)) <= 80
     assert any(line.startswith(f"{pipelines - 1} lost") for line in lines), "the one that needs a look is there"
-    rows = [line for line in lines if re.match(r"\d+ (trains|lost)|  +\d", line)]
+    rows = [line for line in lines if re.match(r"\d+ (training|lost)|  +\d", line)]
     assert all(line.endswith(" GB") for line in rows), "no column falls off the edge"
 
 
@@ -239,7 +239,7 @@ def test_what_is_left_out_is_no_slower_than_what_is_shown() -> None:
     snapshot = large(256, 4, lost=200)
     rows, more = select_rows(snapshot, 10)
     assert [row.pipeline.number for row in rows] == [*range(8), 200]
-    assert more == "and 247 more (trains), none slower than these"
+    assert more == "and 247 more (training), none slower than these"
 
 
 def test_nothing_that_a_job_says_becomes_part_of_the_page() -> None:
@@ -300,7 +300,7 @@ def test_who_does_not_answer_is_not_asked_again() -> None:
         def send(self, message: channel.ControlMessage) -> None:
             self.asked += 1
             if self is awake:
-                threading.Thread(target=poller.told, args=(0, [{"asked": self.asked}])).start()
+                threading.Thread(target=poller.record_reply, args=(0, [{"asked": self.asked}])).start()
 
     poller, awake, frozen = StatusPoller(), Line(), Line()
     poller.connected(0, awake)  # type: ignore[arg-type]
@@ -309,7 +309,7 @@ def test_who_does_not_answer_is_not_asked_again() -> None:
     poller.poll(within_s=0.01)
     poller.poll(within_s=60.0)
     assert (awake.asked, frozen.asked) == (3, 1)
-    poller.gone(0, awake)  # type: ignore[arg-type]
+    poller.disconnected(0, awake)  # type: ignore[arg-type]
     assert poller.poll(within_s=60.0) == {}
 
 
@@ -340,7 +340,7 @@ def test_the_page_is_for_those_who_know_its_token(tmp_path: Path) -> None:
         status, text = get(server.url)
         assert status == 200 and "<main>" in text
         status, text = get(server.url.replace("/?", "/now?"))
-        assert status == 200 and "<main>" not in text and "0 trains" in text
+        assert status == 200 and "<main>" not in text and "0 training" in text
         for wrong in (server.url[:-1], server.url.partition("?")[0]):
             assert get(wrong)[0] == 403
         assert client.job.key.hex() not in server.url
@@ -420,7 +420,7 @@ def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
         build_snapshot((process(0),), made, {0: StatusReply(1.0, [row])}, now=1.0, command="", seconds=1.0)
         for row in launcher.rows
     ]
-    assert [states(snapshot) for snapshot in sights] == [*[["trains"]] * (len(sights) - 1), ["pauses"]]
+    assert [states(snapshot) for snapshot in sights] == [*[["training"]] * (len(sights) - 1), ["paused"]]
     assert [row["updates"] for row in launcher.rows[:-1]] == list(range(1, len(sights)))
     (worker,) = sights[-1].workers
     assert worker.loss is not None and (worker.memory_bytes or 0) > 1e6
@@ -443,7 +443,7 @@ time.sleep(100)"""
             done = subprocess.run(top, capture_output=True, text=True, env=environment, timeout=60)
         finally:
             job.terminate()
-    assert re.search(r"(?m)^0 trains +0  localhost:cpu +40.0  100 ms   30%    10% ", done.stdout), done
+    assert re.search(r"(?m)^0 training +0  localhost:cpu +40.0   100 ms   30%   10% ", done.stdout), done
     assert list(tmp_path.iterdir()) == []
 
 
@@ -464,9 +464,9 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
             shown = subprocess.run(top, capture_output=True, text=True, env=environment, timeout=60).stdout
         finally:
             job.terminate()
-    assert states(snapshot) == ["trains", "trains"]
+    assert states(snapshot) == ["training", "training"]
     assert all(0 < (worker.busy or 0) <= 1 and worker.memory_bytes for worker in snapshot.workers)
-    assert re.search(r"(?m)^1 trains +0  localhost:cpu .* ms .* [MG]B$", shown), shown
+    assert re.search(r"(?m)^1 training +0  localhost:cpu .* ms .* [MG]B$", shown), shown
 
 
 def in_full_swing(folder: Path, job: subprocess.Popen[bytes]) -> JobSnapshot:
