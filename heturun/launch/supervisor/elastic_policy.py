@@ -197,7 +197,7 @@ class HelperState:
         """The time of its fatal failure; inf if it has not failed, may restart or is not needed."""
         if self.dropped:
             return inf
-        final = self.incarnation >= self.helper.role.restarts or self.outcome.mistake is not None
+        final = self.incarnation >= self.helper.role.restarts or self.outcome.user_error is not None
         return self.outcome.failures[0].time if self.outcome.failures and final else inf
 
     def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[RestartHelper]]:
@@ -218,7 +218,7 @@ class SupervisorState:
     Attributes:
         whole: all worker ranks as one group, which decides until the job is elastic.
         helpers: all helpers that the job may start.
-        least: the minimum number of pipelines of a job that will become elastic; None for any other job.
+        default_min_replicas: the minimum number of pipelines of a job that will become elastic; None for any other job.
         elastic: the minimum number of pipelines that the processes reported; None until all have started training.
         losses: the pipeline losses so far, in order.
         end_by: deadline for the remaining pipelines once one has finished.
@@ -230,7 +230,7 @@ class SupervisorState:
     whole: RankStates
     helpers: tuple[HelperState, ...]
     rules: FaultPolicy
-    least: int | None = None
+    default_min_replicas: int | None = None
     elastic: int | None = None
     losses: tuple[PipelineLoss, ...] = ()
     end_by: float = inf
@@ -244,7 +244,7 @@ class SupervisorState:
         *,
         helpers: Sequence[Helper],
         rules: FaultPolicy,
-        least: int | None = None,
+        default_min_replicas: int | None = None,
         server_copies: int = 1,
     ) -> SupervisorState:
         """Return the initial state, given the ranks of each pipeline."""
@@ -253,7 +253,7 @@ class SupervisorState:
             whole=RankStates(tuple(sorted(rank for ranks in pipelines for rank in ranks))),
             helpers=tuple(HelperState(helper, RankStates((helper.rank,))) for helper in helpers),
             rules=rules,
-            least=least,
+            default_min_replicas=default_min_replicas,
             server_copies=server_copies,
         )
 
@@ -314,7 +314,7 @@ class SupervisorState:
     @property
     def _excused(self) -> frozenset[int]:
         """The pipelines lost before training began; the job starts without them."""
-        if self.elastic is not None or self.least is None:
+        if self.elastic is not None or self.default_min_replicas is None:
             return frozenset()
         lost = {loss.pipeline for loss in self.losses}
         return frozenset(p.number for p in self.pipelines if p.number in lost or p.outcome.killed_externally)
@@ -380,7 +380,7 @@ class SupervisorState:
     @property
     def wanted(self) -> int:
         """The minimum number of pipelines."""
-        requested = self.least if self.elastic is None else self.elastic
+        requested = self.default_min_replicas if self.elastic is None else self.elastic
         return max(1, requested or 1) if self.rules.min_replicas is None else self.rules.min_replicas
 
     def verdict(self, now: float) -> RootCause | TooFewPipelines | None:
@@ -390,10 +390,10 @@ class SupervisorState:
             return failed.outcome.verdict(now) if now >= self._fatal_at(failed) else None
         if self.elastic is None:
             return self._startup_verdict(now)
-        user_errors = (pipeline.outcome.mistake for pipeline in self.pipelines)
-        mistake = next((found for found in user_errors if found is not None), None)
-        if mistake is not None:
-            return mistake
+        user_errors = (pipeline.outcome.user_error for pipeline in self.pipelines)
+        user_error = next((found for found in user_errors if found is not None), None)
+        if user_error is not None:
+            return user_error
         if self.left >= self.wanted or now < self._settled_at:
             return None
         return TooFewPipelines(self.left, self.wanted, self._cause)

@@ -117,7 +117,11 @@ class Job:
         self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
         ranks = [[process.rank for process in pipeline] for pipeline in plan.pipelines()]
         self.job_state = SupervisorState.of(
-            ranks, helpers=plan.helpers, rules=rules, least=plan.default_min_replicas, server_copies=plan.server_copies
+            ranks,
+            helpers=plan.helpers,
+            rules=rules,
+            default_min_replicas=plan.default_min_replicas,
+            server_copies=plan.server_copies,
         )
         console.on_broken = self._on_broken_pipe
         self.running: list[LaunchedProcess] = []

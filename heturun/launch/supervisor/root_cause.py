@@ -123,7 +123,7 @@ class RankStates:
         return len(self.closed) == len(self.ranks)
 
     @property
-    def mistake(self) -> RootCause | None:
+    def user_error(self) -> RootCause | None:
         """The first primary failure with exit status 2, actual or announced, which means a usage error."""
         for failure in self.failures:
             rank = failure.rank

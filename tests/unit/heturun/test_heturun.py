@@ -385,13 +385,13 @@ def test_a_deleted_working_directory_is_said_in_one_line(
 
 
 def test_a_rank_that_said_its_status_need_not_have_ended_for_it_to_count() -> None:
-    mistake = (0.0, Failed(0, "--lr x: expected a number", secondary=False, status=2))
-    waited = after(mistake)
+    user_error = (0.0, Failed(0, "--lr x: expected a number", secondary=False, status=2))
+    waited = after(user_error)
     assert waited.verdict(EXIT_S - 0.1) is None
     assert waited.verdict(EXIT_S) == RootCause(0, 2, "--lr x: expected a number")
-    assert waited.mistake == waited.verdict(EXIT_S)
-    killed = after(mistake, (0.5, Exited(0, 143, killed=True)))
-    crashed = after(mistake, (0.5, Exited(0, 139, killed=False)))  # a library that ends badly
+    assert waited.user_error == waited.verdict(EXIT_S)
+    killed = after(user_error, (0.5, Exited(0, 143, killed=True)))
+    crashed = after(user_error, (0.5, Exited(0, 139, killed=False)))  # a library that ends badly
     assert killed.verdict(0.5) == crashed.verdict(0.5) == waited.verdict(EXIT_S)
 
 

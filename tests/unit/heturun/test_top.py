@@ -116,7 +116,7 @@ def row(rank: int, **values: Any) -> dict[str, Any]:
 
 def job_state(*events: Any) -> SupervisorState:
     """Started, elastic, after these events."""
-    made = SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy(max_restarts=1), least=1)
+    made = SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy(max_restarts=1), default_min_replicas=1)
     for event in (*map(Started, range(4)), Elastic(0, 1), *events):
         made = made.after(event, 1.0)
     return made
