@@ -126,7 +126,7 @@ def best_three(problem: Problem) -> list[SimulatedPlan]:
     def simulate(proposal: Proposal) -> SimulatedPlan:
         return simulate_proposal(settings, problem, pace, proposal, updates=UPDATES)
 
-    return rank_proposals(simulate, search(problem), clock=lambda: 0.0, say=lambda done, of: None)[:3]
+    return rank_proposals(simulate, search(problem), clock=lambda: 0.0, on_progress=lambda done, of: None)[:3]
 
 
 def main() -> None:

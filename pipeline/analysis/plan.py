@@ -65,7 +65,7 @@ def propose(
             "the model does not fit into these devices' memory, however it is cut; give a smaller --batch-size"
         )
     plans = rank_proposals(
-        partial(simulate_proposal, settings, problem, pace), found, clock=perf_counter, say=_progress
+        partial(simulate_proposal, settings, problem, pace), found, clock=perf_counter, on_progress=_progress
     )[:SHOWN]
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
@@ -170,16 +170,16 @@ def rank_proposals(
     proposals: Sequence[Proposal],
     *,
     clock: Callable[[], float],
-    say: Callable[[int, int], None],
+    on_progress: Callable[[int, int], None],
 ) -> list[SimulatedPlan]:
     """The proposals, the first of them at least, as a virtual clock sees them; the fastest first."""
     found, end_s = list[SimulatedPlan](), clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
         if found and clock() > end_s:
             break
-        say(number, len(proposals))
+        on_progress(number, len(proposals))
         found.append(simulate(proposal))
-    say(len(proposals), len(proposals))
+    on_progress(len(proposals), len(proposals))
     return sorted(found, key=lambda plan: -plan.samples_per_s)
 
 

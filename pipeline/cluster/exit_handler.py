@@ -15,11 +15,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, PeerOverdue, UntrustedMessage, UserError
 
 if TYPE_CHECKING:
     from pipeline.cluster.launcher_client import LauncherClient
     from pipeline.cluster.rendezvous import LauncherConnection
+
+logger = get_logger(__name__)
 
 USER_STATUS, ERROR_STATUS = 2, 1
 
@@ -107,7 +110,7 @@ def _notify(control: LauncherConnection | None, send: Callable[[LauncherConnecti
             send(channel)
             return True
     except (OSError, EOFError, ValueError) as error:
-        sys.stderr.write(f"warning: could not report this error to the launcher: {error}\n")
+        logger.warning(f"warning: could not report this error to the launcher: {error}")
     return False
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -39,8 +38,11 @@ from pipeline.cluster.rendezvous import (
     pipeline_store,
     read_value,
 )
+from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
+
+logger = get_logger(__name__)
 
 __all__ = ["World", "abort_mpi", "control_channel", "join_world", "report_failures"]
 
@@ -411,7 +413,7 @@ class World:
             if self.rank == 0:
                 self.store.wait(keys, timedelta(seconds=min(self.timeout_s, _SHUTDOWN_S)))
         except RuntimeError as error:
-            sys.stderr.write(f"warning: a rank did not shut down cleanly: {' '.join(str(error).split())}\n")
+            logger.warning(f"warning: a rank did not shut down cleanly: {' '.join(str(error).split())}")
 
 
 def _is_shared(placement: Placement, device: Device) -> bool:
@@ -424,10 +426,9 @@ def _torch_device(device: Device, *, warn: bool) -> torch.device:
         return torch.device("cpu")
     if not torch.cuda.is_available():
         if warn:
-            sys.stderr.write(
-                f"warning: no CUDA on {socket.gethostname()}: {device} and this host's other GPU workers run on the CPU\n"
+            logger.warning(
+                f"warning: no CUDA on {socket.gethostname()}: {device} and this host's other GPU workers run on the CPU"
             )
-            sys.stderr.flush()
         return torch.device("cpu")
     if device.index >= torch.cuda.device_count():
         raise UserError(

@@ -40,7 +40,10 @@ from pipeline.coordination.rpc.curve_keys import curve_keys
 from pipeline.coordination.rpc.messages import FRAME_BYTES
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
+from pipeline.core.log import get_logger
 from pipeline.errors import CoordinatorLost, PeerLost, UserError
+
+logger = get_logger(__name__)
 
 BATCH = 256  # messages handled between two timer checks
 QUEUED = 1000  # unread messages per worker; more are dropped
@@ -221,7 +224,7 @@ class Coordinator:
         """Print each distinct warning once."""
         if text not in self._warnings and len(self._warnings) < _MAX_WARNINGS:
             self._warnings.add(text)
-            print(f"coordinator: {text}", file=sys.stderr, flush=True)
+            logger.warning(f"coordinator: {text}")
 
     def _report_events(self) -> None:
         if self._state_machine.stopped is not None and self.on_stopped is not None:
@@ -231,7 +234,7 @@ class Coordinator:
         for number in before ^ self._lost_servers:
             self.on_server(SERVER_LOST if number in self._lost_servers else SERVER_RETURNED, number)
         for note in self._state_machine.take_notes():
-            print(f"coordinator: {note}", file=sys.stderr, flush=True)
+            logger.warning(f"coordinator: {note}")
 
 
 def _text_of(frames: list[bytes]) -> bytes:

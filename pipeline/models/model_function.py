@@ -2,36 +2,20 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from threading import RLock
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 from torch._subclasses.fake_tensor import unset_fake_temporarily
 
+from pipeline.models.global_rng import seeded
 from pipeline.models.layered import Block
 from pipeline.models.module_copies import tensors_of
 
 Load = Callable[[], Callable[[], Any]]  # runs the user's file, and returns the function
-
-
-@contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Seeds the global generators of torch (CPU), NumPy and `random`, and restores them afterwards."""
-    numpy_state, python_state = np.random.get_state(), random.getstate()
-    with torch.random.fork_rng(devices=()):
-        torch.default_generator.manual_seed(seed % 2**64)
-        np.random.seed(seed % 2**32)
-        random.seed(seed)
-        try:
-            yield
-        finally:
-            np.random.set_state(numpy_state)
-            random.setstate(python_state)
 
 
 class ModelFunction:

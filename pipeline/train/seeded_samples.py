@@ -8,7 +8,6 @@ Built-in data sets draw from generators of their own, and are not wrapped.
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -20,12 +19,11 @@ from torch.utils.data import get_worker_info
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key, Locatable, Samples
 from pipeline.errors import UserError
-from pipeline.models.model_function import seeded
+from pipeline.models.global_rng import forked_generators, seeded
 from pipeline.stage.rng import GENERATOR_LOCK, python_and_numpy_states
 from pipeline.train.plan import Split, Task
 
 TRAIN, VALIDATION = 0, 1  # samples of the two splits draw different numbers
-_thread = threading.local()  # `spare`: a NumPy generator that is not in use
 
 
 def generator_lock() -> AbstractContextManager[None]:
@@ -40,25 +38,6 @@ def generator_lock() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def borrowed_generators() -> Iterator[None]:
-    """Give this thread the global generators of torch (CPU), NumPy and `random`, and restore them afterwards."""
-    with generator_lock():
-        torch_state, python_state = torch.default_generator.get_state(), random.getstate()
-        # Swapping NumPy's generator is much faster than copying its state.
-        numpy_generator = np.random.mtrand.get_bit_generator()
-        spare = getattr(_thread, "spare", None) or np.random.MT19937(0)
-        np.random.mtrand.set_bit_generator(spare)
-        _thread.spare = None  # a nested call needs another
-        try:
-            yield
-        finally:
-            _thread.spare = spare
-            np.random.mtrand.set_bit_generator(numpy_generator)
-            random.setstate(python_state)
-            torch.default_generator.set_state(torch_state)
-
-
-@contextmanager
 def seeded_for_loading(seed: int) -> Iterator[None]:
     """Run the body as after `torch.manual_seed(seed)`, `numpy.random.seed(seed)` and `random.seed(seed)`."""
     with generator_lock(), seeded(seed):
@@ -70,7 +49,7 @@ def seeded_for_sample(seed: int, split: int, key: Key) -> Iterator[None]:
     """Run the body with global generators that depend on the seed, the split, the epoch and the index alone."""
     epoch, index = key if isinstance(key, tuple) else (0, key)
     bits = draw(seed, split, int(epoch), int(index))
-    with borrowed_generators():
+    with generator_lock(), forked_generators():
         # All three are Mersenne Twisters: with one seed, torch and NumPy would draw the same numbers.
         torch.default_generator.manual_seed(bits)  # uses the low 32 bits
         np.random.seed(bits >> 31)

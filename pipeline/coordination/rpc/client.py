@@ -13,7 +13,6 @@ port refuses connections is lost at once; a silent one after `max_silence_s`.
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -40,7 +39,10 @@ from pipeline.coordination.rpc.messages import (
     name_of,
 )
 from pipeline.coordination.rpc.session import Failure, MalformedMessage, Resolved, Session, SessionEvent
+from pipeline.core.log import get_logger
 from pipeline.errors import CoordinatorLost
+
+logger = get_logger(__name__)
 
 PAUSE_S = 0.5  # a longer oversleep means that this process was frozen, not the coordinator
 BYE_TIMEOUT_S = 2.0
@@ -167,7 +169,7 @@ class Client(ClientApi):
             if isinstance(event, Resolved):
                 _resolve(self._futures.pop(event.number, None), event)
             elif isinstance(event, MalformedMessage):
-                sys.stderr.write(f"warning: malformed message from the coordinator: {event.text}\n")
+                logger.warning(f"warning: malformed message from the coordinator: {event.text}")
             elif isinstance(event, PipelineLost):
                 self._on_lost(event.pipeline, event.generation)
             elif isinstance(event, ServerLost | ServerReturned):

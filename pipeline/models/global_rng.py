@@ -1,0 +1,45 @@
+"""Run a user's code with its own state of the global random generators: torch (CPU), NumPy and `random`."""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+
+_thread = threading.local()  # `spare`: a NumPy generator that is not in use
+
+
+@contextmanager
+def forked_generators() -> Iterator[None]:
+    """Restore the global generators after the body, which must seed them. Fast enough to be used per sample."""
+    torch_state, python_state = torch.default_generator.get_state(), random.getstate()
+    # Swapping NumPy's generator is much faster than copying its state.
+    numpy_generator = np.random.mtrand.get_bit_generator()
+    spare = getattr(_thread, "spare", None) or np.random.MT19937(0)
+    np.random.mtrand.set_bit_generator(spare)
+    _thread.spare = None  # a nested call needs another
+    try:
+        yield
+    finally:
+        _thread.spare = spare
+        np.random.mtrand.set_bit_generator(numpy_generator)
+        random.setstate(python_state)
+        torch.default_generator.set_state(torch_state)
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Run the body with all global generators seeded with `seed`, and restore them afterwards."""
+    numpy_state = np.random.get_state()  # includes the cached normal variate, which a swap discards
+    try:
+        with forked_generators():
+            torch.default_generator.manual_seed(seed % 2**64)
+            np.random.seed(seed % 2**32)
+            random.seed(seed)
+            yield
+    finally:
+        np.random.set_state(numpy_state)
