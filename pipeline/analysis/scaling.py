@@ -26,22 +26,22 @@ def scaling_curves(
     *,
     names: Iterable[str] = SYNCHRONISERS,
     most: int = MOST,
-    say: Callable[[str], None],
+    add_note: Callable[[str], None],
 ) -> dict[str, list[tuple[int, float]]]:
     """Synchroniser -> (pipelines, samples per second), from the layout's own number of pipelines in fours.
 
-    One that does not go with the other settings is left out; `say` is told why.
+    One that does not go with the other settings is left out; `add_note` is told why.
     """
     found: dict[str, list[tuple[int, float]]] = {}
     for name in names:
         try:
             curve = _curve(with_sync(settings, name), placement, predict, most=most)
         except UserError as error:
-            say(f"without {name}: {error}")
+            add_note(f"without {name}: {error}")
             continue
         found[name] = curve
         if curve[-1][0] < most:
-            say(f"{name} up to {curve[-1][0]} pipelines: more would take minutes to simulate")
+            add_note(f"{name} up to {curve[-1][0]} pipelines: more would take minutes to simulate")
     return found
 
 

@@ -19,6 +19,7 @@ from pipeline.analysis.scaling import scaling_curves
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs, kind_of, profiled_costs
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
+from pipeline.core.log import muted
 from pipeline.core.plugins import is_plugin
 from pipeline.core.training_script import script_task
 from pipeline.errors import UserError
@@ -92,7 +93,7 @@ def _draw(settings: Settings, placement: Placement, path: Path, predicted: Calla
         _progress(f"simulating {settings.synchroniser}, {placement.num_pipelines} pipelines")
         return predicted(settings, placement).samples_per_s
 
-    found = scaling_curves(settings, placement, speed, say=notes.append)
+    found = scaling_curves(settings, placement, speed, add_note=notes.append)
     _progress("")
     if not found:
         raise UserError("; ".join(notes))
@@ -171,7 +172,8 @@ def build_job(
 ) -> TimedJob:
     """Describe the run as a simulated job: one epoch of --max-steps updates (default 100), without validation."""
     pipelines, workers = placement.num_pipelines, placement.num_stages
-    settings = with_macrobatch(settings, pipelines=pipelines, say=lambda line: None)
+    with muted():
+        settings = with_macrobatch(settings, pipelines=pipelines)
     if settings.pipeline == "dp" and workers > 1:
         raise UserError(f"--pipeline dp needs a layout of one stage; {placement.name} has {workers}")
     hosts = tuple(tuple(device.host for device in row) for row in placement.stages)

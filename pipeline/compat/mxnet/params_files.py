@@ -8,7 +8,6 @@ whether they fit. MXNet cannot load a checkpoint without its graph, so such a fi
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -17,11 +16,13 @@ from torch import Tensor
 from pipeline.compat.mxnet.flags import MxArgs
 from pipeline.compat.mxnet.translate import weights_file
 from pipeline.core.io.atomic_write import atomic_replace
-from pipeline.core.io.encoding import write_line
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.output_paths import Output, check_outputs_writable
+
+logger = get_logger(__name__)
 
 DESCRIBED_FLAGS = ("network", "num_layers", "num_classes", "image_shape", "dtype")
 DESCRIPTION_KEY = "heturun"  # top-level key of our description
@@ -99,7 +100,7 @@ class ParamsFiles:
                     temporary.write_bytes(data)
         except UserError as error:
             self._failure = str(error)
-            write_line(f"WARNING: {self._failure}; it is tried again after the next epoch", sys.stderr)
+            logger.warning(f"WARNING: {self._failure}; it is tried again after the next epoch")
             return
         self._failure = ""
         self._print(f'Saved checkpoint to "{path}"')

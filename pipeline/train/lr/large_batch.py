@@ -58,7 +58,7 @@ def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
     return -(-settings.macrobatch_size // (settings.batch_size * pipelines))
 
 
-def with_macrobatch(settings: Settings, *, pipelines: int, say: object = None) -> Settings:
+def with_macrobatch(settings: Settings, *, pipelines: int) -> Settings:
     """The settings with --macrobatch-size said as --accumulate, for so many pipelines."""
     if not settings.macrobatch_size:
         return settings

@@ -369,7 +369,7 @@ def test_more_machines_like_these_are_faster_as_far_as_their_links_allow(tmp_pat
         return predict(settings, placement, profile=None).samples_per_s
 
     found = scaling_curves(
-        settings, grid(2, 1), speed, names=["allreduce", "adpsgd", "gossip"], most=8, say=said.append
+        settings, grid(2, 1), speed, names=["allreduce", "adpsgd", "gossip"], most=8, add_note=said.append
     )
     assert [count for count, _ in found["adpsgd"]] == [1, 4, 8]
     for curve in found.values():
