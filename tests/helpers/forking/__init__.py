@@ -18,4 +18,5 @@ Do not mark a test `forkable` if it observes what forking changes:
 - The script has another process id than the one that its launcher knows, and is not the launcher's descendant.
 - SIGSTOP sent to the proxy does not stop the script.
 - Its imports are already done: it starts sooner and has more memory mapped.
+- After success it joins its threads and runs its `atexit` handlers, but runs no destructors.
 """

@@ -6,6 +6,7 @@ socket's directory is removed. `requests.log` in that directory says which reque
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import fcntl
@@ -20,6 +21,7 @@ import signal
 import socket
 import sys
 import tempfile
+import threading
 import types
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -147,13 +149,31 @@ def _show_environment_in_proc() -> None:
 
 
 def run_script() -> None:
-    """Run `sys.argv[0]` as `__main__`. The interpreter then exits in its usual way, joining threads and all."""
+    """Run `sys.argv[0]` as `__main__`. If it fails, the interpreter exits in its usual way."""
     path = os.path.abspath(sys.argv[0])
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     if "__mp_main__" in sys.modules:  # multiprocessing's alias
         sys.modules["__mp_main__"] = main
     main.__file__, main.__loader__ = path, SourceFileLoader("__main__", path)
-    exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
+    try:
+        exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
+    except SystemExit as stop:
+        if stop.code not in (None, 0):
+            raise
+
+
+def exit_without_teardown() -> None:
+    """Exit with status 0 as the interpreter does, except for freeing its objects, which is slow."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(ValueError):  # closed
+            stream.flush()
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized():
+        mpi.Finalize()
+    ctypes.CDLL(None).fflush(None)
+    os._exit(0)
 
 
 def main() -> None:
@@ -173,6 +193,7 @@ def main() -> None:
     for name, value in set_by_imports.items():
         os.environ.setdefault(name, value)
     run_script()
+    exit_without_teardown()
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from pipeline.data.loader import MicrobatchFeed
 from pipeline.data.sampler import TrainSampler
 from pipeline.datasets import user_dataset
 from pipeline.errors import UserError
-from pipeline.stage.rng import GENERATOR_LOCK, Draws, generators_of
+from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.train.data_check import check_same_data, fingerprint, same_labels
 from pipeline.train.seeded_samples import with_seeded_samples
 from tests.conftest import thorough
@@ -155,7 +155,7 @@ def test_threads_that_read_and_stages_that_draw_do_not_disturb_each_other():
     expected, found, done = values(load("Slow()", slow).train.inputs), [], threading.Event()
 
     def stage(function):
-        calls = Draws(generators_of(torch.device("cpu")))
+        calls = SeededCaller(generators_of(torch.device("cpu")))
         while not done.wait(0.0002):
             calls.call(0, 1, function)
 

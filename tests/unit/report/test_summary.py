@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from pipeline.core.io.formatting import human_bytes
@@ -184,7 +185,8 @@ def colours(path: Path) -> set[tuple[int, int, int]]:
     from matplotlib.image import imread
 
     pixels = (imread(path)[..., :3] * 255).round().astype(int).reshape(-1, 3)
-    return set(map(tuple, pixels.tolist()))
+    packed = np.unique(pixels @ (1 << 16, 1 << 8, 1))
+    return {(colour >> 16, colour >> 8 & 255, colour & 255) for colour in packed.tolist()}
 
 
 def test_the_timeline_shows_forward_backward_update_and_waiting(tmp_path: Path) -> None:

@@ -25,10 +25,10 @@ from pipeline.sync.timing import Timing
 from tests.conftest import thorough
 
 
-@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in (1, 2))])
+@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in range(1, 6))])
 def test_no_random_job_breaks_a_law(part: int) -> None:
-    """Another hundred each; `make search` looks at ten thousand."""
-    for seed in range(part * 100, part * 100 + 100):
+    """Fifty jobs per part; `make search` looks at ten thousand."""
+    for seed in range(part * 50, part * 50 + 50):
         violation = first_violation(random_case(seed))
         assert not violation, f"{violation}\npython -m pipeline.simulation.fuzz.jobs --job '{random_case(seed).text()}'"
 
@@ -151,8 +151,9 @@ def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> 
     assert "transfer during a round" in first_violation(Case.of(sync="d-psgd", **OVER_NCCL))
 
 
-def test_a_job_goes_the_same_way_again() -> None:
-    for seed in range(40):
+@pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 40), marks=thorough)])
+def test_a_job_goes_the_same_way_again(seeds: range) -> None:
+    for seed in seeds:
         first, second = (JobRun(random_case(seed).job).run(LONGEST_S) for _ in range(2))
         assert first.footprint() == second.footprint()
 

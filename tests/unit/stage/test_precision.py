@@ -16,6 +16,7 @@ from pipeline.stage.executor import Executor
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import LocalTransport, local_transports
+from tests.conftest import thorough
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, cuts, run_threads, small_mlp
 
 Tensors = tuple[Tensor, ...]
@@ -280,6 +281,7 @@ def test_compiled_stages_swap_weights_without_compiling_again(schedule: str, com
     assert not compiler["graph_break"]
 
 
+@thorough
 def test_deferred_batchnorm_is_compiled_once_and_whole(compiler: Any) -> None:
     options = {"deferred_batchnorm": True, "channels_last": True}
     job = resnet_job(1, "gpipe", compile=True, compile_backend="aot_eager", **options)

@@ -16,6 +16,7 @@ from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.sign import ScaledSign
 from pipeline.sync.protocol import Part
 from pipeline.sync.registry import BUCKETING, SYNCHRONISERS
+from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
@@ -46,7 +47,13 @@ def test_what_is_not_finite_in_a_bucket_is_named_by_its_parameter() -> None:
         PerParameterCodec(ScaledSign(), x, buckets(PARTS, least=99)).encode(x)
 
 
-@pytest.mark.parametrize("name", list(BUCKETING))
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if name in ("ef_sgd", "parallel_choco", "signum") else pytest.param(name, marks=thorough)
+        for name in BUCKETING
+    ],
+)
 def test_a_run_in_buckets_is_another_one_and_is_gone_on_with_bit_for_bit(tmp_path: Path, name: str) -> None:
     options: dict[str, Any] = {"sync": name, "compressor": COMPRESSORS.get(name), "task": {"train_size": 160}}
     options |= {"pipelines": 2, "epochs": 1, "validate_every": 0, "checkpoint_every": 5}

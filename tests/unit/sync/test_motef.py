@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from pipeline.errors import UserError
+from tests.conftest import thorough
 from tests.helpers.reference_algorithms import (
     COMPRESSORS,
     RATE,
@@ -73,6 +74,7 @@ def test_without_updates_the_mean_is_kept(name: str) -> None:
     assert np.ptp(trained.x, axis=0).max() < 0.5 * np.ptp(x, axis=0).max()
 
 
+@thorough
 def test_all_reach_the_optimum_of_all_where_choco_stays_apart() -> None:
     """The noise is the same in every step, and so a part of each replica's data."""
     zero, slope = np.zeros((1, REPLICAS, start().shape[1])), []

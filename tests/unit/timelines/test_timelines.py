@@ -52,6 +52,7 @@ from pipeline.timelines.what_if import (
     replay,
     speed,
 )
+from tests.conftest import thorough
 from tests.integration.test_jobs import heturun
 from tests.unit.cluster.test_authentication import KEY, hub
 
@@ -133,10 +134,10 @@ def test_a_replay_keeps_the_hiccups_and_the_slack_between_replicas(layout: str, 
 @pytest.mark.parametrize(
     ("layout", "way"),
     [
-        ("1x4", "--pipeline dp --preduce"),
+        pytest.param("1x4", "--pipeline dp --preduce", marks=thorough),
         ("2x3", "--pipeline pipedream --preduce"),
-        ("2x3", "--pipeline hetpipe"),
-        ("1x4", "--pipeline dp --sync d_psgd"),
+        pytest.param("2x3", "--pipeline hetpipe", marks=thorough),
+        pytest.param("1x4", "--pipeline dp --sync d_psgd", marks=thorough),
     ],
 )
 def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(layout: str, way: str) -> None:

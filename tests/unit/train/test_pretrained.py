@@ -22,6 +22,7 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage
 from pipeline.train.checkpointing.pretrained import load_initial_weights, open_source
+from tests.conftest import thorough
 from tests.helpers.tiny_task import run_here
 
 SHAPE = {
@@ -95,7 +96,9 @@ WRITERS: dict[str, Callable[[dict[str, Tensor], Path], object]] = {
 
 
 @pytest.mark.parametrize("name", WRITERS)
-@pytest.mark.parametrize("counts", [(10,), (3, 7), (2, 3, 3, 2)])
+@pytest.mark.parametrize(
+    "counts", [pytest.param((10,), marks=thorough), pytest.param((3, 7), marks=thorough), (2, 3, 3, 2)]
+)
 def test_a_resnet_of_torchvisions_gives_its_logits_in_any_number_of_stages(
     tmp_path: Path, name: str, counts: tuple[int, ...]
 ) -> None:

@@ -20,6 +20,7 @@ from pipeline.errors import UserError
 from pipeline.models.layered import build_whole, load_full_state
 from pipeline.models.mlp import mlp
 from pipeline.train.checkpointing import dcp
+from tests.conftest import thorough
 from tests.helpers.tiny_task import Points, losses, run_here, tiny_settings
 
 
@@ -41,7 +42,13 @@ def test_the_same_seed_gives_the_same_curve_twice(tmp_path: Path, schedule: str)
 
 
 @pytest.mark.parametrize(
-    ("optimizer", "stop"), [*product(("sgd", "adamw"), (3, 6, 7)), ("lars", 7), ("lamb", 7), ("lbsgd", 7)]
+    ("optimizer", "stop"),
+    [
+        ("sgd", 3),
+        ("sgd", 6),
+        *product(("adamw", "lars", "lamb", "lbsgd"), (7,)),
+        *(pytest.param(*case, marks=thorough) for case in (("sgd", 7), ("adamw", 3), ("adamw", 6))),
+    ],
 )
 def test_a_resumed_run_is_the_uninterrupted_one_bit_for_bit(tmp_path: Path, optimizer: str, stop: int) -> None:
     task: dict[str, Any] = {"batchnorm": True, "dropout": 0.2}
