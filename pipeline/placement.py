@@ -1,4 +1,4 @@
-"""Who runs where: a table of devices, its stages and pipelines, and the rank of every worker.
+"""Placement: a table of devices, its stages and pipelines, and the rank of every worker.
 
     pipe_2_2 = [[rgpu("w0", 0), rgpu("w1", 0)],     row = stage, column = pipeline
                 [rgpu("w0", 1), rgpu("w1", 1)]]
@@ -33,7 +33,7 @@ _SHAPE = re.compile(r"([1-9][0-9]*)x([1-9][0-9]*)")  # stages x pipelines
 
 
 class Place(NamedTuple):
-    """A worker: where it stands in the layout, and the host it runs on."""
+    """A worker's position in the layout, and its host."""
 
     pipeline: int
     stage: int
@@ -42,7 +42,7 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class Device:
-    """A GPU or CPU of a host; `shared` says that several workers may use this GPU. `str` gives "w0:gpu3"."""
+    """A GPU or CPU of a host, printed as "w0:gpu3". `shared` allows several workers on this GPU."""
 
     host: str
     kind: str  # "gpu" or "cpu"
@@ -91,12 +91,12 @@ class Worker(NamedTuple):
 
 @dataclass(frozen=True)
 class Placement:
-    """A table of devices under a name: `rows` as written, one per stage or several equal ones; columns are pipelines.
+    """A named layout. Its `rows` are as written, one per stage or several equal ones; its columns are pipelines.
 
-    `siblings` are the other layouts of the same file, so that an error can name one that fits.
+    `siblings` are the other layouts of the same file, so that an error can suggest one that fits.
 
     Raises:
-        UserError: no rows, rows of unequal length, or one GPU for two workers that does not say `shared=True`.
+        UserError: no rows, rows of unequal length, or two workers on a GPU without `shared=True`.
     """
 
     name: str
@@ -119,7 +119,7 @@ class Placement:
 
     @property
     def rows_per_stage(self) -> tuple[int, ...]:
-        """How many of the written rows each stage stands for."""
+        """The number of written rows that were merged into each stage."""
         return tuple(len(list(same)) for _, same in groupby(self.rows))
 
     @property
@@ -132,7 +132,7 @@ class Placement:
 
     @property
     def size(self) -> int:
-        """Workers of the whole job."""
+        """The number of workers in the job."""
         return self.num_stages * self.num_pipelines
 
     @property
@@ -141,7 +141,7 @@ class Placement:
         return tuple(dict.fromkeys(device.host for row in self.rows for device in row))
 
     def workers(self) -> tuple[Worker, ...]:
-        """Every worker in the order of ranks: the stages of pipeline 0, then of pipeline 1, ..."""
+        """Return all workers in rank order: the stages of pipeline 0, then of pipeline 1, and so on."""
         stages, seen = self.stages, Counter[str]()
         workers: list[Worker] = []
         for pipeline in range(self.num_pipelines):
@@ -152,7 +152,7 @@ class Placement:
         return tuple(workers)
 
     def on_cluster(self, hosts: Sequence[str]) -> Placement:
-        """The same layout with `localhost` replaced by the name of a cluster's only host."""
+        """Return the layout with `localhost` replaced by the cluster's host, if it has only one."""
         if len(hosts) != 1 or LOCAL not in self.hosts:
             return self
         rows = tuple(tuple(replace(d, host=hosts[0]) if d.host == LOCAL else d for d in row) for row in self.rows)
@@ -170,7 +170,7 @@ class Placement:
 
 
 class AvailableDevice(NamedTuple):
-    """A device that may be used, and what its owner says of it; speed: times that of the device that was profiled."""
+    """A device that the planner may use, as the cluster file describes it; `speed` is relative to the profiled one."""
 
     device: Device
     name: str = ""
@@ -179,7 +179,12 @@ class AvailableDevice(NamedTuple):
 
 
 class HostLimits(NamedTuple):
-    """What a cluster file, or -w, allows on a host; `gpus` None = not told. `raised`: how it is given more workers."""
+    """A host's capacity according to the cluster file or -w.
+
+    Attributes:
+        gpus: None if not specified.
+        raised: the advice on adding workers, to which an error message appends the number.
+    """
 
     workers: int
     gpus: int | None = None
@@ -187,15 +192,15 @@ class HostLimits(NamedTuple):
 
 
 def load_placement(spec: str | None, *, directory: Path) -> Placement:
-    """The layout that `--placement` names.
+    """Load the layout that `--placement` names.
 
     Args:
-        spec: None (`my_device` of device_list.py), NAME (of device_list.py), FILE.py:NAME or FILE.py (its `my_device`);
-            or 2x3, which needs no file: 2 stages x 3 pipelines on this machine's CPUs.
-        directory: where device_list.py lies; FILE.py is looked for here if it is not in the current directory.
+        spec: None (`my_device` of device_list.py), NAME (in device_list.py), FILE.py:NAME, FILE.py (its `my_device`),
+            or a shape such as 2x3: 2 stages x 3 pipelines on this machine, on CPUs unless `--device` says otherwise.
+        directory: the location of device_list.py; also searched for FILE.py, after the current directory.
 
     Raises:
-        UserError: no such file, no such name in it, an error in its Python, or a name that is no table of devices.
+        UserError: the file or name is missing, the file raises, or the value is not a table of devices.
     """
     shape = _SHAPE.fullmatch(spec or "")
     if shape is not None:
@@ -210,13 +215,15 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
     if not _is_table(tables[name]):
         raise UserError(f"{given}: {name} in {path} is no table of devices; write rows of devices, as in [[gpu(0)]]")
     _check_size(given, sum(map(len, tables[name])))
-    own = next((key for key, value in layouts.items() if value is tables[name]), name)
-    siblings = tuple(_valid(key, table) for key, table in layouts.items() if key not in (own, name, DEFAULT_NAME))
-    return Placement(own, _as_rows(tables[name]), tuple(layout for layout in siblings if layout is not None))
+    canonical_name = next((key for key, value in layouts.items() if value is tables[name]), name)
+    siblings = tuple(
+        _valid(key, table) for key, table in layouts.items() if key not in (canonical_name, name, DEFAULT_NAME)
+    )
+    return Placement(canonical_name, _as_rows(tables[name]), tuple(layout for layout in siblings if layout is not None))
 
 
 def grid(stages: int, pipelines: int, device: Callable[[int], Device] = cpu) -> Placement:
-    """The layout "2x3": so many stages and pipelines on this machine, the stages of a pipeline side by side."""
+    """Return the layout of a shape such as "2x3" on this machine; a pipeline's stages get consecutive devices."""
     rows = tuple(tuple(device(stages * pipeline + stage) for pipeline in range(pipelines)) for stage in range(stages))
     return Placement(f"{stages}x{pipelines}", rows)
 
@@ -233,17 +240,17 @@ def shape_gpu_index(option: str, local_rank: int, *, workers: int, gpus: int) ->
 
 
 def check(placement: Placement, hosts: Mapping[str, HostLimits]) -> None:
-    """Raises `UserError`, in one line, if the cluster's hosts cannot hold the layout."""
-    complaint = _misfit(placement, hosts)
-    if complaint is None:
+    """Raise `UserError` if the cluster's hosts cannot hold the layout."""
+    problem = _fit_problem(placement, hosts)
+    if problem is None:
         return
-    fitting = [layout.name for layout in placement.siblings if _misfit(layout, hosts) is None]
+    fitting = [layout.name for layout in placement.siblings if _fit_problem(layout, hosts) is None]
     choose = f", or --placement with one that fits: {', '.join(fitting)}" if fitting else ""
-    raise UserError(f"layout {placement.name}: {complaint}{choose}")
+    raise UserError(f"layout {placement.name}: {problem}{choose}")
 
 
-def _misfit(placement: Placement, hosts: Mapping[str, HostLimits]) -> str | None:
-    """Why the hosts cannot hold the layout, or None."""
+def _fit_problem(placement: Placement, hosts: Mapping[str, HostLimits]) -> str | None:
+    """Return why the hosts cannot hold the layout, or None."""
     placement = placement.on_cluster(tuple(hosts))
     unknown = [host for host in placement.hosts if host not in hosts]
     if unknown:
@@ -294,16 +301,16 @@ def _check_shared(placement: Placement) -> None:
 
 
 def _locate(spec: str | None, directory: Path) -> tuple[Path, str]:
-    """The file and the name in it."""
-    folders: tuple[Path, ...] = (Path(), directory)
+    """Return the file and the variable name that `spec` refers to."""
+    directories: tuple[Path, ...] = (Path(), directory)
     if spec is not None and spec.endswith(".py"):
         file, name = spec, DEFAULT_NAME
     elif spec is not None and ":" in spec:
         file, _, name = spec.rpartition(":")
     else:
-        file, name, folders = DEFAULT_FILE, DEFAULT_NAME if spec is None else spec, (directory,)
+        file, name, directories = DEFAULT_FILE, DEFAULT_NAME if spec is None else spec, (directory,)
     given = f"--placement {spec}" if spec else "no --placement"
-    return find(file, folders, given=given, option="--placement"), name
+    return find(file, directories, given=given, option="--placement"), name
 
 
 def _is_table(value: object) -> bool:
@@ -317,7 +324,7 @@ def _as_rows(table: Sequence[Sequence[Device]]) -> tuple[tuple[Device, ...], ...
 
 
 def _valid(name: str, table: Sequence[Sequence[Device]]) -> Placement | None:
-    """A layout to recommend, or None for one that is itself wrong."""
+    """Return the table as a layout to suggest, or None if it is invalid."""
     try:
         return Placement(name, _as_rows(table))
     except UserError:

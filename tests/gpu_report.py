@@ -28,7 +28,7 @@ from tests.simulated_gpu.jobs import run_command, workers
 TOLERANCE = 1e-3
 FIRST_LOSSES = 3  # later ones drift apart, as rounding differences grow
 BENCHMARK_LIMIT_S = 1800.0
-NO_TF32 = {"NVIDIA_TF32_OVERRIDE": "0"}
+NO_TF32 = ("--tf32", "off")
 NO_GPU = "make test-gpu: torch finds no CUDA device here, so nothing was run (`heturun doctor` checks the driver)"
 
 
@@ -71,7 +71,7 @@ class Runner:
     def _train(self, folder: Path, shape: str, *flags: str, **options) -> JobResult:
         flags = (*flags, "--timeout", str(2 * self._limit_s))  # so that a hang lasts until the stacks are printed
         return train_with_heturun(
-            folder, shape, *flags, machine=self._machine, env=NO_TF32, timeout_s=self._limit_s, **options
+            folder, shape, *flags, *NO_TF32, machine=self._machine, timeout_s=self._limit_s, **options
         )
 
 

@@ -1,4 +1,4 @@
-"""heturun doctor -c FILE.yml: what would keep a job from running on these hosts, and the remedy, in a few seconds."""
+"""heturun doctor -c FILE.yml: what would keep a job from running on these hosts, and the remedy."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def main(words: Sequence[str]) -> int:
 
     cluster = this_machine(workers=1, servers=0) if options.config is None else load_cluster(options.config)
     directory = working_directory()
-    seen, roads = examine(cluster, identity=options.identity, directory=directory, within_s=options.timeout)
-    found = findings(seen, roads, directory=directory)
+    seen, roads, nccl = examine(cluster, identity=options.identity, directory=directory, within_s=options.timeout)
+    found = findings(seen, roads, directory=directory, nccl=nccl)
     print(*found, sep="\n", flush=True)
     return 1 if any(finding.remedy for finding in found) else 0

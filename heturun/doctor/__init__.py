@@ -1,5 +1,10 @@
-"""What may keep a job from running on these hosts, found before it starts: `heturun doctor`.
+"""`heturun doctor`: find what would keep a job from running on a cluster, before it starts.
 
-heturun doctor ──ssh──► probe on w0   "look": what it has (`facts.py`)         ──► findings, a line each
-               ──ssh──► probe on w1   "link": how it reaches w0 (`links.py`)        with the remedy
+runner.py starts a probe (probe.py) on every host, over ssh where needed, and sends it requests:
+
+    host info    versions, network, GPUs, limits      host_info.py
+    link         latency and bandwidth to a host      link_benchmark.py
+    NCCL         a round trip between GPUs            nccl_ranks.py
+
+checks.py turns the replies into one line per check, with a remedy where something is wrong.
 """

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from heturun.doctor.host_info import HostInfo
-from heturun.doctor.runner import HostReport, LinkResult
+from heturun.doctor.runner import HostReport, LinkResult, NcclResult
 from heturun.launch.error_hints import hint_for, login
 
 SKEW_S = 0.1  # timelines of several hosts are laid over each other by their clocks
@@ -44,7 +44,9 @@ class ReachedHost(NamedTuple):
         return self.visit.node.host
 
 
-def findings(seen: Sequence[HostReport], roads: Sequence[LinkResult], *, directory: str) -> list[Finding]:
+def findings(
+    seen: Sequence[HostReport], roads: Sequence[LinkResult], *, directory: str, nccl: Sequence[NcclResult] = ()
+) -> list[Finding]:
     """All there is to say; hosts that were not reached come first, for nothing else is known of them."""
     known = [ReachedHost(visit, visit.facts) for visit in seen if visit.facts is not None]
     lost = [_not_reached(visit) for visit in seen if visit.facts is None]
@@ -57,6 +59,7 @@ def findings(seen: Sequence[HostReport], roads: Sequence[LinkResult], *, directo
         *(finding for check in CHECKS for finding in check(known)),
         _directory(known, directory),
         *map(_road, roads),
+        *map(_nccl, nccl),
     ]
 
 
@@ -108,8 +111,7 @@ def _network(each: ReachedHost) -> str:
     address = each.facts.address
     if address is None:
         return f"{each.facts.no_address}"
-    name = next((name for name, its in each.facts.networks.items() if address in its), "the loopback")
-    return f"{address} ({name})"
+    return f"{address} ({each.facts.interface or 'the loopback'})"
 
 
 def _network_remedy(each: ReachedHost) -> str:
@@ -132,9 +134,34 @@ def _gpus_remedy(each: ReachedHost) -> str:
     wanted, found = each.visit.node.gpus, len(each.facts.gpus)
     if wanted is not None and found < wanted:
         return f"the cluster file has `gpus: {wanted}`; correct it, or look at nvidia-smi and CUDA_VISIBLE_DEVICES"
-    if found and each.facts.torch is not None and each.facts.cuda is None:
-        return "torch there was built without CUDA and cannot use them; install one that was"
     return ""
+
+
+def _cuda(known: Sequence[ReachedHost]) -> list[Finding]:
+    """Check the driver and the compute capabilities against torch's wheel, on the hosts that have GPUs."""
+
+    def describe(each: ReachedHost) -> str:
+        capabilities = ", ".join(dict.fromkeys(each.facts.capabilities)) or "unknown"
+        driver, cuda = each.facts.driver or "unknown", each.facts.cuda or "none"
+        return f"driver {driver}, compute capability {capabilities}, torch for CUDA {cuda}"
+
+    with_gpus = [each for each in known if each.facts.gpus]
+    return _each("CUDA", describe, lambda each: each.facts.wheel_problem())(with_gpus) if with_gpus else []
+
+
+def _nccl(result: NcclResult) -> Finding:
+    where = f"{result.gpus} GPU(s) of {', '.join(result.hosts)}"
+    if not result.error:
+        return Finding("NCCL", f"round trip over {where}")
+    if len(result.hosts) > 1:
+        remedy = "check `interface:` and the firewall, or try NCCL_IB_DISABLE=1"
+    else:
+        remedy = "if NCCL hangs, try NCCL_P2P_DISABLE=1"
+    return Finding(
+        "NCCL",
+        f"round trip over {where} failed: {result.error}",
+        f"{remedy}; --backend gloo avoids NCCL between stages",
+    )
 
 
 def _clocks(known: Sequence[ReachedHost]) -> Iterator[Finding]:
@@ -180,6 +207,7 @@ CHECKS: tuple[Callable[[Sequence[ReachedHost]], list[Finding] | Iterator[Finding
     _each("network", _network, _network_remedy),
     _each("free ports", lambda each: str(each.facts.ports or "unknown"), _ports_remedy),
     _each("GPUs", _gpus, _gpus_remedy),
+    _cuda,
     _clocks,
     _each("open files", lambda each: f"up to {each.facts.open_files}", _files_remedy),
     _each(

@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import os
 import platform
-import re
 import resource
 import shutil
 import socket
-import subprocess
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from heturun.agent.main import advertised_address
-from heturun.launch import hosts
 from heturun.launch.backends.mpi import find_mpirun
+from pipeline.cluster import nvidia
 from pipeline.cluster.version_check import edition
 
-GPU_S = 3.0  # for nvidia-smi, which is slow where its daemon does not run
 SHARED_MEMORY = "/dev/shm"
 PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 CONNECTIONS = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
@@ -48,9 +43,24 @@ class HostInfo:
     networks: dict[str, list[str]]
     ports: int | None
     gpus: list[str]
+    driver: str | None
+    capabilities: list[str]
     open_files: int
     shared_bytes: int | None
     directory: bool
+
+    @property
+    def interface(self) -> str | None:
+        """The network interface that has `address`; None for the loopback."""
+        return next((name for name, addresses in self.networks.items() if self.address in addresses), None)
+
+    def wheel_problem(self) -> str:
+        """Return why the installed torch cannot use the GPUs and what to install; "" if no reason is known."""
+        if not self.gpus or self.torch is None:
+            return ""
+        capabilities = list(filter(None, map(nvidia.parse_version, self.capabilities)))
+        problem = nvidia.wheel_problem(self.cuda, self.driver, capabilities)
+        return problem and f"{problem}; {nvidia.wheel_remedy(self.driver, capabilities)}"
 
 
 def look(*, address: str | None, interface: str | None, connected: str, directory: str) -> HostInfo:
@@ -60,7 +70,9 @@ def look(*, address: str | None, interface: str | None, connected: str, director
         address, interface: as the cluster file has them. connected: its address on the way to the launcher.
         directory: where the job would run.
     """
-    version, cuda = installed_torch()
+    version, cuda = nvidia.installed_torch()
+    count = nvidia.count_gpus(os.environ)
+    gpus = nvidia.query_gpus(os.environ)[:count] if count else []
     mpirun, own, why = find_mpirun(), None, None
     try:
         own = advertised_address(address, interface, connected)
@@ -77,21 +89,13 @@ def look(*, address: str | None, interface: str | None, connected: str, director
         no_address=why,
         networks=_networks(),
         ports=free_ports(),
-        gpus=_gpus(),
+        gpus=[f"{gpu.name}, {gpu.memory}" for gpu in gpus] or ["a GPU whose driver does not answer"] * count,
+        driver=gpus[0].driver if gpus else None,
+        capabilities=["{}.{}".format(*gpu.capability) for gpu in gpus if gpu.capability],
         open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],  # heturun raises the soft limit to this one
         shared_bytes=shutil.disk_usage(SHARED_MEMORY).free if os.path.isdir(SHARED_MEMORY) else None,
         directory=os.path.isdir(directory),
     )
-
-
-def installed_torch() -> tuple[str | None, str | None]:
-    """The version of torch and the CUDA that it was built for, from its files: to load it takes seconds."""
-    found = importlib.util.find_spec("torch")
-    if found is None or found.origin is None:
-        return None, None
-    text = Path(found.origin).with_name("version.py").read_text(encoding="utf-8")
-    version, cuda = (re.search(rf"^{name}\b[^=\n]*= '([^']+)'", text, re.M) for name in ("__version__", "cuda"))
-    return (None if version is None else version[1]), (None if cuda is None else cuda[1])
 
 
 def free_ports() -> int | None:
@@ -123,16 +127,3 @@ def _networks() -> dict[str, list[str]]:
         for name, addresses in found.items()
     }
     return {name: addresses for name, addresses in kept.items() if addresses}
-
-
-def _gpus() -> list[str]:
-    """A line per NVIDIA GPU: its name and its free memory, if its driver says so."""
-    count = hosts.num_gpus(os.environ)
-    if not count:
-        return []
-    asked = ["nvidia-smi", "--query-gpu=name,memory.free,memory.total", "--format=csv,noheader"]
-    lines: list[str] = []
-    with contextlib.suppress(OSError, subprocess.SubprocessError):
-        shown: Any = subprocess.run(asked, capture_output=True, text=True, timeout=GPU_S, check=True).stdout
-        lines = [line.strip() for line in shown.splitlines() if line.strip()]
-    return lines[:count] or ["a GPU whose driver does not answer"] * count

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
 import time
 from dataclasses import asdict
@@ -11,6 +12,7 @@ from typing import Any
 
 from heturun.doctor.host_info import look
 from heturun.doctor.link_benchmark import Responder, measure
+from heturun.doctor.nccl_ranks import run_ranks
 
 MARK = "heturun-probe "  # before every answer: a shell's start-up files may print, too
 
@@ -28,6 +30,11 @@ def _answer(question: dict[str, Any], responder: Responder, token: bytes) -> dic
     kind = question.pop("type")
     if kind == "clock":
         return {"time": time.time()}
+    if kind == "port":
+        with socket.create_server(("", 0)) as free:
+            return {"port": free.getsockname()[1]}
+    if kind == "nccl":
+        return {"error": run_ranks(**question)}
     if kind == "link":
         try:
             return measure(question["address"], question["port"], token)._asdict()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import shlex
 import subprocess
@@ -31,6 +32,8 @@ from pipeline.errors import UserError
 CONNECT_S = 5  # for ssh
 LINK_S = 6.0  # for one link: two connections, echoes and a moment of full speed
 CLOCKS = 3
+NCCL_TIMEOUT_S = 120  # includes importing torch once per GPU
+NCCL_VARIABLES = ("NCCL_", "TORCH_NCCL_", "LD_LIBRARY_PATH")  # passed on from here, as in a job
 
 
 class ProbeError(Exception):
@@ -61,6 +64,14 @@ class LinkResult(NamedTuple):
     to: str
     carried: LinkSpeed | None
     why: str = ""
+
+
+class NcclResult(NamedTuple):
+    """The outcome of an NCCL round trip between `gpus` GPUs of `hosts`; `error` is empty if it succeeded."""
+
+    hosts: tuple[str, ...]
+    gpus: int
+    error: str = ""
 
 
 class Probe:
@@ -116,7 +127,7 @@ class Probe:
 
 def examine(
     cluster: Cluster, *, identity: Path | None, directory: str, within_s: float
-) -> tuple[list[HostReport], list[LinkResult]]:
+) -> tuple[list[HostReport], list[LinkResult], list[NcclResult]]:
     """All hosts of a cluster, and this one if it is none of them; and every link between those that were reached.
 
     Args:
@@ -142,7 +153,53 @@ def examine(
                 return HostReport(node=node, here=at_home, trouble=str(error))
 
         seen = list(pool.map(visit, nodes))
-        return seen, _ways(seen, probes, pool.map)
+        env = {name: value for name, value in os.environ.items() if name.startswith(NCCL_VARIABLES)} | dict(cluster.env)
+        return seen, _ways(seen, probes, pool.map), check_nccl(seen, probes, pool.map, env=env)
+
+
+def check_nccl(
+    reports: Sequence[HostReport],
+    probes: Mapping[str, Probe],
+    parallel_map: Callable[..., Any],
+    *,
+    env: Mapping[str, str],
+) -> list[NcclResult]:
+    """Run an NCCL round trip among the GPUs of each host, then among the first GPUs of all hosts that have passed.
+
+    Hosts whose driver or torch is known not to fit their GPUs are left out: another check reports them.
+    """
+    infos = {each.node.host: each.facts for each in reports if each.facts is not None and each.facts.gpus}
+    infos = {host: info for host, info in infos.items() if info.torch is not None and not info.wheel_problem()}
+
+    def run(host: str, ranks: Sequence[int], size: int, init_method: str | None = None) -> str:
+        interface = infos[host].interface if init_method else None
+        variables = {"NCCL_SOCKET_IFNAME": interface, **env} if interface else dict(env)
+        request = {"ranks": list(ranks), "size": size, "init_method": init_method, "env": variables}
+        try:
+            return str(
+                probes[host].ask("nccl", within_s=NCCL_TIMEOUT_S + LINK_S, timeout_s=NCCL_TIMEOUT_S, **request)["error"]
+            )
+        except ProbeError as error:
+            return str(error)
+
+    def within_host(host: str) -> NcclResult:
+        gpus = len(infos[host].gpus)
+        return NcclResult((host,), gpus, run(host, range(gpus), gpus))
+
+    results: list[NcclResult] = list(parallel_map(within_host, infos))
+    passed = tuple(each.hosts[0] for each in results if not each.error and infos[each.hosts[0]].address is not None)
+    if len(passed) < 2:
+        return results
+    try:
+        port = probes[passed[0]].ask("port", within_s=LINK_S)["port"]
+    except ProbeError as error:
+        return [*results, NcclResult(passed, len(passed), f"{passed[0]}: {error}")]
+    address = str(infos[passed[0]].address)
+    meeting = f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
+    with ThreadPoolExecutor(len(passed)) as pool:  # all ranks must run at once
+        errors = list(pool.map(lambda host: run(host, [passed.index(host)], len(passed), meeting), passed))
+    first = next((f"{host}, {error}" for host, error in zip(passed, errors, strict=True) if error), "")
+    return [*results, NcclResult(passed, len(passed), first)]
 
 
 @contextmanager

@@ -1,10 +1,10 @@
-"""What a pipeline does until the run stops next: its batches, one ticket each, and what follows from a ticket.
+"""The batches that one pipeline trains on between two sync points.
 
-    k        3   4   5       batches of this pipeline, counted over the whole run; micro-batches are k * M + part
-    ticket   7   9   12      the place in the common order: which samples, which update of the calendar, which rate
+    k              3   4   5      this pipeline's batches, counted over the run; micro-batches are k * M + part
+    batch index    7   9   12     position in the global order, which decides samples, update and learning rate
 
-Where all pipelines do the same number of batches, a pipeline's tickets are its batches, known beforehand. Otherwise
-they are handed out while the run goes on (`dynamic_batches.py`).
+Where all pipelines train on the same number of batches, the index of batch k is k. Otherwise the coordinator dispatches
+indices on demand (batch_dispatch.py).
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from pipeline.data.sampler import TrainSampler
 
 
 class BatchIndexSource(Protocol):
-    """The tickets of a pipeline's batches."""
+    """Maps a pipeline's batches to global batch indices."""
 
     def batch_index(self, k: int) -> int | None:
-        """That of batch `k`; None at the end of the segment."""
+        """Return the global index of batch `k`, or None at the end of the segment."""
 
 
 @dataclass(frozen=True)
 class StaticBatchIndices:
-    """Tickets that are the batches themselves, up to `stop`."""
+    """The identity mapping, up to batch `stop`."""
 
     stop: int
 
@@ -37,12 +37,12 @@ class StaticBatchIndices:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchAssignment:
-    """The batches from `first` on, until there are no more tickets; iterating gives their micro-batches, ever again.
+    """A pipeline's batches from `first` to the end of the segment. Iterating yields their micro-batches, repeatably.
 
-    Args:
-        plan: what the batch of a ticket holds.
-        samples: what is read, from micro-batch `begin` to `end` (None: its own end): the same object for several pieces
-            of work that are read in one go.
+    Attributes:
+        plan: gives the samples of a global batch index.
+        samples: what the loader reads, from micro-batch `begin` to `end` (None: to its end). Assignments that share
+            this object are read without restarting the loader.
     """
 
     segments: Segments
@@ -60,20 +60,20 @@ class BatchAssignment:
             k += 1
 
     def batch_index(self, k: int) -> int:
-        """That of a batch which is done here."""
+        """Return the global index of batch `k`, which must belong to this assignment."""
         batch_index = self.batch_indices.batch_index(k)
         assert batch_index is not None
         return batch_index
 
     def name(self, microbatch: int) -> int:
-        """What a micro-batch is called where random numbers are drawn: by its place in the data, so none come twice."""
+        """Return the ID that seeds a micro-batch's random numbers: its position in the data, so it is unique."""
         k, part = divmod(microbatch, self.plan.microbatches)
         return self.plan.name(self.batch_index(k) * self.plan.microbatches + part)
 
     def update(self, microbatch: int) -> int:
-        """The number, from 0, of the run's update that a micro-batch goes into."""
+        """Return the zero-based number of the update that a micro-batch contributes to."""
         return self.segments.update(self.batch_index(microbatch // self.plan.microbatches))
 
     def length(self, k: int) -> int:
-        """Samples of this pipeline in batch `k`."""
+        """Return the number of this pipeline's samples in batch `k`."""
         return self.plan.batch_length(self.batch_index(k))

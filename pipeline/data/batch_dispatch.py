@@ -1,13 +1,13 @@
-"""Which batches a pipeline works on when nobody knows beforehand: tickets, asked for one by one, until there are none.
+"""Dynamic batch dispatch: a pipeline requests global batch indices from the coordinator until none is left.
 
-    coordinator   7 ... 9 ... 12 ... none            the common order of the epoch, handed out on demand
-    stage 0       k=3   k=4   k=5    end at k=6      asks, some way ahead
-    stage 1, 2    7     9     12     end             are told by stage 0, so that all end at the same k
+    coordinator   7 ... 9 ... 12 ... none            hands out the epoch's batches on demand
+    stage 0       k=3   k=4   k=5    end at k=6      requests them a little ahead
+    stage 1, 2    7     9     12     end             receive them from stage 0, so all end at the same k
 
-A pipeline that was declared lost and has joined again lives anew: what stage 0 told in an earlier life is passed over,
-and in that life it told everybody that there is no more, since a stage may not yet know of the loss.
+A pipeline that rejoins after being declared lost has a new generation, and ignores messages of earlier ones. Before it
+rejoins, stage 0 sends the end marker, because other stages may not know of the loss yet.
 
-k counts the batches of this pipeline over the whole run; micro-batches are numbered k * M + part.
+k counts this pipeline's batches over the whole run; micro-batches are numbered k * M + part.
 """
 
 from __future__ import annotations
@@ -23,46 +23,46 @@ from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.transport.protocol import Transport
 
 END, ABANDONED = -1, -2
-UNNUMBERED = 0  # messages about tickets of an earlier life may be of any batch
-REMEMBERED = 256  # tickets of batches long past are forgotten
+UNNUMBERED = 0  # the micro-batch tag of all messages: those of an earlier generation may be about any batch
+REMEMBERED = 256  # how many recent indices are kept
 
 
 class BatchDispatcher:
-    """The tickets of one stage; `batch_index(k)` may be asked for in any order, and gives the same answer on all stages."""
+    """One stage's view of the dispatched batch indices. They may be queried in any order, and all stages agree."""
 
     def __init__(self, ask: ClientApi, transport: Transport, *, stage: int, stages: int, accumulate: int = 1) -> None:
         self._client, self._transport = ask, transport
         self._stage, self._stages = stage, stages
-        # the others are told of a batch before stage 0 begins the one before; the last stage needs those of an update
+        # Stage 0 announces a batch before it starts the previous one; the last stage needs all batches of an update.
         self._ahead = 0 if stage else accumulate if stages > 1 else accumulate - 1
         self._segment = 0
         self.life = 0  # the generation with which this pipeline takes part; the same on all stages
         self._known: dict[int, int] = {}
-        self._next = 0  # the first k whose ticket is not yet known
-        self._asked: dict[int, Future[int | None]] = {}
+        self._next = 0  # the first k whose index is unknown
+        self._requests: dict[int, Future[int | None]] = {}
         self.end: int | None = 0  # the first k that is not of this segment, once it is known
         self.abandoned = False  # whether it ended because the coordinator is gone
 
     def begin(self, segment: int, k: int) -> None:
-        """The batches of this segment begin with number `k` of this pipeline."""
+        """Start a segment whose first batch is this pipeline's batch `k`."""
         self._segment, self._next, self.end = segment, k, None
-        self._asked.clear()
+        self._requests.clear()
 
     def part(self, k: int) -> None:
-        """This life is over: who waits for the first stage's word on batch `k` waits no longer."""
+        """End this generation at batch `k`, releasing the stages that wait for its index."""
         if self._stage == 0:
-            self._tell(k, END)
+            self._announce(k, END)
 
     def batch_index(self, k: int) -> int | None:
-        """The ticket of batch `k`; None at the end of the segment. Waits for whoever knows."""
-        for number in range(self._next, k + 1 + self._ahead):  # also where k is known: the others must hear in time
-            self._learn(number)
+        """Return the global index of batch `k`, or None at the end of the segment; blocks until it is known."""
+        for number in range(self._next, k + 1 + self._ahead):  # even if k is known, so that other stages hear in time
+            self._fetch(number)
         return self._known.get(k)
 
-    def _learn(self, k: int) -> None:
+    def _fetch(self, k: int) -> None:
         if self.end is not None or k in self._known:
             return
-        batch_index = self._ask(k) if self._stage == 0 else self._hear(k)
+        batch_index = self._request(k) if self._stage == 0 else self._receive(k)
         if batch_index < 0:
             self.end, self.abandoned = k, batch_index == ABANDONED
         else:
@@ -70,44 +70,44 @@ class BatchDispatcher:
             self._known.pop(k - REMEMBERED, None)
         self._next = k + 1
 
-    def _ask(self, k: int) -> int:
-        answer = self._asked.pop(k, None) or self._client.batch_index(self._segment, k)
+    def _request(self, k: int) -> int:
+        reply = self._requests.pop(k, None) or self._client.batch_index(self._segment, k)
         try:
-            given = answer.result()
+            given = reply.result()
             batch_index = END if given is None else given
-        except Fenced:  # drain, and meet it at the end of the segment
+        except Fenced:  # drain the pipeline; the fence is handled at the end of the segment
             batch_index = END
         except (CoordinatorLost, TooFewReplicas):
             batch_index = ABANDONED
         if batch_index >= 0:
-            self._asked[k + 1] = self._client.batch_index(self._segment, k + 1)
-        self._tell(k, batch_index)
+            self._requests[k + 1] = self._client.batch_index(self._segment, k + 1)
+        self._announce(k, batch_index)
         return batch_index
 
-    def _tell(self, k: int, batch_index: int) -> None:
+    def _announce(self, k: int, batch_index: int) -> None:
         if self._stages > 1:
-            told = (torch.tensor([k, batch_index, self.life]),)
+            message = (torch.tensor([k, batch_index, self.life]),)
             for stage in range(1, self._stages):
-                self._transport.send(stage, "C", UNNUMBERED, told)
+                self._transport.send(stage, "C", UNNUMBERED, message)
 
-    def _hear(self, k: int) -> int:
+    def _receive(self, k: int) -> int:
         while True:
-            (told,) = self._transport.recv(0, "C", UNNUMBERED)
-            number, batch_index, life = told.tolist()
+            (message,) = self._transport.recv(0, "C", UNNUMBERED)
+            number, batch_index, life = message.tolist()
             if life >= self.life and number >= k:
                 return int(batch_index)
 
 
 @dataclass(frozen=True)
 class DispatchedSampler:
-    """The samples of the micro-batches of this pipeline; `plan` is the common order, as one pipeline would read it."""
+    """Samples this pipeline's micro-batches by dispatched index; `plan` is the global order."""
 
     plan: TrainSampler
     book: BatchDispatcher
 
     @property
     def count(self) -> None:
-        """Nobody knows."""
+        """None: the number of micro-batches is not known in advance."""
         return None
 
     def keys(self, microbatch: int) -> list[tuple[int, int]]:
@@ -116,7 +116,7 @@ class DispatchedSampler:
         return [] if batch_index is None else self.plan.keys(batch_index * self.plan.microbatches + part)
 
     def length(self, k: int) -> int:
-        """Samples in batch `k`."""
+        """Return the number of samples in batch `k`."""
         batch_index = self.book.batch_index(k)
         assert batch_index is not None
         return self.plan.batch_length(batch_index)

@@ -1,19 +1,21 @@
-"""When things happen in a run, counted in batches: updates, ends of epochs, and the stops at which the pipe runs empty.
+"""The step schedule: after which batches a run updates, ends an epoch, validates and checkpoints.
 
-batch    0   1   2   3   4 | 5   6   7   8   9 |      5 batches an epoch, an update every 2 (and at the epoch's end)
-update       1       2   3       4       5   6        the pipe is drained only where something has to look at the
-stop                     ^                   ^        weights: validation, a checkpoint, the end
+    batch        0   1   2   3   4 | 5   6   7   8   9 |      5 batches per epoch, an update every 2 and at its end
+    update           1       2   3       4       5   6
+    sync point                   ^                   ^
 
-A run that goes on with an epoch which another number of pipelines began numbers its batches so that the epoch ends
-where it would end here: begun after 5 updates, 3 of its 5 batches left, it starts with batch 2 and update 6.
+The pipeline is drained only at sync points, where the weights are needed: for validation, a checkpoint or the end.
 
-batch            2   3   4 | 5   6   7   8   9 |
-update               6   7       8       9  10
+A run that resumes mid-epoch with another number of pipelines numbers its batches so that the epoch ends where it
+normally would. Resumed after 5 updates with 3 of 5 batches left, it starts with batch 2 and update 6:
 
-Batches that are handed out while the run goes on have tickets. A stretch of them, between two stops, is a segment:
+    batch                2   3   4 | 5   6   7   8   9 |
+    update                   6   7       8       9  10
 
-calendar, P = 3 pipelines     batch   0       1       2       3  |      an epoch is 4 batches each, then a stop
-tickets                               0 1 2   3 4 5   6 7 8   9  | 10   an epoch of 10 batches: a short last row
+A segment is the stretch between two sync points. Dispatched batches have global indices:
+
+    batch of each of 3 pipelines    0       1       2       3  |
+    global batch index              0 1 2   3 4 5   6 7 8   9  | 10     an epoch of 10 batches: the last row is short
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from typing import NamedTuple
 
 
 class DataPosition(NamedTuple):
-    """How far a run has come in the data, whoever reads it: whole epochs, and samples of the next one's order."""
+    """A run's progress through the data for any number of pipelines: whole epochs, and samples of the next one."""
 
     epoch: int = 0
     samples: int = 0
@@ -35,12 +37,14 @@ START_OF_DATA = DataPosition()
 
 @dataclass(frozen=True, kw_only=True)
 class StepSchedule:
-    """The plan of a run.
+    """Converts between batches, updates and epochs, and says when to validate and checkpoint.
 
-    max_updates: ends the run early. validate_every: epochs between validations, 0 for none. checkpoint_every: updates
-    between checkpoints, besides those at the end of every epoch; None where no checkpoints are written.
-    syncs_at_epoch_end: whether replicas agree at the end of every epoch, so that the pipe has to be empty there.
-    start, made: the first batch of a run that goes on with another's, and the updates made before it.
+    Attributes:
+        max_updates: ends the run early.
+        validate_every: epochs between validations; 0 for none.
+        checkpoint_every: updates between checkpoints, in addition to one per epoch; None if none are written.
+        syncs_at_epoch_end: replicas synchronise after every epoch, which makes its end a sync point.
+        start, made: the first batch of a resumed run, and the number of updates before it.
     """
 
     batches_per_epoch: int
@@ -59,8 +63,8 @@ class StepSchedule:
 
     @cached_property
     def shift(self) -> int:
-        """Updates made until the start, less those that this calendar would have made until there."""
-        return self.made - self._own_updates(self.start)
+        """The updates made before `start`, minus those that this schedule would have made by then."""
+        return self.made - self._unshifted_updates(self.start)
 
     @cached_property
     def total_updates(self) -> int:
@@ -72,45 +76,45 @@ class StepSchedule:
         return self.batch_after(self.total_updates)
 
     def batch_after(self, updates: int) -> int:
-        """The batch before which so many updates have been made."""
+        """Return the first batch after `updates` updates."""
         epoch, rest = divmod(updates - self.shift, self.updates_per_epoch)
         first = epoch * self.batches_per_epoch
-        if epoch == self._begun_epoch:
+        if epoch == self._resumed_epoch:
             first, rest = self.start, updates - self.made
         return min(first + rest * self.accumulate, (epoch + 1) * self.batches_per_epoch)
 
     def updates_after(self, batches: int) -> int:
-        """The number of updates made once `batches` batches (up to the end of an update) are through."""
-        return self._own_updates(batches) + self.shift
+        """Return the number of updates after `batches` batches, which must end an update."""
+        return self._unshifted_updates(batches) + self.shift
 
-    def _own_updates(self, batches: int) -> int:
-        """Those of this calendar from its beginning on; in the begun epoch they are counted back from its end."""
+    def _unshifted_updates(self, batches: int) -> int:
+        """Count updates as if this schedule had run from the start; in the resumed epoch, backwards from its end."""
         epoch, within = divmod(batches, self.batches_per_epoch)
-        if epoch == self._begun_epoch:
+        if epoch == self._resumed_epoch:
             left = (epoch + 1) * self.batches_per_epoch - self.start
-            begun = (epoch + 1) * self.updates_per_epoch - -(-left // self.accumulate)
-            return begun + -(-(batches - self.start) // self.accumulate)
+            before_start = (epoch + 1) * self.updates_per_epoch - -(-left // self.accumulate)
+            return before_start + -(-(batches - self.start) // self.accumulate)
         return epoch * self.updates_per_epoch + -(-within // self.accumulate)
 
     @cached_property
-    def _begun_epoch(self) -> int:
+    def _resumed_epoch(self) -> int:
         return self.start // self.batches_per_epoch
 
     def ends_epoch(self, batches: int) -> bool:
         return batches > 0 and batches % self.batches_per_epoch == 0
 
     def validates(self, batches: int) -> bool:
-        """Whether a validation follows when `batches` batches are through: by epochs, and at the very end."""
+        """Whether validation follows after `batches` batches: periodically, and at the end of the run."""
         return self.validation_due(batches) or (self.validate_every > 0 and batches == self.total_batches)
 
     def validation_due(self, batches: int) -> bool:
-        """Whether one follows by epochs, wherever the run ends."""
+        """Whether a periodic validation follows after `batches` batches."""
         if not self.validate_every:
             return False
         return self.ends_epoch(batches) and (batches // self.batches_per_epoch) % self.validate_every == 0
 
     def checkpoints(self, batches: int) -> bool:
-        """Whether a checkpoint is written when `batches` batches are through."""
+        """Whether a checkpoint is written after `batches` batches."""
         if self.checkpoint_every is None or batches == 0:
             return False
         if self.ends_epoch(batches) or batches == self.total_batches:
@@ -121,7 +125,7 @@ class StepSchedule:
         )
 
     def next_sync_point(self, batches: int) -> int:
-        """The first point after `batches` at which the pipe has to be empty."""
+        """Return the first batch count after `batches` at which the pipeline must be drained."""
         updates, shift, total = self.updates_after(batches), self.shift, self.total_updates
         while updates < total:
             end_of_epoch = ((updates - shift) // self.updates_per_epoch + 1) * self.updates_per_epoch + shift
@@ -135,9 +139,11 @@ class StepSchedule:
 
 @dataclass(frozen=True, kw_only=True)
 class Segments:
-    """A run cut at its stops.
+    """A run divided at its sync points, in global batch indices.
 
-    global_batches_per_epoch: batches of an epoch, over all pipelines. first_batch_index: that of the calendar's first batch.
+    Attributes:
+        global_batches_per_epoch: batches of an epoch, over all pipelines.
+        first_batch_index: the global index of the schedule's first batch.
     """
 
     calendar: StepSchedule
@@ -147,7 +153,7 @@ class Segments:
 
     @cached_property
     def sync_points(self) -> tuple[int, ...]:
-        """The batches (per pipeline, of the calendar) at which segments end."""
+        """The batch counts, per pipeline, at which segments end."""
         sync_points, at = [], self.calendar.start
         while at < self.calendar.total_batches:
             at = self.calendar.next_sync_point(at)
@@ -155,35 +161,35 @@ class Segments:
         return tuple(sync_points)
 
     def batch_indices(self, segment: int) -> tuple[int, int]:
-        """The tickets of a segment: first, and the one after the last."""
+        """Return the half-open range of a segment's global batch indices."""
         sync_points = (self.calendar.start, *self.sync_points)
         return self.batch_index(sync_points[segment]), self.batch_index(sync_points[segment + 1])
 
     def batch_index(self, batch: int) -> int:
-        """The first ticket of a batch of the calendar."""
+        """Return the first global index that belongs to a batch of the schedule."""
         epoch, within = divmod(batch, self.calendar.batches_per_epoch)
         first = epoch * self.global_batches_per_epoch
-        if epoch == self._begun:
+        if epoch == self._resumed_epoch:
             first, within = self._first, batch - self.calendar.start
         return min(first + within * self.pipelines, (epoch + 1) * self.global_batches_per_epoch)
 
     def batch(self, batch_index: int) -> int:
-        """Which batch of the calendar a ticket belongs to."""
+        """Return the batch of the schedule that a global index belongs to."""
         epoch, within = divmod(batch_index, self.global_batches_per_epoch)
         first, per_epoch = epoch * self.calendar.batches_per_epoch, self.calendar.batches_per_epoch
-        if epoch == self._begun:
+        if epoch == self._resumed_epoch:
             first, within = self.calendar.start, batch_index - self._first
         return min(first + within // self.pipelines, (epoch + 1) * per_epoch - 1)
 
     @property
     def _first(self) -> int:
-        """`first_batch_index`, unless what is left of its epoch is too little for a batch of every pipeline."""
-        return max(self.first_batch_index, self._begun * self.global_batches_per_epoch)
+        """`first_batch_index`, unless the rest of its epoch is too short to give every pipeline a batch."""
+        return max(self.first_batch_index, self._resumed_epoch * self.global_batches_per_epoch)
 
     @property
-    def _begun(self) -> int:
+    def _resumed_epoch(self) -> int:
         return self.calendar.start // self.calendar.batches_per_epoch
 
     def update(self, batch_index: int) -> int:
-        """The number, from 0, of the calendar's update that a ticket goes into: it decides the learning rate."""
+        """Return the zero-based update that a global batch contributes to, which decides its learning rate."""
         return self.calendar.updates_after(self.batch(batch_index) + 1) - 1

@@ -1,14 +1,13 @@
-"""The loader: fetches the samples of one micro-batch after the other, in processes that read ahead.
+"""The data loader: fetches micro-batches in order, with worker processes that prefetch.
 
-    plan        keys of micro-batch 5     6         7         8
+    sampler     keys of micro-batch 5     6         7         8
     worker 0         reads 5 ........ 7 ........
     worker 1              6 ........ 8 ........
-    feed                        (5, tensors)  (6, tensors)         in the plan's order, whoever was faster
+    feed                        (5, tensors)  (6, tensors)         in the sampler's order, whichever worker is faster
 
-A sample is asked for by the key (epoch, index): loader workers that run ahead into the next epoch need not be
-told, and what a key gives depends on nothing but the key.
+A sample is addressed by the key (epoch, index) and depends on nothing else, so workers can prefetch across epochs.
 
-What the executor's LOAD actions take: inputs on the first stage, targets with their normalisers on the last.
+`InputSupply` and `TargetSupply` serve the executor's LOAD actions on the first and the last stage.
 """
 
 from __future__ import annotations
@@ -32,8 +31,8 @@ from pipeline.models.criterion import Criterion
 from pipeline.transport.protocol import Tensors
 
 SHARED_MEMORY = "/dev/shm"
-IN_FLIGHT = 16  # micro-batches per worker that /dev/shm shall hold: read ahead, being used, and those of other ranks
-KILLED_S = 5.0  # for a process to be gone
+IN_FLIGHT = 16  # micro-batches per worker that /dev/shm must hold: prefetched, in use, and of other ranks
+KILLED_S = 5.0  # how long to wait for a killed worker to exit
 LONGEST_TEMPORARY = 107 - len("/pymp-xxxxxxxx/listener-xxxxxxxx")
 
 Key = int | tuple[int, int]
@@ -41,7 +40,7 @@ Batch = tuple[Tensor, ...]
 
 
 class Samples(Protocol):
-    """A map-style data set: a key `(epoch, index)`, or an index for epoch 0, gives one sample."""
+    """A map-style data set, indexed by `(epoch, index)`, or by a plain index for epoch 0."""
 
     def __len__(self) -> int: ...
 
@@ -50,14 +49,14 @@ class Samples(Protocol):
 
 @runtime_checkable
 class BatchReadable(Protocol):
-    """Samples that read those of a whole micro-batch at once, faster than one by one."""
+    """A data set that reads a whole micro-batch at once, faster than sample by sample."""
 
     def together(self, keys: list[tuple[int, int]], /) -> Batch: ...
 
 
 @runtime_checkable
 class Locatable(Protocol):
-    """Samples that can say where one of them lies: a file, and perhaps a row of it."""
+    """A data set that can name a sample's location, such as a file and row, for error messages."""
 
     def place(self, index: int, /) -> str: ...
 
@@ -71,10 +70,7 @@ class DeviceNormalisable(Protocol):
 
 
 class MicrobatchSampler(Protocol):
-    """Which samples stand in micro-batch n; `count` is None where their end is not known.
-
-    An empty list of keys ends such a feed.
-    """
+    """Gives the sample keys of each micro-batch. If `count` is None, an empty list of keys marks the end."""
 
     @property
     def count(self) -> int | None: ...
@@ -83,15 +79,18 @@ class MicrobatchSampler(Protocol):
 
 
 class MicrobatchFeed:
-    """Fetches the micro-batches of a plan in order, with `workers` processes reading ahead (0: none).
+    """Fetches a sampler's micro-batches in order, with `workers` prefetching processes (0: in this process).
 
-    Iterating gives `(microbatch, tensors)`, each tensor (samples, ...), from `start_microbatch` up to
-    `stop_microbatch` (None: the end of the plan, if it has one). Iterating again starts over with the same
-    workers. What comes out depends on the data set and the plan only; global random state is left alone.
+    Iterating yields `(microbatch, tensors)`, each tensor (samples, ...), from `start_microbatch` up to
+    `stop_microbatch` (None: the sampler's end, if any). Iterating again starts over with the same workers. The result
+    depends only on the data set and the sampler; global random state is not touched.
+
+    If `device` is a GPU and the samples are `DeviceNormalisable`, they are moved there as uint8 and normalised there.
+    Otherwise the tensors are on the CPU.
 
     Raises, while iterating:
-        UserError: a sample cannot be read (its own message, also when a worker process found it), or a worker
-            sent nothing for `timeout_s` seconds (0: wait for ever): the message says what it was reading.
+        UserError: a sample cannot be read, or the workers sent nothing for `timeout_s` seconds (0: no limit). The
+            message names the sample.
         RuntimeError: a worker died.
     """
 
@@ -112,33 +111,33 @@ class MicrobatchFeed:
         self._normalise: Callable[[Tensor], Tensor] | None = None
         if device is not None and device.type == "cuda" and isinstance(samples, DeviceNormalisable):
             samples, self._normalise = samples.split_normalisation(device) or (samples, None)
-        self._samples = _Guarded(samples, workers)
-        self._keys = _KeyLists(plan, start_microbatch, stop_microbatch)
+        self._samples = _BatchReader(samples, workers)
+        self._keys = _BatchSampler(plan, start_microbatch, stop_microbatch)
         self._workers = workers
         self._pin_memory = pin_memory and torch.cuda.is_available()
         self._timeout_s = timeout_s
         self._loader: DataLoader[Batch] | None = None
 
     def __iter__(self) -> Iterator[tuple[int, Batch]]:
-        for microbatch, loaded in enumerate(self._fetched(), self._keys.start):
-            if isinstance(loaded, _Unreadable):
+        for microbatch, loaded in enumerate(self._fetch(), self._keys.start):
+            if isinstance(loaded, _ReadError):
                 self.close()  # the traceback keeps this feed alive, and with it the workers
                 raise UserError(loaded.message)
             yield microbatch, loaded if self._normalise is None else (self._normalise(loaded[0]),)
 
-    def _fetched(self) -> Iterator[Batch | _Unreadable]:
-        if self._workers == 0 and not self._pin_memory:  # a DataLoader would do the same, ten times as slowly
+    def _fetch(self) -> Iterator[Batch | _ReadError]:
+        if self._workers == 0 and not self._pin_memory:  # a DataLoader would do the same ten times more slowly
             return map(self._samples.__getitems__, self._keys)
-        loader = iter(self._opened())
+        loader = iter(self._data_loader())
         if self._workers:
-            _take_no_lock_of_the_dead(loader)
-        return self._told_apart(loader)
+            _avoid_dead_worker_lock(loader)
+        return self._with_clear_errors(loader)
 
     def close(self) -> None:
-        """Lets the worker processes go once nobody iterates; iterating again starts new ones."""
+        """Release the worker processes once no iterator uses them; iterating again starts new ones."""
         self._loader = None
 
-    def _opened(self) -> DataLoader[Batch]:
+    def _data_loader(self) -> DataLoader[Batch]:
         if self._loader is None:
             first = next(iter(self._keys), [])
             by_pipe = self._workers > 0 and not can_use_shared_memory(
@@ -160,8 +159,8 @@ class MicrobatchFeed:
             )
         return self._loader
 
-    def _told_apart(self, loader: Iterator[Any]) -> Iterator[Any]:
-        """What the loader gives; the death of a worker is one kind of error, wherever torch was when it came to light.
+    def _with_clear_errors(self, loader: Iterator[Any]) -> Iterator[Any]:
+        """Yield the loader's batches, and turn a worker's death into a RuntimeError however it shows.
 
         torch raises a RuntimeError of its own if it was waiting, or the broken connection if it was fetching a tensor.
         """
@@ -172,42 +171,42 @@ class MicrobatchFeed:
                 return
             except (ConnectionError, EOFError) as error:
                 self.close()
-                _give_up(loader)
+                _kill_workers(loader)
                 raise RuntimeError(f"a process that reads data died: its connection is broken ({error})") from error
             except RuntimeError as error:
                 self.close()
-                _give_up(loader)
+                _kill_workers(loader)
                 if "timed out" not in str(error):
                     raise
                 raise UserError(
-                    f"the processes that read data sent nothing for {self._timeout_s:g} s; {self._samples.doing()}; "
+                    f"the processes that read data sent nothing for {self._timeout_s:g} s; "
+                    f"{self._samples.describe_reads()}; "
                     "is the file system there? (--timeout gives it more time, --workers 0 reads without processes)"
                 ) from error
             yield _as_tensors(loaded)
 
 
-def _take_no_lock_of_the_dead(loader: Any) -> None:
-    """torch, when it finds a worker dead, looks at an event, and for that takes a lock that the dead one may hold."""
-    status, queues = loader._workers_status, loader._index_queues  # and not the loader, which ends when nobody holds it
+def _avoid_dead_worker_lock(loader: Any) -> None:
+    """Keep torch from checking an event after a worker has died: that takes a lock which the worker may hold."""
+    status, queues = loader._workers_status, loader._index_queues  # a reference to the loader would keep it alive
 
     def mark(worker: int, shutdown: bool = False) -> None:
-        status[worker] = False  # all that matters to one who gives up
+        status[worker] = False  # nothing else is needed for an abort
         if shutdown:
-            queues[worker].put(None)  # that there is no more to read
+            queues[worker].put(None)  # the end marker
 
     loader._mark_worker_as_unavailable = mark
 
 
-def _give_up(loader: Any) -> None:
-    """Ends the workers of an iterator one of whose workers is dead or stuck, by force.
+def _kill_workers(loader: Any) -> None:
+    """Kill the workers of an iterator that has a dead or stuck worker.
 
-    torch's own end asks them politely, and for that takes a lock that the dead one may have held: it would hang
-    (`Event.set()` in `_shutdown_workers`).
+    torch's own shutdown would hang on a lock that the dead worker may hold (`Event.set()` in `_shutdown_workers`).
     """
     if getattr(loader, "_shutdown", True):
         return
     loader._shutdown = True
-    if loader._worker_pids_set:  # their end would be an error, wherever this process is then
+    if loader._worker_pids_set:  # torch's SIGCHLD handler would raise at an arbitrary place
         signal_handling._remove_worker_pids(id(loader))  # type: ignore[attr-defined]
         loader._worker_pids_set = False
     for worker in loader._workers:
@@ -217,16 +216,16 @@ def _give_up(loader: Any) -> None:
 
 
 @dataclass(frozen=True)
-class _Unreadable:
-    """What a worker sends instead of a micro-batch; an exception would arrive wrapped in a traceback."""
+class _ReadError:
+    """A worker's read error, sent as a value: an exception would arrive wrapped in a traceback."""
 
     message: str
 
 
-class _Guarded:
-    """Reads the samples of one micro-batch, stacked; a UserError becomes a value.
+class _BatchReader:
+    """Reads and collates one micro-batch, returning a UserError as a value.
 
-    Each of the `workers` processes notes the sample that it is reading where the training process sees it.
+    Each of the `workers` processes writes the index that it is reading to shared memory, for timeout messages.
     """
 
     def __init__(self, samples: Samples, workers: int = 0) -> None:
@@ -241,23 +240,23 @@ class _Guarded:
     def __len__(self) -> int:
         return len(self._samples)
 
-    def __getitems__(self, keys: list[tuple[int, int]]) -> Batch | _Unreadable:
+    def __getitems__(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
         try:
             return self._read(keys)
         except UserError as error:
-            return _Unreadable(str(error))
+            return _ReadError(str(error))
         finally:
-            self._note(-1)
+            self._publish_index(-1)
 
     def size_bytes(self, keys: list[tuple[int, int]]) -> int:
-        """Bytes of a micro-batch of these samples, from the first of them; 0 where it cannot be read."""
+        """Estimate a micro-batch's size from its first sample; 0 if that cannot be read."""
         read = self.__getitems__(keys[:1]) if keys else ()
-        if isinstance(read, _Unreadable):
+        if isinstance(read, _ReadError):
             return 0
         return sum(tensor.nbytes for tensor in read) * len(keys)
 
-    def doing(self) -> str:
-        """What each worker is reading, in words."""
+    def describe_reads(self) -> str:
+        """Describe what each worker is reading."""
         reading = [(worker, index) for worker, index in enumerate(self._reading or ()) if index >= 0]
         if not reading:
             return "none of them was reading a sample"
@@ -266,7 +265,7 @@ class _Guarded:
     def _place(self, index: int) -> str:
         return self._samples.place(index) if isinstance(self._samples, Locatable) else f"sample {index}"
 
-    def _note(self, index: int) -> None:
+    def _publish_index(self, index: int) -> None:
         process = get_worker_info()
         if process is not None and self._reading is not None:
             self._reading[process.id] = index
@@ -276,12 +275,12 @@ class _Guarded:
         return tuple(self._stack(list(column)) for column in columns)
 
     def _one(self, key: tuple[int, int]) -> Batch:
-        self._note(key[1])
+        self._publish_index(key[1])
         return self._samples[key]
 
 
 @dataclass(frozen=True)
-class _KeyLists:
+class _BatchSampler:
     """The batch sampler of the loader: one list of keys per micro-batch."""
 
     plan: MicrobatchSampler
@@ -300,10 +299,10 @@ class _KeyLists:
 
 
 def can_use_shared_memory(*, needed_bytes: int, free_bytes: int | None, temporary: str) -> bool:
-    """Whether worker processes can hand over tensors in shared memory; otherwise they send them through pipes.
+    """Whether workers can pass tensors through shared memory; otherwise they use pipes.
 
-    torch needs room in /dev/shm (None: nobody knows how much there is), and a socket in the temporary folder, whose
-    path may not be longer than a socket's can be.
+    torch needs space in /dev/shm (`free_bytes` None: unknown), and a Unix socket in the temporary directory, whose path
+    has a length limit.
     """
     return (free_bytes is None or needed_bytes <= free_bytes) and len(os.fsencode(temporary)) <= LONGEST_TEMPORARY
 
@@ -317,8 +316,8 @@ def _unchanged(batch: Any) -> Any:
 
 
 def _as_arrays(batch: Any) -> Any:
-    """A worker's micro-batch as arrays, whose bytes go through a pipe, with neither shared memory nor a socket."""
-    return batch if isinstance(batch, _Unreadable) else tuple(tensor.numpy() for tensor in batch)
+    """Convert a micro-batch to NumPy arrays, which travel through a pipe without shared memory or a socket."""
+    return batch if isinstance(batch, _ReadError) else tuple(tensor.numpy() for tensor in batch)
 
 
 def _as_tensors(loaded: Any) -> Any:
@@ -331,7 +330,7 @@ Feed = Iterator[tuple[int, Tensors]]
 
 
 class InputSupply:
-    """Hands out the feed's micro-batches in order."""
+    """Returns the feed's micro-batches, which must be requested in order."""
 
     def __init__(self, feed: Feed) -> None:
         self._feed = feed
@@ -343,11 +342,11 @@ class InputSupply:
 
 
 class TargetSupply:
-    """Hands out targets, with the normalisers of everything that goes into the same update.
+    """Returns a micro-batch's targets on the device, with the loss normalisers of its whole update.
 
-    A loss is a sum over micro-batches divided by what the whole update holds (samples, masked tokens), so the targets
-    of all its micro-batches are fetched when the first one is asked for. `shared` makes the normalisers of this
-    pipeline those of all pipelines (their mean), where batches of equal size may hold different amounts.
+    The loss is a sum over micro-batches divided by the update's total of samples or masked tokens, so all targets of an
+    update are fetched with the first. `shared` averages the normalisers over pipelines, whose batches may hold
+    different totals.
     """
 
     def __init__(

@@ -1,13 +1,13 @@
-"""Which samples a stage reads: those of micro-batch n of pipeline p, for ever.
+"""Samplers: the samples in micro-batch n of pipeline p.
 
     epoch e, 11 samples shuffled    7 2 9 4 | 0 5 1 8 | 3 6 10      P = 2 pipelines, batch b = 2
     pipeline 0 reads                7 2       0 5       3
-    pipeline 1 reads                    9 4       1 8     6         and 10 is the tail that nobody sees
+    pipeline 1 reads                    9 4       1 8     6         10 is dropped
 
-Slice k of P * b samples is everybody's batch k: P pipelines with batch b see what one with batch P * b sees.
-The last slice may be short, but equally short on all pipelines, so that all make equally many updates. At
-most P - 1 samples of an epoch are left out (P * M - 1 where the rest is too short for M micro-batches, P * 2 M - 1
-where each needs two samples), other ones in every epoch.
+Slice k of P * b samples is the global batch k, so P pipelines with batch b see the same data as one with batch P * b.
+The last slice may be short, but is equally short on all pipelines, so all make the same number of updates. At most P -
+1 samples of an epoch are dropped, different ones each time (P * M - 1 if the rest is too short for M micro-batches, P *
+2 M - 1 if each needs two samples).
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from pipeline.errors import UserError
 
 
 class EpochOrder(Protocol):
-    """Makes the order of all `size` samples in an epoch, (size,) int64."""
+    """Returns the order of all `size` samples in an epoch, (size,) int64."""
 
     def __call__(self, size: int, *, epoch: int, seed: int) -> Tensor: ...
 
 
 @lru_cache(maxsize=2)
 def epoch_order(size: int, *, epoch: int, seed: int) -> Tensor:
-    """The order of all `size` samples in that epoch: a permutation, (size,) int64; do not write to it."""
+    """Return an epoch's random permutation, (size,) int64. It is cached: do not modify it."""
     return torch.randperm(size, generator=torch.Generator().manual_seed(draw(seed, epoch)))
 
 
 @lru_cache(maxsize=2)
 def sequential_order(size: int, *, epoch: int, seed: int) -> Tensor:
-    """The samples as they are numbered, in every epoch: those of a text, which is read on."""
+    """Return the unshuffled order, as truncated BPTT needs it."""
     return torch.arange(size)
 
 
 def shard(
     order: Tensor, *, pipelines: int, pipeline: int, batch_size: int, drop_last: bool, least: int = 1
 ) -> list[Tensor]:
-    """The batches of one pipeline in an epoch of this `order`; a short last one below `least` is dropped.
+    """Return one pipeline's batches for an epoch in this `order`; a last batch smaller than `least` is dropped.
 
     >>> shard(torch.arange(7), pipelines=2, pipeline=1, batch_size=2, drop_last=False)
     [tensor([2, 3]), tensor([5])]
@@ -67,18 +67,18 @@ def _slice(order: Tensor, batch: int, batch_size: int, pipelines: int, pipeline:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainSampler:
-    """The training samples of one pipeline, by a batch number that never ends; see the picture above.
+    """The training samples of one pipeline, by a batch number that runs on across epochs.
 
-    `begun`: where another run has come to, perhaps with another number of pipelines. The rest of that epoch is cut
-    anew, into batches so numbered that the epoch ends where it always does: `first_batch` is the first of them.
-
-    `order`: of the samples of an epoch, unless it is a random one; called as `epoch_order`.
-
-    `batch_size` is per pipeline; every batch is cut into exactly `microbatches` parts of `least` samples or more
-    whose sizes differ by at most one, and micro-batch n is part n % M of batch n // M.
+    Attributes:
+        batch_size: per pipeline.
+        microbatches, least: every batch is split into exactly M = `microbatches` parts of at least `least` samples,
+            whose sizes differ by at most one. Micro-batch n is part n % M of batch n // M.
+        begun: where a resumed run starts, perhaps with another number of pipelines. The rest of that epoch is split
+            again, into batches from `first_batch` on, numbered so that the epoch ends where it normally does.
+        order: replaces the random `epoch_order`.
 
     Raises:
-        UserError: too few samples for one batch of every pipeline, or a batch smaller than its micro-batches.
+        UserError: too few samples for one batch per pipeline, or a batch too small for its micro-batches.
     """
 
     size: int
@@ -113,13 +113,13 @@ class TrainSampler:
 
     @property
     def shortest(self) -> int:
-        """Samples in the smallest micro-batch."""
+        """The size of the smallest micro-batch."""
         last = self.batches_per_epoch - 1
         return min(self.batch_size, self.samples_per_epoch - last * self.batch_size) // self.microbatches
 
     @property
     def left_out(self) -> str:
-        """Which samples of an epoch nobody reads because a micro-batch of them would be too small; "" for none."""
+        """A note on the samples dropped from each epoch because their micro-batch would be too small, or ""."""
         count = self.size // self.pipelines - self.samples_per_epoch
         if self.drop_last or self.least == 1 or not count:
             return ""
@@ -133,33 +133,33 @@ class TrainSampler:
         return self._batches(self.size)
 
     def _batches(self, samples: int) -> int:
-        """How many batches so many samples make."""
+        """Return the number of batches that `samples` samples fill."""
         least = 0 if self.drop_last else self.microbatches * self.least
         return _count_batches(samples, self.pipelines * self.batch_size, self.pipelines, least)
 
     @property
     def samples_per_epoch(self) -> int:
-        """Samples that this pipeline (and every other) reads in an epoch."""
+        """The number of samples that each pipeline reads in an epoch."""
         last = self.batches_per_epoch - 1
         return last * self.batch_size + self._length(last * self.batch_size * self.pipelines)
 
     @property
     def count(self) -> None:
-        """Micro-batches never end."""
+        """None: there is no last micro-batch."""
         return None
 
     @cached_property
     def first_batch(self) -> int:
-        """The batch that begins where the other run has ended."""
+        """The number of the first batch after `begun`."""
         left = self._batches(self.size - self.begun.samples)
         return (self.begun.epoch + 1) * self.batches_per_epoch - left
 
     def position(self, batch: int) -> DataPosition:
-        """Where a run is before that batch."""
+        """Return the position in the data before `batch`."""
         return DataPosition(batch // self.batches_per_epoch, self._before(batch))
 
     def _before(self, batch: int) -> int:
-        """Samples of the epoch's order that batches before this one have taken, of all pipelines."""
+        """Return the number of samples that all pipelines have read in this epoch before `batch`."""
         epoch, within = divmod(batch, self.batches_per_epoch)
         begun = 0
         if epoch == self.begun.epoch and self.begun.samples:
@@ -170,25 +170,25 @@ class TrainSampler:
         return batch // self.batches_per_epoch
 
     def batch_length(self, batch: int) -> int:
-        """Samples of this pipeline in that batch: the batch size, or less in the last batch of an epoch."""
+        """Return the size of this pipeline's batch, which may be smaller at the end of an epoch."""
         return self._length(self._before(batch))
 
     def _length(self, before: int) -> int:
         return min(self.batch_size, (self.size - before) // self.pipelines)
 
     def indices(self, batch: int) -> list[int]:
-        """The samples of this pipeline in that batch of the never-ending count."""
-        made = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
-        order = made[self._before(batch) :]
+        """Return the indices of this pipeline's samples in `batch`."""
+        full_order = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
+        order = full_order[self._before(batch) :]
         chosen: list[int] = _slice(order, 0, self.batch_size, self.pipelines, self.pipeline).tolist()
         return chosen
 
     def microbatch_indices(self, batch: int, part: int) -> list[int]:
-        """Part `part` of M of that batch; never empty."""
+        """Return the indices of one of the batch's M micro-batches; never empty."""
         return self.indices(batch)[slice(*self._bounds(batch, part))]
 
     def microbatch_length(self, microbatch: int) -> int:
-        """Samples in a micro-batch, known to every stage without reading any."""
+        """Return the size of a micro-batch, which every stage can compute without reading data."""
         start, stop = self._bounds(*divmod(microbatch, self.microbatches))
         return stop - start
 
@@ -198,13 +198,13 @@ class TrainSampler:
         return [(epoch, index) for index in self.microbatch_indices(batch, part)]
 
     def name(self, microbatch: int) -> int:
-        """A number that no other micro-batch of the run has, of any pipeline: the samples that come before its own."""
+        """Return an ID that is unique over all pipelines and epochs: the number of samples before this micro-batch."""
         batch, part = divmod(microbatch, self.microbatches)
         before = self.epoch(batch) * self.size + self._before(batch)
         return before + self.pipeline * self.batch_length(batch) + self._bounds(batch, part)[0]
 
     def _bounds(self, batch: int, part: int) -> tuple[int, int]:
-        """Nearly equal parts, the longer ones first, as torch.tensor_split cuts them."""
+        """Return a micro-batch's range within its batch, as torch.tensor_split divides it."""
         least, longer = divmod(self.batch_length(batch), self.microbatches)
         start = part * least + min(part, longer)
         return start, start + least + (1 if part < longer else 0)
@@ -212,14 +212,14 @@ class TrainSampler:
 
 @dataclass(frozen=True, kw_only=True)
 class InterleavedSampler(TrainSampler):
-    """The batches of all pipelines of a `TrainSampler`, numbered row by row, to be handed out as tickets.
+    """The batches of all pipelines of a `TrainSampler` in one sequence, for dispatch by global batch index.
 
-    With T teams, batch n is what team n % T reads as its batch n // T. So replicas that take tickets in turns read
-    exactly what all-reduce between processes reads, and share the short end of an epoch evenly.
+    With T teams (all-reduce groups), batch n is what team n % T reads as its batch n // T. Replicas that take indices
+    in turn thus read exactly what a static all-reduce job reads, and share a short last batch evenly.
 
     Attributes:
-        team: pipelines that share a ticket; `pipeline` is the place of this one among them.
-        keep_tail: samples that are left when the last row is split evenly go to its first batches, one each.
+        team: the number of pipelines that share an index; `pipeline` is this one's rank among them.
+        keep_tail: give the samples left over from splitting the last row evenly to its first batches, one each.
     """
 
     team: int = 1
@@ -231,7 +231,7 @@ class InterleavedSampler(TrainSampler):
 
     @cached_property
     def _rows(self) -> TrainSampler:
-        return TrainSampler(**_plan_values(self))
+        return TrainSampler(**_sampler_fields(self))
 
     @cached_property
     def batches_per_epoch(self) -> int:
@@ -253,7 +253,7 @@ class InterleavedSampler(TrainSampler):
         return self._rows._before(batch // self._teams)
 
     def _span(self, batch: int) -> tuple[int, int]:
-        """Where this pipeline's samples of a batch start in the order of the epoch, and how many they are."""
+        """Return the start in the epoch's order and the number of this pipeline's samples in `batch`."""
         before, reader = self._before(batch), batch % self._teams * self.team + self.pipeline
         length, longer = divmod(min(self.batch_size * self.pipelines, self.size - before), self.pipelines)
         longer = longer if self.keep_tail else 0
@@ -274,22 +274,22 @@ class InterleavedSampler(TrainSampler):
 
 
 def interleaved_sampler(plan: TrainSampler, *, team: int = 1, keep_tail: bool = False) -> InterleavedSampler:
-    """The batches of all pipelines of `plan` as tickets, for its pipeline's place in a team of this size."""
+    """Return the interleaved form of `plan`, for its pipeline's rank in a team of this size."""
     return InterleavedSampler(
-        **{**_plan_values(plan), "pipeline": plan.pipeline % team}, team=team, keep_tail=keep_tail
+        **{**_sampler_fields(plan), "pipeline": plan.pipeline % team}, team=team, keep_tail=keep_tail
     )
 
 
-def _plan_values(plan: TrainSampler) -> dict[str, Any]:
+def _sampler_fields(plan: TrainSampler) -> dict[str, Any]:
     return {field.name: getattr(plan, field.name) for field in fields(TrainSampler)}
 
 
 @dataclass(frozen=True, kw_only=True)
 class ValidationSampler:
-    """The samples of one pipeline in a validation: every sample once, in order, in contiguous parts.
+    """One pipeline's contiguous, unshuffled part of the validation set; together they cover each sample once.
 
-    Pipelines may have different numbers of micro-batches (`count`, 0 where there are fewer samples than
-    pipelines), and the last one of each may be short: weight the results by the samples in them.
+    Pipelines may have different numbers of micro-batches (`count`, even 0), and each one's last may be short, so weight
+    results by their samples.
     """
 
     size: int

@@ -1,7 +1,6 @@
-"""The data sets by name: `load("digits", seed=0)` gives what to train on and what to validate on.
+"""Data sets by name: `load("digits", seed=0)` returns the training and the validation split.
 
-Their names stand in `catalogue.py`. Modules are imported when they are needed: preparing text needs no torch, and BERT
-no torchvision.
+registry.py lists the names. Modules are imported on demand, so preparing text needs no torch, and BERT no torchvision.
 """
 
 from __future__ import annotations
@@ -30,12 +29,12 @@ __getattr__ = exports(
 
 
 def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None, **options: Any) -> Splits:
-    """The data set of that name among the images or the tokens, or what a file of the user's own has (FILE.py:NAME).
+    """Load a built-in data set of that `kind` ("images" or "tokens"), or a user's (FILE.py:NAME).
 
-    The other options are those of `Options`.
+    `options` are the fields of `Options`.
 
     Raises:
-        UserError: an unknown name, a missing folder, damaged files, a vocabulary or length that does not fit.
+        UserError: an unknown name, a missing directory, damaged files, or a vocabulary or length that does not fit.
     """
     from pipeline.datasets.base import Options
 

@@ -1,4 +1,4 @@
-"""A split of a data set in two halves: what the first stage reads and what the last stage compares with.
+"""The types that data sets implement. Inputs and targets are separate, since different stages read them.
 
     inputs[epoch, index]  -> (image,)            or (input_ids, segment_ids, input_mask)
     targets[epoch, index] -> (label,)            or (labels, next_sentence_label); never decodes an input
@@ -24,9 +24,10 @@ from pipeline.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class Split:
-    """`size` samples; image sets know their `num_classes`, token sets their `sequence_length`.
+    """`size` samples. Image sets give `num_classes`; token sets give `vocab_size` and `sequence_length`.
 
-    places: at which a text is read at once; its samples are read in their order. 0: they are shuffled.
+    Attributes:
+        places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
     """
 
     inputs: Samples
@@ -40,7 +41,7 @@ class Split:
 
 @dataclass(frozen=True)
 class Splits:
-    """What is trained on, and what is validated on where there is something."""
+    """The training split, and the validation split if there is one."""
 
     train: Split
     val: Split | None
@@ -52,11 +53,13 @@ def to_stderr(line: str) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """What may be asked of a data set; None is that data set's own default.
+    """The arguments of a data set's loader; None selects the data set's default.
 
-    `samples` and `num_classes` are for the synthetic ones; `vocab_size` and `sequence_length` are what the
-    model was built for and are checked against what is read; `rotation_degrees` turns CIFAR images at random. A text
-    is read on at `batch_size` places by each of the `pipelines`.
+    Attributes:
+        samples, num_classes: the size of synthetic data.
+        vocab_size, sequence_length: the model's, which the data are checked against.
+        rotation_degrees: the largest random rotation of CIFAR images.
+        batch_size, pipelines: language modelling divides its text into `batch_size` streams per pipeline.
     """
 
     data_dir: Path | None = None
@@ -85,13 +88,13 @@ def epoch_and_index(key: Key) -> tuple[int, int]:
 
 
 def generator_for(*numbers: int) -> torch.Generator:
-    """A generator of its own for these numbers; global random state is neither read nor written."""
+    """Return a new generator seeded from `numbers`; global random state is not touched."""
     return torch.Generator().manual_seed(draw(*numbers))
 
 
 @dataclass(frozen=True, eq=False)
 class Labels:
-    """Class numbers as targets; `labels` is (size,) int64."""
+    """Class indices as targets; `labels` is (size,) int64."""
 
     labels: Tensor
 
@@ -104,14 +107,14 @@ class Labels:
 
 
 def existing_directory(path: Path, *, what: str, remedy: str) -> Path:
-    """`path` itself; a UserError that names it where it is no folder."""
+    """Return `path`, or raise `UserError` if it is not a directory."""
     if not path.is_dir():
         raise UserError(f"{what}: no folder {path}; {remedy}")
     return path
 
 
 def required_data_dir(data_dir: Path | None, *, what: str, remedy: str) -> Path:
-    """The folder given by --data."""
+    """Return the directory of --data, or raise `UserError` if it is not given or missing."""
     if data_dir is None:
         raise UserError(f"{what}: no folder given; {remedy}")
     return existing_directory(data_dir.expanduser(), what=what, remedy=remedy)

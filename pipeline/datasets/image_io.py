@@ -1,4 +1,7 @@
-"""One picture file to 8-bit RGB, whatever mode Pillow opens it in.
+"""Decode an image file of any Pillow mode to 8-bit RGB.
+
+Pillow's convert("RGB") clips values above 255, which turns images of more than 8 bits white. Here they are scaled by
+their range:
 
 Pillow's own convert("RGB") cuts off at 255 what has more than 8 bits, so that dark and bright pictures alike become
 white. Here such pictures are scaled by the range that they use:
@@ -29,17 +32,17 @@ MEGAPIXEL = 1e6
 
 
 def read_rgb(path: Path) -> Pillow.Image:
-    """The picture in `path` as RGB; raises what `decode` raises."""
+    """Return the image in `path` as RGB; raises as `decode`."""
     return decode(path, place=path, convert=to_rgb)
 
 
 def decode(
     source: Path | IO[bytes], *, place: Path | str, convert: Callable[[Pillow.Image], Pillow.Image]
 ) -> Pillow.Image:
-    """What `convert` makes of a picture; `place` is what messages call it.
+    """Open an image and return `convert(image)`; `place` names it in error messages.
 
     Raises:
-        UserError: no picture, a damaged one, a larger one than Pillow opens, or a file that cannot be read.
+        UserError: the file is unreadable, damaged, not an image, or above Pillow's size limit.
     """
     try:
         with Pillow.open(source) as image:
@@ -52,7 +55,7 @@ def decode(
 
 
 def size_of(source: Path | IO[bytes]) -> tuple[int, int] | None:
-    """(width, height) as the picture's header says, or None where it says nothing: who reads it will say why."""
+    """Return (width, height) from the image's header, or None if that fails; `decode` reports the reason later."""
     try:
         with Pillow.open(source) as image:
             return image.size
@@ -68,7 +71,7 @@ def _reason(error: Exception) -> str:
 
 
 def to_rgb(image: Pillow.Image) -> Pillow.Image:
-    """The same picture in 8-bit RGB; transparency is left out."""
+    """Convert an image to 8-bit RGB, discarding transparency."""
     if image.mode.startswith("I;16"):
         return _grey(image, 65535)
     if image.mode in _RANGES:
@@ -94,7 +97,7 @@ def _grey(image: Pillow.Image, white: int) -> Pillow.Image:
 
 
 def _pixels(image: Pillow.Image) -> NDArray[np.float64]:
-    """(height, width)"""
+    """Return the values as (height, width); raises ValueError if any is not finite."""
     pixels = np.asarray(image, dtype=np.float64)
     if not np.isfinite(pixels).all():
         raise ValueError("it has pixels that are not finite")
@@ -104,5 +107,5 @@ def _pixels(image: Pillow.Image) -> NDArray[np.float64]:
 def _from_lab(image: Pillow.Image) -> Pillow.Image:
     profiles = ImageCms.createProfile("LAB"), ImageCms.createProfile("sRGB")
     converted = ImageCms.profileToProfile(image, *profiles, outputMode="RGB")
-    assert converted is not None  # it is None only where a picture is changed in place
+    assert converted is not None  # None only for an in-place conversion
     return converted

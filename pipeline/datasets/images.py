@@ -1,4 +1,4 @@
-"""Images as inputs: read one, change it at random, normalise it."""
+"""An image data set: read an image, then apply seeded augmentation and normalisation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pipeline.errors import UserError
 
 @dataclass(frozen=True, eq=False)
 class Images:
-    """`size` images; `read(index)` gives a PIL image or a tensor, `transform` (3, height, width) float32."""
+    """`size` images. `read(index)` returns a PIL image or a tensor, and `transform` (3, height, width) float32."""
 
     read: Callable[[int], Image]
     size: int
@@ -31,7 +31,7 @@ class Images:
         return (self.transform(self.read(index), generator_for(self.seed, epoch, index)),)
 
     def place(self, index: int) -> str:
-        """Where image `index` lies."""
+        """Return the location of an image, for error messages."""
         return self.read.place(index) if isinstance(self.read, Locatable) else f"image {index}"
 
     def split_normalisation(self, device: torch.device) -> tuple[Images, BatchNormaliser] | None:
@@ -52,7 +52,7 @@ class Images:
 
 @dataclass(frozen=True, eq=False)
 class TensorImages:
-    """Images that lie in one tensor, (size, channels, height, width)."""
+    """Reads images from one tensor, (size, channels, height, width)."""
 
     pixels: Tensor
 

@@ -1,4 +1,4 @@
-"""How fast a data set can be read, without any training: `--test-io 1`."""
+"""Measure the read throughput of a data set without training (`--test-io 1`)."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ def test_io(
     say: Callable[[str], None] = print,
     now: Callable[[], float] = time.perf_counter,
 ) -> float:
-    """Reads for that many seconds, says `Batch [i]\\tSpeed: x samples/sec` now and then, returns samples/s.
+    r"""Read for `seconds`, report `Batch [i]\\tSpeed: x samples/sec` every `disp_batches`, and return samples/s.
 
-    Inputs and targets are both read, as by one process that holds the first and the last stage. The clock starts
-    when the first batch is there, which is not counted.
+    Both inputs and targets are read. Timing starts after the first batch.
     """
     plan = TrainSampler(
         size=split.size, batch_size=min(batch_size, split.size), order=sequential_order if split.places else None
     )
-    feed = iter(MicrobatchFeed(_Both(split.inputs, split.targets), plan, workers=workers))
+    feed = iter(MicrobatchFeed(_InputsAndTargets(split.inputs, split.targets), plan, workers=workers))
     next(feed)
     begin = last = time_s = now()
     total = since = 0
@@ -47,8 +46,8 @@ def test_io(
 test_io.__test__ = False  # type: ignore[attr-defined]  # its name is the option's; pytest would run it
 
 
-class _Both:
-    """Inputs and targets of a sample together."""
+class _InputsAndTargets:
+    """Concatenates the inputs and the targets of each sample."""
 
     def __init__(self, inputs: Samples, targets: Samples) -> None:
         self._inputs, self._targets = inputs, targets

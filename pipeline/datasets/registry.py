@@ -1,4 +1,4 @@
-"""The data sets by name: a new one is one new file with a function `Options -> Splits`, and one line here."""
+"""The registry of data sets. A new one is a file with a function `Options -> Splits`, and one entry here."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 @dataclass(frozen=True, kw_only=True)
 class DatasetEntry(RegistryEntry):
-    """photos: files that take time to decode; trained on at the rates of ImageNet, where none are asked for."""
+    """A registered data set. `photos` marks ImageNet-style files, which get loader processes and its LR schedule."""
 
     photos: bool = False
 
 
 CIFAR = "`--data DIR` with torchvision's `cifar-10-batches-py` or `cifar-100-python`"
-SYNTHETIC_HELP = "images or tokens made up on the fly, for measuring"
+SYNTHETIC_HELP = "generated images or tokens, for benchmarks"
 
-DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by what a sample is
+DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by kind of sample
     "images": {
         "cifar10": DatasetEntry(home="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
         "cifar100": DatasetEntry(home="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
@@ -41,7 +41,7 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by what a sample is
         "recordio": DatasetEntry(
             home="pipeline.datasets.recordio.images:load",
             help="`--data DIR` with MXNet's `*train*.rec` and `*val*.rec`, or `--data FILE.rec`; "
-            "`examples/mxnet/im2rec.py` makes them of folders",
+            "`examples/mxnet/im2rec.py` creates them from directories",
             photos=True,
         ),
         "digits": DatasetEntry(
@@ -50,7 +50,7 @@ DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by what a sample is
         ),
         "fashion-mnist": DatasetEntry(
             home="pipeline.datasets.vision.fashion_mnist:load",
-            help="70,000 pictures of clothes; Debian's and Ubuntu's package `dataset-fashion-mnist` brings them, or "
+            help="70,000 images of clothes, from Debian's or Ubuntu's package `dataset-fashion-mnist`, or "
             "`--data DIR` with the four files",
         ),
         "synthetic": DatasetEntry(home="pipeline.datasets.synthetic:load_images", help=SYNTHETIC_HELP),
@@ -75,6 +75,6 @@ PHOTOS = FilteredNames(DATASETS["images"], lambda data: data.photos)
 
 
 def datasets_as_markdown() -> str:
-    """The table of docs/models-and-data.md."""
+    """Return the manual's table of data sets."""
     entries = [item for table in DATASETS.values() for item in table.items()]
     return as_markdown("| `--dataset` | what it reads |", entries)

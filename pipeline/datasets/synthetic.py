@@ -1,9 +1,9 @@
-"""Made-up images and made-up token sequences, each computed from its number when it is asked for.
+"""Synthetic images and token sequences, generated on demand from their index.
 
-Both can be learnt, so that a falling loss means something. An image is noise over the coarse pattern of its
-class. A token sequence counts upwards in two runs; the second is "next" when it takes up where the first ended:
+Both are learnable, so a falling loss is meaningful. An image is noise added to a coarse pattern of its class. A token
+sequence consists of two ascending runs; the second is "next" if it continues the first:
 
-    [CLS] 7 8 9 10 11 [SEP] 12 13 14 15 [SEP]   next, label 0        (with a seventh of the tokens masked)
+    [CLS] 7 8 9 10 11 [SEP] 12 13 14 15 [SEP]   next, label 0        (15 % of the tokens are masked)
     [CLS] 7 8 9 10 11 [SEP] 40 41 42 43 [SEP]   not next, label 1
 """
 
@@ -24,14 +24,14 @@ _TRAIN, _VAL = 0, 1
 
 
 def load_images(options: Options) -> Splits:
-    """(3, image_size, image_size) images, 32 unless asked otherwise, of 10 classes; 10000, and 1000 for val."""
+    """Return synthetic images; by default 10,000 (and 1,000 for validation) of 3 x 32 x 32, in 10 classes."""
     samples = options.samples or 10_000
     val = _images(options, _VAL, max(1, samples // 10)) if options.validation else None
     return Splits(_images(options, _TRAIN, samples), val)
 
 
 def load_tokens(options: Options) -> Splits:
-    """Masked token sequences of 128 out of a vocabulary of 30522; 10000, and 1000 for val."""
+    """Return masked sequences; by default 10,000 (and 1,000 for validation) of 128 tokens out of 30,522."""
     samples = options.samples or 10_000
     val = _tokens(options, _VAL, max(1, samples // 10)) if options.validation else None
     return Splits(_tokens(options, _TRAIN, samples), val)
@@ -79,7 +79,7 @@ def _tokens(options: Options, part: int, size: int) -> Split:
 
 @dataclass(frozen=True)
 class CountingSequences:
-    """Sequence i before masking, and where it is masked."""
+    """Generates the unmasked sequences and their masks."""
 
     size: int
     length: int

@@ -1,8 +1,8 @@
-"""Transformations of an image, with an explicit generator for what is random.
+"""Image transforms that draw from an explicit generator.
 
-torchvision's functions do the work; its random classes draw from the global generator, so that an image would
-depend on which worker read what before. Here a step is called as `step(image, generator)`; images are PIL images
-or tensors (channels, height, width) until `Normalise` makes them float32 tensors.
+torchvision's functional transforms do the work. Its random classes use the global generator, which would make an image
+depend on what its worker read before. A transform here is called as `step(image, generator)`. Images are PIL images or
+tensors (channels, height, width) until `Normalise` converts them to float32.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Step = Callable[[Image, torch.Generator], Image]
 
 @dataclass(frozen=True)
 class Chain:
-    """One step after the other."""
+    """Applies transforms in sequence."""
 
     steps: tuple[Step, ...]
 
@@ -49,7 +49,7 @@ class RandomResizedCrop:
         return F.resized_crop(image, *box, [self.size, self.size], antialias=True)
 
     def box(self, height: int, width: int, generator: torch.Generator) -> tuple[int, int, int, int]:
-        """(top, left, height, width); the largest allowed one in the middle where ten tries do not fit."""
+        """Draw (top, left, height, width); after ten failed tries, take the largest allowed centre crop."""
         low, high = (math.log(bound) for bound in self.ratio)
         for _ in range(10):
             area = height * width * _uniform(*self.scale, generator)
@@ -65,7 +65,7 @@ class RandomResizedCrop:
 
 @dataclass(frozen=True)
 class PadAndCrop:
-    """The image moved by up to `padding` pixels each way, zeros coming in at the border."""
+    """Shifts the image randomly by up to `padding` pixels in each direction, filling with zeros."""
 
     padding: int
 
@@ -78,7 +78,7 @@ class PadAndCrop:
 
 @dataclass(frozen=True)
 class RandomFlip:
-    """Left and right exchanged, half of the time."""
+    """Flips the image horizontally with probability 1/2."""
 
     def __call__(self, image: Image, generator: torch.Generator) -> Image:
         return F.horizontal_flip(image) if _uniform(0.0, 1.0, generator) < 0.5 else image
@@ -86,7 +86,7 @@ class RandomFlip:
 
 @dataclass(frozen=True)
 class RandomRotation:
-    """Turned by up to `degrees` either way."""
+    """Rotates the image randomly by up to `degrees` in either direction."""
 
     degrees: float
 
@@ -97,7 +97,7 @@ class RandomRotation:
 
 @dataclass(frozen=True)
 class ResizeAndCrop:
-    """The shorter side resized to `resize`, then the middle square of `size`."""
+    """Resizes the shorter side to `resize`, then takes a square centre crop of `size`."""
 
     resize: int
     size: int
@@ -110,7 +110,7 @@ class ResizeAndCrop:
 
 @dataclass(frozen=True)
 class Normalise:
-    """(x - mean) / std per channel, x from 0 to 1; (3, height, width) float32, one channel becoming three."""
+    """Scales to [0, 1] and returns (x - mean) / std as (3, height, width) float32; a single channel is repeated."""
 
     mean: tuple[float, float, float]
     std: tuple[float, float, float]
@@ -150,12 +150,12 @@ def imagenet_train_transforms(size: int) -> tuple[Step, ...]:
 
 
 def imagenet_eval_transforms(size: int) -> tuple[Step, ...]:
-    """The middle of an image enlarged by 256/224, as ImageNet's 224 out of 256."""
+    """Return a resize and a centre crop in ImageNet's ratio of 256 to 224."""
     return (ResizeAndCrop(round(size * 256 / 224), size),)
 
 
 def cifar_train_transforms(size: int, rotation_degrees: float = 0.0) -> tuple[Step, ...]:
-    """CIFAR's: 4 pixels of padding where the image has 32, then a flip."""
+    """Return CIFAR's augmentation: a padded crop (4 pixels for a side of 32), a flip and an optional rotation."""
     turn: tuple[Step, ...] = (RandomRotation(rotation_degrees),) if rotation_degrees else ()
     return ResizeAndCrop(size, size), PadAndCrop(max(1, size // 8)), RandomFlip(), *turn
 

@@ -44,8 +44,8 @@ def test_the_report_has_each_verdict_and_the_benchmark(
 ):
     asked = []
 
-    def train(folder, shape, *flags, devices, machine, env, **_):
-        asked.append((devices, machine, env))
+    def train(folder, shape, *flags, devices, machine, **_):
+        asked.append((devices, machine, flags[-2:]))
         return result(0, 2.0) if devices == "cpu" else on_gpu
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
@@ -56,7 +56,7 @@ def test_the_report_has_each_verdict_and_the_benchmark(
     assert gpu_report.main(["--only", "gpipe", "--out", str(tmp_path / "report.md")]) == status
     report = (tmp_path / "report.md").read_text()
     assert expected in report and "the speeds" in report and "gpipe on mixed devices" in report
-    assert asked[0] == ("mixed", None, {"NVIDIA_TF32_OVERRIDE": "0"})
+    assert asked[0] == ("mixed", None, ("--tf32", "off"))
 
 
 def test_job_names_are_unique():

@@ -1,0 +1,1 @@
+"""Text data sets for BERT pre-training and language modelling, and the tools that prepare them."""

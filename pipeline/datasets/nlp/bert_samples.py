@@ -1,4 +1,4 @@
-"""BERT's pre-training samples out of tokenised articles: pairs of sentence runs, with words masked out.
+"""Build BERT's pre-training samples from tokenised articles: masked pairs of sentence runs.
 
     [CLS] a a a a [SEP] b b b [SEP]        half of the time b follows a, otherwise it comes from another article
 
@@ -20,7 +20,7 @@ MASK_SHARE, KEEP_SHARE = 0.8, 0.1  # of the chosen words; the rest become random
 
 @dataclass(frozen=True)
 class SpecialTokens:
-    """Ids of the tokens that are no words, and all others."""
+    """The IDs of [CLS], [SEP] and [MASK], and of all ordinary tokens."""
 
     cls: int
     sep: int
@@ -30,7 +30,7 @@ class SpecialTokens:
 
 @dataclass(frozen=True, kw_only=True)
 class SampleConfig:
-    """How long samples are and how much of them is masked."""
+    """The length and the masking rate of samples."""
 
     sequence_length: int = 128
     max_predictions: int = 20
@@ -40,10 +40,10 @@ class SampleConfig:
 
 @dataclass(frozen=True)
 class Sample:
-    """One row of a shard before padding; `masked_ids` are the words that stood at `positions`, in rising order."""
+    """One row of a shard before padding; `masked_ids` are the original tokens at the ascending `positions`."""
 
     ids: list[int]
-    first_length: int  # tokens up to the first [SEP], it included: segment 0
+    first_length: int  # length of segment 0, including the first [SEP]
     positions: list[int]
     masked_ids: list[int]
     not_next: bool
@@ -52,7 +52,7 @@ class Sample:
 def make_samples(
     number: int, articles: Sequence[Article], *, recipe: SampleConfig, special: SpecialTokens, random: Random
 ) -> Iterator[Sample]:
-    """The samples of article `number`; their random second halves come from the other articles."""
+    """Yield the samples of article `number`; random second segments come from the other articles."""
     for first, second, not_next in sentence_pairs(number, articles, recipe=recipe, random=random):
         truncate(first, second, recipe.sequence_length - 3, random)
         ids = [special.cls, *first, special.sep, *second, special.sep]
@@ -63,7 +63,7 @@ def make_samples(
 def sentence_pairs(
     number: int, articles: Sequence[Article], *, recipe: SampleConfig, random: Random
 ) -> Iterator[tuple[Sentence, Sentence, bool]]:
-    """(first half, second half, second is not next); together about a sequence long, now and then much shorter."""
+    """Yield (first segment, second segment, not next); most pairs fill a sequence, a few are much shorter."""
     article = articles[number]
     room = recipe.sequence_length - 3
     target = random.randint(2, room) if random.random() < recipe.short_seq_prob else room
@@ -73,7 +73,7 @@ def sentence_pairs(
         cut = start + (random.randint(1, stop - start - 1) if stop - start > 1 else 1)
         first = _joined(article[start:cut])
         if cut == stop or random.random() < 0.5:
-            yield first, _from_elsewhere(number, articles, target - len(first), random), True
+            yield first, _random_segment(number, articles, target - len(first), random), True
             start = cut  # what was set aside for the second half is used later
         else:
             yield first, _joined(article[cut:stop]), False
@@ -90,7 +90,7 @@ def _run(article: Article, start: int, target: int) -> int:
     return len(article)
 
 
-def _from_elsewhere(number: int, articles: Sequence[Article], length: int, random: Random) -> Sentence:
+def _random_segment(number: int, articles: Sequence[Article], length: int, random: Random) -> Sentence:
     """About `length` tokens, one sentence at least, from a random place in another article."""
     other = random.randrange(len(articles) - 1)
     article = articles[other + (other >= number)]
@@ -103,7 +103,7 @@ def _joined(sentences: Article) -> Sentence:
 
 
 def truncate(first: Sentence, second: Sentence, room: int, random: Random) -> None:
-    """Drops tokens at either end of the longer one, in place, until both fit into `room`."""
+    """Drop tokens from either end of the longer segment, in place, until both fit into `room` tokens."""
     while len(first) + len(second) > room:
         longer = first if len(first) > len(second) else second
         longer.pop(0 if random.random() < 0.5 else -1)
@@ -112,9 +112,9 @@ def truncate(first: Sentence, second: Sentence, room: int, random: Random) -> No
 def mask(
     ids: list[int], *, recipe: SampleConfig, special: SpecialTokens, random: Random
 ) -> tuple[list[int], list[int]]:
-    """Masks words of `ids` in place; (positions in rising order, the words that stood there).
+    """Mask tokens of `ids` in place; return their ascending positions and their original IDs.
 
-    Of the words chosen 80 % become [MASK], 10 % another word, 10 % stay.
+    Of the chosen tokens, 80 % become [MASK], 10 % a random token, and 10 % stay.
     """
     candidates = [place for place, token in enumerate(ids) if token not in (special.cls, special.sep)]
     wanted = max(1, round(len(ids) * recipe.masked_lm_prob))

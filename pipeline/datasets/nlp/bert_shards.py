@@ -42,7 +42,7 @@ _CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # per key and f
 
 
 def load(options: Options) -> Splits:
-    """The shards `*.hdf5` of a folder: those with `_test_` in their names for validation, all others to train on."""
+    """Load the `*.hdf5` shards of a directory; those with `_test_` in their names are the validation set."""
     remedy = "give --data DIR with *.hdf5 shards in it, made by python -m datasets.prepare_wiki"
     folder = required_data_dir(options.data_dir, what="wiki", remedy=remedy)
     files = sorted(folder.glob("*.hdf5"), key=_natural)
@@ -72,12 +72,10 @@ def _split(files: list[Path], options: Options) -> Split:
 
 
 class Shards:
-    """Rows of many HDF5 files under one running number, for any threads.
-
-    Every process opens files of its own, as it needs them.
+    """Thread-safe access to the rows of many HDF5 files by one index. Each process opens its own handles on demand.
 
     Raises:
-        UserError: a file that is no HDF5, lacks a key, has wrong shapes or types, or differs in sequence length.
+        UserError: a file is not HDF5, lacks a key, has wrong shapes or types, or differs in sequence length.
     """
 
     def __init__(self, files: list[Path], *, vocab_size: int | None = None, open_files: int = OPEN_FILES) -> None:
@@ -85,7 +83,7 @@ class Shards:
         self._files = files
         self._ends = np.cumsum([rows for rows, _ in shapes])
         self._open_files = open_files
-        self._begin()
+        self._reset_handles()
         self.vocab_size = vocab_size
         self.sequence_length = shapes[0][1]
         for file, (_, length) in zip(files, shapes, strict=True):
@@ -100,24 +98,24 @@ class Shards:
     def __len__(self) -> int:
         return int(self._ends[-1])
 
-    def _begin(self) -> None:
+    def _reset_handles(self) -> None:
         self._handles: OrderedDict[int, Mapping[str, Any]] = OrderedDict()
-        self._reading = threading.Lock()  # a file may be closed when nobody reads it
+        self._reading = threading.Lock()  # a file must not be closed during a read
         self._process = os.getpid()
 
     def __getstate__(self) -> dict[str, Any]:
         kept = {name: value for name, value in self.__dict__.items() if name != "_reading"}
-        return kept | {"_handles": OrderedDict(), "_process": 0}  # whoever gets it begins anew
+        return kept | {"_handles": OrderedDict(), "_process": 0}  # the receiver reopens the files
 
     def row(self, index: int, keys: tuple[str, ...]) -> tuple[str, list[NDArray[np.int64]]]:
-        """Where sample `index` lies, for messages, and its arrays under `keys`."""
+        """Return a sample's location, for error messages, and its arrays under `keys`."""
         if not 0 <= index < len(self):
             raise IndexError(f"sample {index} of {len(self)}")
         shard = int(np.searchsorted(self._ends, index, side="right"))
         row = index - (int(self._ends[shard - 1]) if shard else 0)
         place = f"{self._files[shard]}, row {row}"
         if self._process != os.getpid():  # a forked loader worker must not share its parent's files
-            self._begin()
+            self._reset_handles()
         try:
             with self._reading:
                 opened = self._opened(shard)
@@ -189,12 +187,12 @@ class WikiTargets:
 
 
 def open_shard(path: Path) -> h5py.File:
-    """The file to read; a file system that knows no locks is read without one."""
+    """Open a shard for reading, also on file systems without locks."""
     return h5py.File(path, "r", locking="best-effort", **_CHUNK_CACHE)
 
 
 def _why_unreadable(error: Exception) -> str:
-    """What h5py's error means: a file that is being written, one that may not be read, or one that is damaged."""
+    """Explain an h5py error: the file is locked by a writer, not readable, or damaged."""
     if "unable to lock file" in str(error):
         return "another program is writing it (it is locked); wait until that has ended"
     number = error.errno if isinstance(error, OSError) else None
@@ -204,7 +202,7 @@ def _why_unreadable(error: Exception) -> str:
 
 
 def _check(path: Path) -> tuple[int, int]:
-    """(rows, sequence length) of one shard whose keys, types and shapes agree."""
+    """Validate a shard's keys, types and shapes; return (rows, sequence length)."""
     try:
         with open_shard(path) as file:
             missing = [key for key in KEYS if key not in file]

@@ -1,12 +1,12 @@
-"""WikiText-2 and the Penn Treebank as text that is read on: at many places at once, piece by piece.
+"""WikiText-2 and the Penn Treebank for truncated BPTT: the text is split into parallel streams, read in windows.
 
-    a b c d e f g h i j k l      2 places, pieces of 2 words      place 0    a b | c d | e      next    b c | d e | f
-                                                                  place 1    g h | i j | k              h i | j k | l
+    a b c d e f g h i j k l      2 streams, windows of 2      stream 0    a b | c d | e      targets    b c | d e | f
+                                                              stream 1    g h | i j | k                 h i | j k | l
 
-A sample is a piece of one place, and samples are numbered so that a batch has one of every place, and the next batch
-the next ones (`BpttWindows`). Words are those between spaces, for both texts are tokenised, in small letters; every line
-ends with <eos>, and one that begins with a space has that as its first word, as in ChocoSGD.
-(Merity et al. 2016, arXiv:1609.07843; Marcus et al. 1993; Mikolov et al. 2010.)
+A sample is one window of one stream (`places` is the number of streams). A batch has one window of every stream, and
+the next batch their successors. Both corpora are already tokenised; words are lower-cased and split at spaces. Every
+line ends with <eos>, and a leading space counts as a word, as in ChocoSGD. (Merity et al. 2016, arXiv:1609.07843;
+Marcus et al. 1993; Mikolov et al. 2010.)
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, requ
 from pipeline.errors import UserError
 
 UNKNOWN, PADDING, END = "<unk>", "<pad>", "<eos>"
-IGNORE = -1  # where a piece is shorter than others
-PIECE = 35  # words, unless asked otherwise
+IGNORE = -1  # the target beyond the end of a short window
+PIECE = 35  # the default window length, in words
 
 
 def load_wikitext2(options: Options) -> Splits:
-    """wiki.train.tokens and wiki.valid.tokens, in the folder or where torchtext puts them."""
+    """Load wiki.train.tokens and wiki.valid.tokens from the data directory, or from torchtext's subdirectory."""
     return _load("wikitext2", "wiki.{}.tokens", ("", "wikitext-2", "wikitext-2/wikitext-2"), options)
 
 
 def load_ptb(options: Options) -> Splits:
-    """ptb.train.txt and ptb.valid.txt, likewise."""
+    """Load ptb.train.txt and ptb.valid.txt from the data directory, or from torchtext's subdirectory."""
     return _load("ptb", "ptb.{}.txt", ("", "penn-treebank"), options)
 
 
@@ -57,7 +57,7 @@ def _load(name: str, files: str, folders: Sequence[str], options: Options) -> Sp
 
 
 def words(path: Path) -> Iterator[str]:
-    """The words of a file, one after the other; a `UserError` where it is not text."""
+    """Yield the words of a file; raises `UserError` if it is not text."""
     with open_text(path) as lines:
         for line in lines:
             if line.startswith(" "):
@@ -67,7 +67,7 @@ def words(path: Path) -> Iterator[str]:
 
 
 def build_vocabulary(text: Iterable[str]) -> dict[str, int]:
-    """Word -> number: <unk>, <pad>, and the others from the most to the least frequent, equally frequent ones by name.
+    """Map words to IDs: <unk>, <pad>, then by descending frequency, with ties in alphabetical order.
 
     >>> build_vocabulary("b a c b".split())
     {'<unk>': 0, '<pad>': 1, 'b': 2, 'a': 3, 'c': 4}
@@ -78,7 +78,7 @@ def build_vocabulary(text: Iterable[str]) -> dict[str, int]:
 
 
 def numbered(text: Iterable[str], vocabulary: Mapping[str, int]) -> Tensor:
-    """(words,) int64; what is not in the vocabulary is <unk>."""
+    """Return the word IDs, (words,) int64; unknown words become <unk>."""
     return torch.tensor([vocabulary.get(word, vocabulary[UNKNOWN]) for word in text])
 
 
@@ -96,10 +96,10 @@ def _split(text: Tensor, vocabulary: Mapping[str, int], options: Options, *, apa
 
 
 def batchify(text: Tensor, places: int, *, padding: int) -> Tensor:
-    """(places, words of each): the text cut into as many equal parts, padded at its end.
+    """Split the text into `places` equal streams, padded at its end: (places, words per stream).
 
     Raises:
-        UserError: there is no word to predict in each of them.
+        UserError: a stream would have no word to predict.
     """
     width = -(-len(text) // places)
     if width < 2:
@@ -112,12 +112,12 @@ def batchify(text: Tensor, places: int, *, padding: int) -> Tensor:
 
 @dataclass(frozen=True, eq=False)
 class BpttWindows:
-    """The samples of a text, of up to `length` words.
+    """Numbers the windows, of up to `length` words, of all streams.
 
-    apart: 1 where all places come in one batch of all pipelines. Where P pipelines read a P-th of the samples each, one
-        after the other, it is P: the first P-th of the places comes first, to its end.
+    `apart` is 1 if a global batch has all streams. It is P if each of P pipelines reads a contiguous P-th of the
+    samples, as in validation: then the first P-th of the streams comes first, to its end.
 
-        2 places, apart 1    a b   g h   c d   i j   e   k          apart 2    a b   c d   e     g h   i j   k
+        2 streams, apart 1    a b   g h   c d   i j   e   k          apart 2    a b   c d   e     g h   i j   k
     """
 
     columns: Tensor  # (places, words)
@@ -129,11 +129,11 @@ class BpttWindows:
 
     @property
     def steps(self) -> int:
-        """Pieces of each place."""
+        """The number of windows per stream."""
         return -(-(self.columns.shape[1] - 1) // self.length)
 
     def find(self, keys: Sequence[Key]) -> tuple[Tensor, Tensor]:
-        """Of each sample the place, and the first word there: (samples,) and (samples,)."""
+        """Return each sample's stream and the offset of its first word, both (samples,)."""
         indices = torch.tensor([epoch_and_index(key)[1] for key in keys])
         together = len(self.columns) // self.apart
         group, within = indices // (together * self.steps), indices % (together * self.steps)
@@ -142,7 +142,7 @@ class BpttWindows:
 
 @dataclass(frozen=True, eq=False)
 class BpttInputs:
-    """(words (time,), place ()) int64; in a batch, time is that of the longest piece."""
+    """(words (time,), stream ()) int64; in a batch, time is the length of the longest window."""
 
     pieces: BpttWindows
 
@@ -155,15 +155,15 @@ class BpttInputs:
 
     def together(self, keys: list[tuple[int, int]]) -> tuple[Tensor, ...]:
         places, starts = self.pieces.find(keys)
-        last = self.pieces.columns.shape[1] - 1  # is only predicted
+        last = self.pieces.columns.shape[1] - 1  # a target only
         time = min(self.pieces.length, last - int(starts.min()))
-        at = (starts[:, None] + torch.arange(time)).clamp(max=last)  # what a shorter piece has too much is not counted
+        at = (starts[:, None] + torch.arange(time)).clamp(max=last)  # the targets ignore this padding
         return self.pieces.columns[places[:, None], at], places
 
 
 @dataclass(frozen=True, eq=False)
 class BpttTargets:
-    """(the word after each (length,),) int64, -1 behind the end of the text."""
+    """(next words (length,),) int64, with -1 beyond the end of the stream."""
 
     pieces: BpttWindows
 

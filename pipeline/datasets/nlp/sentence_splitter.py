@@ -1,10 +1,10 @@
-"""Plain Wikipedia text to articles, and articles to sentences.
+"""Split plain Wikipedia text into articles, and articles into sentences.
 
-Three forms of text are told apart by their first line that is not blank:
+The first non-blank line tells three formats apart:
 
     <doc id="12" title="Anarchism">      WikiExtractor: an article ends at </doc>
-     = Robert Boulter =                  WikiText: an article begins at a heading of the first level
-    anything else                        articles stand apart by blank lines
+     = Robert Boulter =                  WikiText: an article begins at a first-level heading
+    anything else                        blank lines separate articles
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _ENDS_SENTENCE = regex.compile(r"""[:;\p{STerm}]["'”’)\]\s]*$""")
 
 
 def articles(lines: Iterable[str]) -> Iterator[list[str]]:
-    """The articles in `lines`, each a list of paragraphs without headings or tags; empty ones are passed over."""
+    """Yield the non-empty articles in `lines`, each a list of paragraphs without headings or tags."""
     remaining = iter(lines)
     first = next((line for line in remaining if line.strip()), "")
     if first.lstrip().startswith("<doc"):

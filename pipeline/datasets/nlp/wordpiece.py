@@ -1,4 +1,4 @@
-"""WordPiece vocabularies: read one, train one, and cut sentences into ids with it."""
+"""WordPiece: read or train a vocabulary, and build BERT's tokenizer from it."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ def read_tokens(path: Path) -> list[str]:
 
 
 def read_vocabulary(path: Path) -> dict[str, int]:
-    """The ids of a vocab.txt, one token a line.
+    """Return the token IDs of a vocab.txt.
 
     Raises:
-        UserError: no such file, no text, a token missing that is needed, or one that stands there twice.
+        UserError: the file is missing or not text, lacks a special token, or repeats a token.
     """
     tokens = read_tokens(path)
     vocabulary = {token: number for number, token in enumerate(tokens)}
@@ -74,14 +74,13 @@ def tokenizer_for(vocabulary: dict[str, int], *, lowercase: bool) -> Tokenizer:
 def train_vocabulary(
     lines: Iterable[str], size: int, *, lowercase: bool, character_coverage: float = COVERAGE
 ) -> list[str]:
-    """The tokens of a vocabulary of at most `size`, in the order of their ids; the same lines give the same one.
+    """Train a vocabulary of at most `size` tokens, deterministically; return them in the order of their IDs.
 
-    The trainer numbers continuations (##a) in the random order of a hash map, and breaks ties by number. Given in a
-    fixed order beforehand, they are not numbered again. It drops rare characters in random order, too: it is
-    not given any.
+    The `tokenizers` trainer numbers continuations (##a) in hash-map order and breaks ties by number, so they are passed
+    in beforehand in a fixed order. It also drops rare characters in random order, so it is given none.
 
     Raises:
-        UserError: `size` does not hold the special tokens and the alphabet.
+        UserError: `size` is too small for the special tokens and the alphabet.
     """
     words = _count_words(lines, lowercase=lowercase)
     alphabet = _frequent_characters(words, coverage=character_coverage, room=size // 2)

@@ -1,11 +1,11 @@
-"""MXNet's RecordIO: many images in one file, read and written; `--dataset recordio`.
+"""Read and write MXNet's RecordIO, which packs many images into one file (`--dataset recordio`).
 
-container.py   what stands in a .rec, byte by byte              pure
-record.py      an image in a record: label, number, JPEG        pure
-lists.py       .idx and .lst, the texts beside it
-files.py       open files: the bytes of record n
-parts.py       who reads which records, in which batches        pure
-augment.py     what ImageRecordIter does to an image
-images.py      records as a data set
-packing.py     from a folder to .lst, from .lst to .rec and .idx
+container.py      the byte format of a .rec
+record.py         an image record: label, ID, JPEG
+index_files.py    the .idx and .lst text files
+files.py          random access to the records of open files
+sharding.py       ImageRecordIter's shards and batches
+augment.py        ImageRecordIter's augmentation
+images.py         records as a data set
+packing.py        im2rec: from a directory to .lst, and from .lst to .rec and .idx
 """

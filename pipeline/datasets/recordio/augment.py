@@ -1,10 +1,9 @@
-"""What MXNet's ImageRecordIter does to an image, in its order, with an explicit generator for what is random.
+"""The augmentation of MXNet's ImageRecordIter, in the same order, with an explicit generator.
 
-    RGB 8 bits   ShortSide   Warp   Border   one of Crop, SizedCrop, ResizedCrop   Jitter
-    floats       ShiftHls   Lighting   RandomFlip   Standardise
+    8-bit RGB    ShortSide   Warp   Border   one of Crop, SizedCrop, ResizedCrop   Jitter
+    tensors      ShiftHls   Lighting   RandomFlip   Standardise
 
-Only what was asked for is done. Where pixels are computed anew it is by bilinear interpolation between the four
-nearest ones, as OpenCV has it: images made much smaller are not smoothed first.
+Only the requested steps run. Resampling is bilinear without antialiasing, as in OpenCV.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from pipeline.errors import UserError
 Generator = torch.Generator
 Box = tuple[int, int, int, int]  # left, top, right, bottom
 MEAN = (123.68, 116.779, 103.939)  # of ImageNet, red, green, blue, from 0 to 255
-HUES = 180.0  # 8-bit pictures count hue in steps of two degrees
+HUES = 180.0  # 8-bit images store hue in steps of two degrees
 # Principal components of ImageNet's colours (Krizhevsky et al., ImageNet Classification with Deep Convolutional Neural
 # Networks, 2012): a column each, and their standard deviations.
 COMPONENTS = ((-0.5675, 0.7192, 0.4009), (-0.5808, -0.0045, -0.8140), (-0.5836, -0.6948, 0.4203))
@@ -35,13 +34,13 @@ DEVIATIONS = (55.46, 4.794, 1.148)
 
 @dataclass(frozen=True, kw_only=True)
 class Augmentation:
-    """What may be asked for, under MXNet's names; as it stands, only the middle is cut out.
+    """Augmentation options under MXNet's names; the default is a centre crop.
 
-    `data_shape` is (3, height, width), lengths are pixels, angles degrees. The aspect ratio is drawn from
-    1 - a to 1 + a for `max_aspect_ratio` a, or from `min_aspect_ratio` to it.
+    `data_shape` is (3, height, width), lengths are in pixels and angles in degrees. The aspect ratio is drawn from 1 -
+    a to 1 + a for `max_aspect_ratio` a, or from `min_aspect_ratio` to a.
 
     Raises:
-        UserError: `random_resized_crop` beside another way to choose a size, or an image that is not in colour.
+        UserError: `random_resized_crop` is combined with another crop or scale, or there are not 3 channels.
     """
 
     data_shape: tuple[int, int, int] = (3, 224, 224)
@@ -79,7 +78,7 @@ class Augmentation:
             raise UserError("a random resized crop chooses size and place itself; give no other crop, size or scale")
 
     def chain(self) -> Chain:
-        """All that was asked for, as one step: a PIL image in RGB becomes (3, height, width) float32."""
+        """Return the transform from an RGB PIL image to (3, height, width) float32."""
         hls = (self.random_h, self.random_l, self.random_s)
         jitter = (self.brightness, self.contrast, self.saturation)
         steps: tuple[tuple[bool, Step], ...] = (
@@ -126,7 +125,7 @@ class Augmentation:
 
 @dataclass(frozen=True)
 class ShortSide:
-    """The shorter side resized to `size`, the longer one in proportion, rounded down."""
+    """Resizes the shorter side to `size`, and the longer one in proportion, rounded down."""
 
     size: int
 
@@ -137,7 +136,7 @@ class ShortSide:
 
 @dataclass(frozen=True, kw_only=True)
 class Warp:
-    """Turned, sheared, scaled and stretched at once, round the middle; `fill` comes in at the border."""
+    """A random affine transform about the centre: rotation, shear, scale and aspect ratio, padded with `fill`."""
 
     angle: int
     shear: float
@@ -155,7 +154,7 @@ class Warp:
 
 
 def warp_matrix(*, angle: float, shear: float, scale: float, ratio: float) -> NDArray[np.float64]:
-    """Where a point (x, y) of the image goes, seen from its middle, (2, 2); y points down, angles are in degrees."""
+    """Return the (2, 2) matrix that maps a point (x, y) relative to the centre; y points down; `angle` in degrees."""
     cos, sin = math.cos(math.radians(angle)), math.sin(math.radians(angle))
     high = 2 * scale / (1 + ratio)
     wide = ratio * high
@@ -165,7 +164,7 @@ def warp_matrix(*, angle: float, shear: float, scale: float, ratio: float) -> ND
 
 
 def warped(image: Pillow.Image, matrix: NDArray[np.float64], *, scale: float, fill: int) -> Pillow.Image:
-    """The image after `matrix`, on a canvas `scale` times as large."""
+    """Apply `matrix` to the image, on a canvas `scale` times as large."""
     old = np.array(image.size)
     new = np.maximum((scale * old).astype(int), 1)
     back = np.linalg.inv(matrix)  # Pillow asks where each new pixel comes from
@@ -179,7 +178,7 @@ def warped(image: Pillow.Image, matrix: NDArray[np.float64], *, scale: float, fi
 
 @dataclass(frozen=True)
 class Border:
-    """`pixels` more on every side."""
+    """Pads every side by `pixels`."""
 
     pixels: int
     fill: int
@@ -190,7 +189,7 @@ class Border:
 
 @dataclass(frozen=True)
 class Crop:
-    """A part of this size, from the middle or from anywhere; an image too small for it is enlarged first."""
+    """A centre or random crop; an image that is too small is enlarged first."""
 
     height: int
     width: int
@@ -207,7 +206,7 @@ class Crop:
 
 @dataclass(frozen=True)
 class SizedCrop:
-    """A square whose side is drawn, no larger than the image, resized to the size of `plain`."""
+    """A square crop of random side, at most the image's, resized to the size of `plain`."""
 
     plain: Crop
     smallest: int
@@ -222,9 +221,9 @@ class SizedCrop:
 
 @dataclass(frozen=True)
 class ResizedCrop:
-    """A part of any place, whose area (of the whole) and aspect ratio are drawn, resized to the size of `plain`.
+    """A crop of random position, relative area and aspect ratio, resized to the size of `plain`.
 
-    Where ten tries do not fit into the image, it is `plain`.
+    After ten failed tries it falls back to `plain`.
     """
 
     plain: Crop
@@ -272,7 +271,7 @@ def to_floats(image: Pillow.Image, generator: Generator) -> Tensor:
 
 @dataclass(frozen=True)
 class ShiftHls:
-    """Something added to hue, lightness and saturation, each no more than given, in steps of 8-bit pictures.
+    """Shifts hue, lightness and saturation randomly by at most the given amounts, in 8-bit units.
 
     Small shifts are likelier than large ones: v (2 t - 1) with t = (u1 + 4 u2) / 5 for two uniform u.
     """
@@ -305,7 +304,7 @@ def to_hls(pixels: Tensor) -> Tensor:
 
 
 def from_hls(hls: Tensor) -> Tensor:
-    """What `to_hls` was given."""
+    """The inverse of `to_hls`."""
     hue, lightness, saturation = hls[0] * (12 / HUES), hls[1] / 255, hls[2] / 255
     reach = saturation * torch.minimum(lightness, 1 - lightness)
     k = (hue + torch.tensor([0.0, 8.0, 4.0])[:, None, None]) % 12  # red, green, blue lie thirds of a circle apart
@@ -339,20 +338,20 @@ class Standardise:
 
 
 def middle(image: Pillow.Image, size: tuple[int, int]) -> Box:
-    """The part of `size` (width, height) in the middle."""
+    """Return the centred box of `size` (width, height)."""
     left, top = (image.width - size[0]) // 2, (image.height - size[1]) // 2
     return left, top, left + size[0], top + size[1]
 
 
 def anywhere(image: Pillow.Image, size: tuple[int, int], generator: Generator) -> Box:
-    """A part of `size` (width, height), every place as likely."""
+    """Return a box of `size` (width, height) at a uniformly random position."""
     left = integer(0, image.width - size[0], generator)
     top = integer(0, image.height - size[1], generator)
     return left, top, left + size[0], top + size[1]
 
 
 def cut(image: Pillow.Image, box: Box, size: tuple[int, int]) -> Pillow.Image:
-    """That part of the image, resized to `size` (width, height)."""
+    """Crop `box` and resize it to `size` (width, height)."""
     if (box[2] - box[0], box[3] - box[1]) == size:
         return image.crop(box)
     return image.transform(size, Pillow.Transform.EXTENT, box, Pillow.Resampling.BILINEAR)
@@ -363,5 +362,5 @@ def uniform(low: float, high: float, generator: Generator) -> float:
 
 
 def integer(low: int, high: int, generator: Generator) -> int:
-    """One of low, low + 1 ... high."""
+    """Draw an integer from `low` to `high`, inclusive."""
     return int(torch.randint(low, high + 1, (), generator=generator))

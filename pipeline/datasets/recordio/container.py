@@ -1,12 +1,12 @@
-"""RecordIO's container: records of any bytes, one after the other.
+"""RecordIO's container format: a sequence of byte records.
 
     0a 23 d7 ce | flag (3 bits), length (29 bits) | data | zeros up to a multiple of 4
 
     flag 0          a whole record
     flags 1 2 2 3   first, middle and last chunk of a record
 
-The four magic bytes stand at a multiple of 4 only where a chunk begins. A record that has them there itself is cut
-in two at that place, without them; the reader puts them back. Integers are little-endian.
+At offsets that are multiples of 4, the magic bytes occur only at the start of a chunk. A record that contains them at
+such an offset is split there and they are dropped; the reader puts them back. Integers are little-endian.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ WHOLE, FIRST, MIDDLE, LAST = range(4)
 
 
 class Chunk(NamedTuple):
-    """Where a chunk stands in a file, and where its data do."""
+    """A chunk's offset in the file (`at`), and the range of its data."""
 
     flag: int
     at: int
@@ -38,7 +38,7 @@ class Chunk(NamedTuple):
 
 
 def frame(record: bytes) -> bytes:
-    """What stands in the file for this record.
+    """Encode a record as it is stored in the file.
 
     >>> frame(b"hello").hex(" ", 4)
     '0a23d7ce 05000000 68656c6c 6f000000'
@@ -63,10 +63,10 @@ def _cut_at_magic(record: bytes) -> Iterator[bytes]:
 
 
 def unframe(data: bytes) -> bytes:
-    """The one record that `data` holds.
+    """Decode the single record in `data`.
 
     Raises:
-        ValueError: as `chunks`; or there are several.
+        ValueError: as `chunks`, or there is not exactly one record.
     """
     found = list(chunks(lambda at, length: data[at : at + length], len(data)))
     if sum(chunk.begins_a_record for chunk in found) != 1:
@@ -75,10 +75,10 @@ def unframe(data: bytes) -> bytes:
 
 
 def chunks(read: Callable[[int, int], bytes], size: int) -> Iterator[Chunk]:
-    """The chunks of a file of `size` bytes, of which `read(at, length)` gives some.
+    """Yield the chunks of a file of `size` bytes, which is accessed through `read(at, length)`.
 
     Raises:
-        ValueError: something else stands where a chunk should, or the file ends too early.
+        ValueError: a chunk header is invalid, or the file is truncated.
     """
     at, inside = 0, False
     while at < size:

@@ -1,4 +1,4 @@
-"""Open .rec files: where every record lies, and its bytes."""
+"""Random access to the records of .rec files, and a writer."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pipeline.datasets.recordio.record import HEADER, ImageRecord, unpack
 from pipeline.errors import UserError
 
 T = TypeVar("T")
-READERS = 16  # threads that read labels: a disk or a network answers many questions at a time
+READERS = 16  # threads that read labels; disks and network file systems serve many requests at once
 # The head of a chunk, the header of an image, and the label behind it where it was packed as a list.
 START = np.dtype("<u4, <u4, <u4, <f4, <u8, <u8, <f4")
 
@@ -44,10 +44,10 @@ class RecordFile:
         return os.pread(self._descriptor, length, at)
 
     def offsets(self) -> NDArray[np.int64]:
-        """Where its records begin, (records,): as the .idx beside it says, if that fits, else as the file does.
+        """Return the record offsets, (records,): from the .idx if it matches the file, else by scanning.
 
         Raises:
-            UserError: the file is truncated, or no RecordIO.
+            UserError: the file is truncated or not RecordIO.
         """
         indexed = self._indexed()
         if indexed is not None and self._fits(indexed):
@@ -83,7 +83,7 @@ class RecordFile:
 
 @dataclass(frozen=True, eq=False)
 class Records:
-    """The records of some files, one file after the other; `records[n]` gives the bytes of one.
+    """The concatenated records of several files; `records[n]` returns the bytes of one.
 
     Raises, when a record is read:
         UserError: it is damaged, or of another layout; the message names file and record.
@@ -101,7 +101,7 @@ class Records:
     def image_record(self, index: int) -> ImageRecord:
         return self._read(index, unpack)
 
-    def _read(self, index: int, understand: Callable[[bytes], T]) -> T:
+    def _read(self, index: int, parse: Callable[[bytes], T]) -> T:
         file, start, stop = self.spans[index].tolist()
         try:
             record = unframe(self.files[file].read(start, stop - start))
@@ -110,7 +110,7 @@ class Records:
         except OSError as error:
             raise UserError(f"{self.place(index)}: cannot be read ({os.strerror(error.errno or 0)})") from error
         try:
-            return understand(record)
+            return parse(record)
         except ValueError as error:
             raise UserError(
                 f"{self.place(index)}: {error}; the file is valid RecordIO of another layout (such as detection, "
@@ -119,18 +119,18 @@ class Records:
             ) from error
 
     def place(self, index: int) -> str:
-        """Where record `index` lies."""
+        """Return the file and offset of a record, for error messages."""
         file, start, _ = self.spans[index].tolist()
         return f"{self.files[file].path}, record at byte {start}"
 
     @property
     def size(self) -> int:
-        """Bytes of all files."""
+        """The total size of the files in bytes."""
         return sum(file.size for file in self.files)
 
     @property
     def offsets(self) -> NDArray[np.int64]:
-        """Where records begin if the files are thought one behind the other, (records,)."""
+        """The record offsets in the concatenation of the files, (records,)."""
         before = np.cumsum([0, *(file.size for file in self.files)])
         offsets: NDArray[np.int64] = before[self.spans[:, 0]] + self.spans[:, 1]
         return offsets
@@ -139,10 +139,10 @@ class Records:
         return replace(self, spans=self.spans[chosen])
 
     def labels(self) -> NDArray[np.float32]:
-        """The one label of every record, (records,); the images are not read.
+        """Return each record's label, (records,), without reading the images.
 
         Raises:
-            UserError: no image, or one with several labels.
+            UserError: a record is not an image, or has several labels.
         """
         return self.labelled_images(faces=False)[1]
 
@@ -166,7 +166,7 @@ class Records:
         of_faces = np.isin(self.spans[:, 0], self.spans[ranges, 0])
         usual = whole & (word >= HEADER.size + 4 * count.astype(np.int64)) & ((count <= 1) | of_faces)
         labels = np.where(count >= 1, listed, label)
-        for index in np.flatnonzero(~usual).tolist():  # cut in its header, or damaged, which reading it will say
+        for index in np.flatnonzero(~usual).tolist():  # split within its header, or damaged, which raises
             labels[index] = self._read(index, _first_label if of_faces[index] else _only_label)
         return replace(self, spans=self.spans[~ranges]), labels[~ranges]
 
@@ -185,10 +185,10 @@ def _first_label(record: bytes) -> float:
 
 
 def open_records(paths: Sequence[Path]) -> Records:
-    """All records of these files.
+    """Open the records of these files.
 
     Raises:
-        UserError: a file that is not there, truncated, empty, or no RecordIO; the message names it.
+        UserError: a file is missing, truncated, empty or not RecordIO.
     """
     files = tuple(map(RecordFile, paths))
     return Records(files, np.concatenate([_spans(number, file) for number, file in enumerate(files)]))
@@ -202,11 +202,13 @@ def _spans(number: int, file: RecordFile) -> NDArray[np.int64]:
 
 
 def find_files(given: str) -> list[Path]:
-    """What ImageRecordIter's path_imgrec means: a file, a folder (all .rec in it), several with `;` between them,
-    or a regular expression for the last part of a path.
+    """Resolve ImageRecordIter's `path_imgrec` to files.
+
+    It is a `;`-separated list of files, directories (all .rec in them) or paths whose last part is a regular
+    expression.
 
     Raises:
-        UserError: nothing is there.
+        UserError: an entry matches nothing.
     """
     return [path for part in given.split(";") if part for path in _find(Path(part).expanduser())]
 
@@ -226,7 +228,7 @@ def _find(path: Path) -> list[Path]:
 
 
 class RecordWriter:
-    """Writes STEM.rec and STEM.idx, which have these names only once they are whole.
+    """Writes STEM.rec and STEM.idx, under temporary names until they are complete.
 
     with RecordWriter(Path("pets")) as writer:
         writer.write(17, pack(ImageRecord(3.0, 17, jpeg)))
@@ -241,7 +243,7 @@ class RecordWriter:
         return self
 
     def write(self, number: int, record: bytes) -> None:
-        """Adds a record under its number in the index."""
+        """Append a record, with `number` as its key in the index."""
         self._index.write(index_line(number, self._records.tell()).encode())
         self._records.write(frame(record))
 

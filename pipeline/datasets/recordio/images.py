@@ -1,6 +1,6 @@
-"""Records as a data set: DIR/*train*.rec and DIR/*val*.rec, or the path of the one to train on.
+"""RecordIO files as a data set: DIR/*train*.rec and DIR/*val*.rec, or the path of the training file.
 
-Images are treated as those of a folder are: the same pictures give the same samples.
+The transforms are imagefolder's, so the same images give the same samples.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ HELD_OUT = ("val", "test")
 
 @dataclass(frozen=True, eq=False)
 class RecordImages:
-    """The pictures in records; called with an index it decodes one."""
+    """The images in `records`; calling it with an index decodes one."""
 
     records: Records
 
@@ -38,12 +38,12 @@ class RecordImages:
         return self.records.place(index)
 
     def size(self, index: int) -> tuple[int, int] | None:
-        """(width, height), if the picture says so."""
+        """Return (width, height) from the image's header, or None."""
         return size_of(BytesIO(self.records.image_record(index).image))
 
 
 def load(options: Options) -> Splits:
-    """What to train on and, where there is one, what to validate on."""
+    """Load the training records, and the validation records if present."""
     train_files = _training_files(options.data_dir)
     val_files = [held_out for path in train_files if (held_out := _held_out(path)) is not None]
     if not val_files and options.validation:
@@ -62,12 +62,12 @@ def load(options: Options) -> Splits:
 
 
 def record_split(records: Records, transform: Step, *, seed: int, num_classes: int | None = None) -> Split:
-    """These records with their labels as classes; `transform` makes of a PIL image (3, height, width) float32.
+    """Return records as a classification split; `transform` maps a PIL image to (3, height, width) float32.
 
-    `num_classes` None: one more than the largest label.
+    `num_classes` defaults to the largest label plus one.
 
     Raises:
-        UserError: a record that is damaged or of another layout, or a label that is no class.
+        UserError: a record is damaged or has another layout, or a label is not a valid class.
     """
     records, labels = records.labelled_images()
     most = int(labels.max(initial=0, where=np.isfinite(labels))) + 1 if num_classes is None else num_classes
@@ -82,7 +82,7 @@ def record_split(records: Records, transform: Step, *, seed: int, num_classes: i
 
 
 def _training_files(given: Path | None) -> Sequence[Path]:
-    """The files given; of a folder, the one that is for training."""
+    """Return the given files, or the training file of a directory."""
     if given is None:
         raise UserError("recordio: no file given; give --data DIR with train.rec in it, or --data FILE.rec")
     files = find_files(str(given))
@@ -96,6 +96,6 @@ def _training_files(given: Path | None) -> Sequence[Path]:
 
 
 def _held_out(train: Path) -> Path | None:
-    """The file to validate on that belongs to one to train on: `val` or `test` stands for `train` in its name."""
+    """Return the validation file whose name has `val` or `test` in place of `train`, if it exists."""
     names = [train.name.replace("train", word) for word in HELD_OUT if "train" in train.name]
     return next((path for name in names if (path := train.with_name(name)).is_file()), None)

@@ -1,4 +1,4 @@
-"""The texts beside a .rec: .idx says where its records begin, .lst what it was made from.
+"""The text files beside a .rec: .idx has its record offsets, .lst the images that it was made from.
 
 .idx    number <tab> offset                                     17  0
 .lst    number <tab> label [<tab> label ...] <tab> path         17  3.000000  ape/17.jpg
@@ -20,7 +20,7 @@ LARGEST_LABEL = float(np.finfo(np.float32).max)
 
 
 class ListEntry(NamedTuple):
-    """An image in a list; `path` is relative to the folder that the list was made of."""
+    """A line of a .lst; `path` is relative to the image root."""
 
     number: int
     labels: tuple[float, ...]
@@ -32,10 +32,10 @@ def index_line(number: int, offset: int) -> str:
 
 
 def read_offsets(index: Path) -> NDArray[np.int64]:
-    """The offsets in an .idx, sorted, (records,); numbers need not be in order and are not looked at.
+    """Return the sorted offsets of an .idx, (records,); the keys are ignored.
 
     Raises:
-        ValueError: it is no index.
+        ValueError: the file is not an index.
     """
     try:
         offsets = np.array(index.read_bytes().split()[1::2], dtype=np.int64)

@@ -1,4 +1,4 @@
-"""From a folder of images to lists, and from a list to .rec and .idx, as MXNet's im2rec.py does."""
+"""Build .lst files from a directory of images, and records from a list, as MXNet's im2rec.py does."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ ORDER = 100  # the seed that im2rec.py shuffles with: the same folder gives the 
 
 
 def list_images(root: Path, suffixes: Sequence[str], *, recursive: bool) -> tuple[list[ListEntry], list[str]]:
-    """The images in `root` in the order of their names, and the folders, whose places in this list are their labels.
+    """Return the images under `root` sorted by name, and their directories, whose positions are the labels.
 
-    Without `recursive` only those in `root` itself, all of label 0.
+    Without `recursive`, only `root` itself is listed, with label 0.
     """
     found: list[ListEntry] = []
     folders: list[str] = []
     for place, below, files in os.walk(root, followlinks=True):
         below.sort()
-        pictures = [file for file in sorted(files) if os.path.splitext(file)[1].lower() in suffixes]
+        names = [file for file in sorted(files) if os.path.splitext(file)[1].lower() in suffixes]
         folder = os.path.relpath(place, root)
-        for file in pictures:
+        for file in names:
             found.append(ListEntry(len(found), (float(len(folders)),), os.path.normpath(os.path.join(folder, file))))
-        folders += [folder] if pictures else []
+        folders += [folder] if names else []
         if not recursive:
             break
     return found, folders
 
 
 def shuffled(images: Sequence[ListEntry]) -> list[ListEntry]:
-    """In im2rec.py's order, the same every time; every image keeps its number."""
+    """Shuffle with im2rec.py's fixed seed; every image keeps its number."""
     order = list(images)
     random.Random(ORDER).shuffle(order)
     return order
@@ -50,7 +50,7 @@ def shuffled(images: Sequence[ListEntry]) -> list[ListEntry]:
 def split_lists(
     images: Sequence[ListEntry], *, chunks: int, train: float, test: float
 ) -> Iterator[tuple[str, list[ListEntry]]]:
-    """(what follows the prefix in its name, images) of every list; `train` and `test` are shares of a chunk.
+    """Yield (file name suffix, images) for every list; `train` and `test` are fractions of a chunk.
 
     >>> images = [Listed(number, (0.0,), "x.jpg") for number in range(10)]
     >>> [(name, len(listed)) for name, listed in split_lists(images, chunks=1, train=0.75, test=0.1)]
@@ -86,10 +86,10 @@ class Encoding:
     suffix: str = ".jpg"
 
     def __call__(self, path: Path) -> bytes:
-        """The bytes to store of the image in `path`.
+        """Return the encoded bytes of the image in `path`.
 
         Raises:
-            UserError: it cannot be read, or is no image.
+            UserError: the file is unreadable or not an image.
         """
         if self.pass_through:
             try:
@@ -98,7 +98,7 @@ class Encoding:
                 raise UserError(f"{path}: cannot be read ({os.strerror(error.errno or 0)})") from error
         image = decode(path, place=path, convert=_as_stored if self.color == -1 else to_rgb)
         if self.center_crop:
-            image = _middle(image)
+            image = _center_square(image)
         if self.resize:
             image = _resized(image, self.resize)
         return self._encoded(image.convert("L") if self.color == 0 else image)
@@ -116,7 +116,7 @@ def _as_stored(image: Pillow.Image) -> Pillow.Image:
     return image.copy() if image.mode == "L" else to_rgb(image)
 
 
-def _middle(image: Pillow.Image) -> Pillow.Image:
+def _center_square(image: Pillow.Image) -> Pillow.Image:
     side = min(image.size)
     left, top = (image.width - side) // 2, (image.height - side) // 2
     return image.crop((left, top, left + side, top + side))
@@ -136,7 +136,7 @@ def encode_records(
     processes: int,
     say: Callable[[str], None],
 ) -> Iterator[tuple[int, bytes]]:
-    """(number, record) of every image, in their order, whoever was faster; one that cannot be read is left out."""
+    """Yield (number, record) for every image, in order; unreadable ones are reported and skipped."""
     make = partial(_record, root=root, encoding=encoding, all_labels=all_labels)
     if processes > 1:
         with Pool(processes) as pool:
@@ -154,7 +154,7 @@ def _readable(made: Iterable[tuple[int, bytes] | str], say: Callable[[str], None
 
 
 def _record(listed: ListEntry, *, root: Path, encoding: Encoding, all_labels: bool) -> tuple[int, bytes] | str:
-    """The record, or why there is none."""
+    """Return (number, record), or an error message."""
     label = listed.labels if all_labels and len(listed.labels) > 1 else listed.labels[0]
     path = root / listed.path
     if "\\" in listed.path and not os.path.exists(path):  # a list that was made on Windows

@@ -13,14 +13,14 @@ HEADER = struct.Struct("<IfQQ")
 
 
 class ImageRecord(NamedTuple):
-    """`label` is a tuple where it was packed as a list, also of one."""
+    """An encoded image with its ID and label. `label` is a tuple if it was packed as a list, even of one."""
 
     label: float | tuple[float, ...]
     number: int
     image: bytes
 
     def only_label(self) -> float:
-        """The label where there is one.
+        """Return the single label.
 
         Raises:
             ValueError: there are several, or none.
@@ -33,7 +33,7 @@ class ImageRecord(NamedTuple):
 
 
 def pack(record: ImageRecord) -> bytes:
-    """The bytes of the record."""
+    """Serialise an image record."""
     if not isinstance(record.label, tuple):
         return HEADER.pack(0, record.label, record.number, 0) + record.image
     labels = struct.pack(f"<{len(record.label)}f", *record.label)
@@ -41,10 +41,10 @@ def pack(record: ImageRecord) -> bytes:
 
 
 def unpack(data: bytes) -> ImageRecord:
-    """What `pack` packed.
+    """Parse an image record.
 
     Raises:
-        ValueError: too few bytes.
+        ValueError: `data` is too short.
     """
     if len(data) < HEADER.size:
         raise ValueError(f"{len(data)} bytes are no image record: its header alone has {HEADER.size}")

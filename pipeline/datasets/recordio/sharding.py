@@ -1,11 +1,11 @@
-"""Which records a reader reads, and in which batches, as MXNet's ImageRecordIter has it.
+"""The shards and batches of MXNet's ImageRecordIter.
 
-    10 records, 3 readers, by bytes   0 1 2 3 | 4 5 6 | 7 8 9      equal bytes, each end moved on to the next record
+    10 records, 3 readers, by bytes   0 1 2 3 | 4 5 6 | 7 8 9      equal bytes, rounded up to a record boundary
                            by index   0 1 2 3 | 4 5 6 7 | 8 9      equal counts, the last one short
     10 records, batches of 4          0 1 2 3   4 5 6 7   8 9 0 1 |  2 3 4 5   6 7 8 9 |  0 1 2 3 ...
 
-Epochs run into each other: the batch that takes the last record is filled with the first ones of the next epoch, which
-goes on behind them.
+Batches wrap around: an epoch's last batch is filled with the first records of the next epoch, which continues after
+them.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from pipeline.errors import UserError
 
 
 def part_by_bytes(offsets: NDArray[np.int64], size: int, *, part: int, parts: int) -> slice:
-    """The records of reader `part`: those that begin in its share of `size` bytes; `offsets` is (records,).
+    """Return the records that begin in shard `part` of `size` bytes; `offsets` is (records,).
 
     Raises:
-        UserError: none begins there.
+        UserError: the shard is empty.
     """
     step = _share(size, parts)
     step += -step % 4
@@ -32,10 +32,10 @@ def part_by_bytes(offsets: NDArray[np.int64], size: int, *, part: int, parts: in
 
 
 def part_by_index(records: int, *, part: int, parts: int) -> slice:
-    """The records of reader `part`: as many as the others have, fewer for the last.
+    """Return the records of shard `part`; all shards but the last have the same number.
 
     Raises:
-        UserError: nothing is left for it.
+        UserError: the shard is empty.
     """
     step = _share(records, parts)
     return _not_empty(part * step, min((part + 1) * step, records), part=part, parts=parts, records=records)
@@ -53,7 +53,9 @@ def _not_empty(first: int, last: int, *, part: int, parts: int, records: int) ->
 
 @dataclass(frozen=True, kw_only=True)
 class RoundBatches:
-    """The batches of one reader, by a number that never ends; see the last row of the picture.
+    """One reader's wrap-around batches (MXNet's `round_batch`), numbered across epochs.
+
+    `seed` shuffles each epoch differently; None keeps the file's order.
 
     `seed` shuffles every epoch in its own way; None leaves the records as they lie.
 
@@ -71,7 +73,7 @@ class RoundBatches:
 
     @property
     def count(self) -> None:
-        """There is no end."""
+        """None: there is no last batch."""
 
     def keys(self, number: int) -> list[tuple[int, int]]:
         """(epoch, record) of each sample in batch `number`."""
@@ -80,7 +82,7 @@ class RoundBatches:
         return [(epoch, self._record(epoch, place)) for epoch, place in places]
 
     def epoch(self, number: int) -> range:
-        """The batches of an epoch: up to the one that takes its last record."""
+        """Return the batches of an epoch, up to the one with its last record."""
         return range(_share(number * self.size, self.batch_size), _share((number + 1) * self.size, self.batch_size))
 
     def _record(self, epoch: int, place: int) -> int:

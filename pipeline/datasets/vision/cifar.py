@@ -22,7 +22,7 @@ from pipeline.errors import UserError
 
 @dataclass(frozen=True)
 class Variant:
-    """Where the two sets differ."""
+    """The file layout, classes and normalisation of CIFAR-10 or CIFAR-100."""
 
     name: str
     folder: str
@@ -32,7 +32,7 @@ class Variant:
     label_key: str
     num_classes: int
     normalise: Normalise
-    augmented: bool = True  # whether images to train on are moved and flipped
+    augmented: bool = True  # whether training images are shifted and flipped
 
 
 CIFAR10 = Variant(
@@ -66,7 +66,7 @@ def load_cifar100(options: Options) -> Splits:
 
 
 def load_variant(variant: Variant, options: Options) -> Splits:
-    """One of the two, or one that is normalised otherwise."""
+    """Load CIFAR-10, CIFAR-100 or a modified `Variant` of them."""
     folder = _find_folder(variant, options.data_dir)
     size = options.image_size or 32
     training = (
@@ -97,7 +97,7 @@ def _split(variant: Variant, folder: Path, files: tuple[str, ...], steps: tuple[
 
 
 def _read(path: Path, variant: Variant) -> tuple[Tensor, Tensor]:
-    """(images, 3, 32, 32) uint8 and (images,) int64 of one file."""
+    """Return one file's images, (n, 3, 32, 32) uint8, and labels, (n,) int64."""
     content = _unpickle(path, variant)
     for key in ("data", variant.label_key):
         if key not in content:
@@ -130,7 +130,7 @@ def _unpickle(path: Path, variant: Variant) -> dict[str, Any]:
 
 
 class _NumpyOnly(pickle.Unpickler):
-    """Arrays and plain values; a pickle that would call anything else is refused."""
+    """An unpickler that allows only arrays and plain values."""
 
     def find_class(self, module: str, name: str) -> Any:
         allowed = {"_reconstruct", "ndarray", "dtype", "_frombuffer", "scalar"}

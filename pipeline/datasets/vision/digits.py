@@ -20,7 +20,7 @@ _SPLIT_SEED = 1797
 
 
 def load(options: Options) -> Splits:
-    """The digits as (3, image_size, image_size), 32 unless asked otherwise; 10 classes."""
+    """Return the digits as (3, image_size, image_size), by default 32, in 10 classes."""
     pixels, labels = _read(options.image_size or 32)
     train, val = _held_out(labels)
     normalise = Normalise((MEAN,) * 3, (STD,) * 3)
@@ -37,7 +37,7 @@ def _split(pixels: Tensor, labels: Tensor, transform: Chain | Normalise, seed: i
 
 
 def _read(image_size: int) -> tuple[Tensor, Tensor]:
-    """(1797, 1, image_size, image_size) from 0 to 1, and (1797,) int64."""
+    """Return the images, (1797, 1, image_size, image_size) in [0, 1], and the labels, (1797,) int64."""
     from sklearn.datasets import load_digits  # a second to import
 
     digits = load_digits()
@@ -47,7 +47,7 @@ def _read(image_size: int) -> tuple[Tensor, Tensor]:
 
 
 def _held_out(labels: Tensor) -> tuple[Tensor, Tensor]:
-    """Indices to train on and to validate on: one fifth of each class."""
+    """Return training and validation indices; a fifth of each class is held out."""
     train, val = [], []
     for label in range(10):
         of_class = torch.nonzero(labels == label)[:, 0]

@@ -1,7 +1,7 @@
-"""Fashion-MNIST: 60,000 + 10,000 pictures of clothes, 28x28, grey; `apt-get install dataset-fashion-mnist` brings it.
+"""Fashion-MNIST: 60,000 + 10,000 grey 28x28 images of clothes (`apt-get install dataset-fashion-mnist`).
 
-Xiao, Rasul, Vollgraf, "Fashion-MNIST: a Novel Image Dataset for Benchmarking Machine Learning Algorithms", 2017. Its
-files are like MNIST's (IDX, LeCun et al.): | 0 0 type dimensions | sizes, big-endian | numbers |
+Xiao, Rasul, Vollgraf, "Fashion-MNIST: a Novel Image Dataset for Benchmarking Machine Learning Algorithms", 2017. The
+files have MNIST's IDX format: | 0 0 type dimensions | sizes, big-endian | values |
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from pipeline.errors import UserError
 
 DEBIAN = Path("/usr/share/datasets/fashion-mnist")
 MEAN, STD = 0.2860, 0.3530  # of the training images, from 0 to 1
-BYTES = 8  # the type of what is read here
+BYTES = 8  # IDX's type code for uint8
 
 
 def load(options: Options) -> Splits:
-    """Images of (3, 28, 28), or as large as asked; 10 classes."""
+    """Return images of (3, 28, 28), or of `image_size`, in 10 classes."""
     remedy = "apt-get install dataset-fashion-mnist, or give --data DIR with its four files"
     folder = required_data_dir(options.data_dir or DEBIAN, what="Fashion-MNIST", remedy=remedy)
     normalise = Normalise((MEAN,) * 3, (STD,) * 3)
-    moved = Chain((PadAndCrop(2), RandomFlip(), normalise))
+    augment = Chain((PadAndCrop(2), RandomFlip(), normalise))
     return Splits(
-        _split(folder, "train", moved, options),
+        _split(folder, "train", augment, options),
         _split(folder, "t10k", normalise, options) if options.validation else None,
     )
 
@@ -48,10 +48,10 @@ def _split(folder: Path, name: str, transform: Chain | Normalise, options: Optio
 
 
 def read_idx(path: Path) -> Tensor:
-    """The bytes in a file, uint8, in the shape that it says.
+    """Read a gzipped IDX file as a uint8 tensor.
 
     Raises:
-        UserError: it is not there, or no such file.
+        UserError: the file is missing or has another format.
     """
     try:
         data = gzip.decompress(path.read_bytes())

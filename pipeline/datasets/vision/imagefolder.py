@@ -1,7 +1,7 @@
-"""Any folder of images: DIR/train/<class>/*.jpg, and the same classes in DIR/val or DIR/test.
+"""A directory of images: DIR/train/<class>/*.jpg, and the same classes in DIR/val or DIR/test.
 
-Images up to 64 pixels are treated as CIFAR's are (padded crop, flip), larger ones as ImageNet's (random resized crop,
-flip). The classes of train, sorted, are the classes; names that begin with a dot are passed over.
+Images of up to 64 pixels get CIFAR's augmentation (padded crop, flip), larger ones ImageNet's (random resized crop,
+flip). Classes are the sorted subdirectories of train/; names that begin with a dot are ignored.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from pipeline.errors import UserError
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp")
 NORMALISE = Normalise((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))  # of ImageNet
-SIZES_LOOKED_AT = 200  # images whose headers are read, to tell thumbnails from photographs
-THUMBNAIL = 64  # the largest side, in pixels, of what is treated as CIFAR's images are
+SIZES_LOOKED_AT = 200  # image headers that are sampled to choose the default size
+THUMBNAIL = 64  # the largest side, in pixels, that gets CIFAR's transforms
 
 
 @dataclass(frozen=True, eq=False)
 class ImageFiles:
-    """The files under a root, in the order of their classes; called with an index it decodes one.
+    """The image files under a root, sorted by class; calling it with an index decodes one.
 
     Paths are held as one array of bytes: a million Python strings would be copied into every loader worker.
     """
@@ -55,7 +55,7 @@ class ImageFiles:
         return str(self.path(index))
 
     def size(self, index: int) -> tuple[int, int] | None:
-        """(width, height), if the file says so."""
+        """Return (width, height) from the file's header, or None."""
         return size_of(self.path(index))
 
     def __call__(self, index: int) -> Pillow.Image:
@@ -63,7 +63,7 @@ class ImageFiles:
 
 
 def load(options: Options) -> Splits:
-    """DIR/train, and DIR/val or DIR/test where there is one."""
+    """Load DIR/train, and DIR/val or DIR/test if present."""
     remedy = "give --data DIR with train/<class>/*.jpg and val/<class>/*.jpg in it"
     folder = required_data_dir(options.data_dir, what="imagefolder", remedy=remedy)
     train = existing_directory(folder / "train", what="imagefolder", remedy=remedy)
@@ -74,7 +74,7 @@ def load(options: Options) -> Splits:
 
 
 def from_folders(train: Path, val: Path | None, options: Options) -> Splits:
-    """Both splits; `val` None goes without. The classes of `train` count for both."""
+    """Load the training split, and the validation split unless `val` is None; `train` defines the classes."""
     classes = class_names(train)
     train_files = scan(train, classes)
     size = options.image_size or default_size(train_files.size, len(train_files.labels), place=train, warn=options.warn)
@@ -87,7 +87,7 @@ def from_folders(train: Path, val: Path | None, options: Options) -> Splits:
 
 
 def treatments(size: int) -> tuple[Step, Step]:
-    """What is done to images that are to have `size` pixels: in training, and in validation."""
+    """Return the training and the validation transform for an output of `size` pixels."""
     if size <= THUMBNAIL:
         training, validation = cifar_train_transforms(size), cifar_eval_transforms(size)
     else:
@@ -104,9 +104,9 @@ def _split(files: ImageFiles, transform: Step, num_classes: int, seed: int) -> S
 def default_size(
     size_at: Callable[[int], tuple[int, int] | None], count: int, *, place: Path, warn: Callable[[str], None]
 ) -> int:
-    """224, or the size that most of `count` images have where most are thumbnails; a sample over all decides.
+    """Return 224, or the most common size if most of a sample of the `count` images are small.
 
-    `size_at(index)` is (width, height), `place` what the warning calls them.
+    `size_at(index)` returns (width, height); `place` names the images in a warning.
     """
     sizes = [size_at(index) for index in range(0, count, max(1, count // SIZES_LOOKED_AT))]
     sides = Counter(min(size) for size in sizes if size is not None)
@@ -123,7 +123,7 @@ def default_size(
 
 
 def class_names(root: Path) -> list[str]:
-    """The folders in `root`, sorted."""
+    """Return the sorted names of the subdirectories of `root`."""
     names = sorted(entry.name for entry in os.scandir(root) if entry.is_dir() and not entry.name.startswith("."))
     if not names:
         raise UserError(f"{root}: no class folders in it; expected {root}/<class>/*.jpg")
@@ -131,7 +131,7 @@ def class_names(root: Path) -> list[str]:
 
 
 def scan(root: Path, present: list[str], classes: list[str] | None = None) -> ImageFiles:
-    """The images of the classes `present`, numbered by their place in `classes` (None: in `present`)."""
+    """List the images of the classes `present`, labelled by position in `classes` (default: in `present`)."""
     numbers = {name: number for number, name in enumerate(classes or present)}
     paths: list[bytes] = []
     labels: list[int] = []
@@ -153,7 +153,7 @@ def _images_below(root: Path, name: str) -> Iterator[bytes]:
 
 
 def _known(present: list[str], classes: list[str], val: Path, train: Path) -> list[str]:
-    strange = sorted(set(present) - set(classes))
-    if strange:
-        raise UserError(f"{val / strange[0]}: no class {strange[0]!r} in {train}; remove it, or add it there")
+    unknown = sorted(set(present) - set(classes))
+    if unknown:
+        raise UserError(f"{val / unknown[0]}: no class {unknown[0]!r} in {train}; remove it, or add it there")
     return present

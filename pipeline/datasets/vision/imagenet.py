@@ -18,7 +18,7 @@ _REMEDY = (
 
 
 def load(options: Options) -> Splits:
-    """Images of 224 pixels unless asked otherwise; no validation, and a line saying so, without a folder for it."""
+    """Load ImageNet, by default at 224 pixels; warn if there is no validation directory."""
     train, val = _folders(options)
     if val is None and options.validation:
         options.warn(f"imagenet: no validation folder beside {train}; training goes on without validation")

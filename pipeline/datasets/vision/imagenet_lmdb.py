@@ -1,10 +1,10 @@
 """ImageNet as tensorpack packs it and ChocoSGD reads it: train.lmdb and val.lmdb, in DIR or in DIR/lmdb.
 
     key         value, in MessagePack
-    00000000    [the bytes of a picture's file, its class]      either may be NumPy's, as msgpack-numpy writes it
-    __keys__    [00000000, ...]                                 may be missing
+    00000000    [encoded image, class]      either may be a NumPy value, as msgpack-numpy writes it
+    __keys__    [00000000, ...]             optional
 
-Images are treated as those of a folder are: the same pictures give the same samples. Nothing is unpickled or written.
+The transforms are imagefolder's, so the same images give the same samples. Nothing is unpickled or written.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from pipeline.datasets.transforms import Step
 from pipeline.datasets.vision.imagefolder import treatments
 from pipeline.errors import UserError
 
-NUM_CLASSES = 1000  # to count them, all of the file would have to be read
+NUM_CLASSES = 1000  # counting them would read the whole file
 KEYS, LENGTH = b"__keys__", b"__len__"  # entries that are no samples
 _REMEDY = "give --data DIR with train.lmdb and val.lmdb in it"
 _NOT_MESSAGEPACK = (ValueError, TypeError, KeyError, msgpack.UnpackException)
@@ -46,7 +46,7 @@ _OPENING = threading.Lock()
 
 @dataclass(frozen=True, eq=False)
 class LmdbImages:
-    """The pictures in a database; called with an index it decodes one."""
+    """The images in an LMDB; calling it with an index decodes one."""
 
     path: Path
     keys: NDArray[np.bytes_]  # (size,)
@@ -58,15 +58,15 @@ class LmdbImages:
         return f"{self.path}, key {self.keys[index].decode(errors='replace')}"
 
     def entry(self, index: int) -> tuple[bytes, int]:
-        """The picture's file and its class.
+        """Return the encoded image and its class.
 
         Raises:
-            UserError: something else stands there.
+            UserError: the entry has another format.
         """
         try:
             with _opened(self.path).begin() as reading:
-                picture, label = msgpack.unpackb(reading.get(bytes(self.keys[index])), raw=True, object_hook=_array)
-            picture, label = memoryview(picture).tobytes(), whole_number(np.asarray(label).item())
+                image, label = msgpack.unpackb(reading.get(bytes(self.keys[index])), raw=True, object_hook=_array)
+            image, label = memoryview(image).tobytes(), whole_number(np.asarray(label).item())
         except (*_NOT_MESSAGEPACK, lmdb.Error):
             raise UserError(
                 f"{self.place(index)}: expected a picture and its class in MessagePack; "
@@ -74,12 +74,12 @@ class LmdbImages:
             ) from None
         if not 0 <= label < NUM_CLASSES:
             raise UserError(f"{self.place(index)}: label {label} is none of the classes 0 to {NUM_CLASSES - 1}")
-        return picture, label
+        return image, label
 
 
 @dataclass(frozen=True, eq=False)
 class LmdbLabels:
-    """Their classes as targets, each read when it is wanted."""
+    """The classes of `images` as targets, read on demand."""
 
     images: LmdbImages
 
@@ -92,10 +92,10 @@ class LmdbLabels:
 
 
 def load(options: Options) -> Splits:
-    """Images of 224 pixels unless asked otherwise; no validation, and a line saying so, without val.lmdb.
+    """Load ImageNet, by default at 224 pixels; warn if there is no val.lmdb.
 
     Raises:
-        UserError: there is no train.lmdb, or a database is empty, cut off, or of something else.
+        UserError: train.lmdb is missing, or a database is empty, truncated or of another format.
     """
     given = required_data_dir(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
     folder = next((each for each in (given, given / "lmdb") if (each / "train.lmdb").exists()), None)
@@ -117,13 +117,13 @@ def _split(path: Path, transform: Step, seed: int) -> Split:
     if not keys:
         raise UserError(f"{path}: no pictures in it; {_REMEDY}")
     images = LmdbImages(path, np.array(keys))
-    images.entry(0)  # another format is found before the training
+    images.entry(0)  # detect another format before training
     inputs = Images(images, len(keys), transform, seed)
     return Split(inputs=inputs, targets=LmdbLabels(images), size=len(keys), num_classes=NUM_CLASSES)
 
 
 def _keys(path: Path) -> list[bytes]:
-    """As they are listed, which spares a walk through all of the file; else in their order."""
+    """Return the stored key list, which avoids a full scan, or else all keys in order."""
     with _opened(path).begin() as reading:
         with suppress(*_NOT_MESSAGEPACK):
             return [memoryview(key).tobytes() for key in msgpack.unpackb(reading.get(KEYS), raw=True)]
@@ -131,7 +131,7 @@ def _keys(path: Path) -> list[bytes]:
 
 
 def _opened(path: Path) -> lmdb.Environment:
-    """A database, which is a file or a folder with one."""
+    """Return the open database at `path`, a file or a directory with data.mdb."""
     file = os.stat(path / "data.mdb" if path.is_dir() else path)
     identity = file.st_dev, file.st_ino
     if identity in _OPEN:
@@ -148,5 +148,5 @@ def _opened(path: Path) -> lmdb.Environment:
 
 
 def _array(written: Mapping[bytes, Any]) -> NDArray[Any]:
-    """The numbers of what msgpack-numpy wrote. Its own reader would unpickle arrays of objects."""
+    """Decode an array written by msgpack-numpy, whose own reader would unpickle object arrays."""
     return np.frombuffer(written[b"data"], dtype=np.dtype(written[b"type"]))

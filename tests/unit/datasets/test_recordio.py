@@ -219,7 +219,7 @@ def test_the_steps_stand_in_the_order_of_the_original() -> None:
     )  # fmt: skip
     before, after = "ShortSide Warp Border", "Jitter to_floats ShiftHls Lighting RandomFlip Standardise"
     assert " ".join(kinds(wanted)) == f"{before} Crop {after}"
-    assert kinds(Augmentation()) == ["Crop", "to_floats", "Standardise"]
+    assert kinds(Augmentation()) == ["Crop", "to_tensor", "Standardise"]
     assert kinds(Augmentation(min_crop_size=100, max_crop_size=200))[0] == "SizedCrop"
     assert kinds(Augmentation(random_resized_crop=True, max_aspect_ratio=0.25))[0] == "ResizedCrop"
     with pytest.raises(UserError, match="give no other crop"):

@@ -16,7 +16,8 @@ import pytest
 from heturun.doctor.checks import Finding, findings
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.link_benchmark import LinkSpeed, Responder, measure, rounds
-from heturun.doctor.runner import HostReport, LinkResult
+from heturun.doctor.nccl_ranks import run_ranks
+from heturun.doctor.runner import HostReport, LinkResult, NcclResult, check_nccl
 from heturun.launch.cluster_config import GpuSpec, Node
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
@@ -33,6 +34,8 @@ WELL = HostInfo(
     networks={"eth0": ["10.0.0.4"]},
     ports=28000,
     gpus=["H200, 140 GB"] * 2,
+    driver="570.86.15",
+    capabilities=["9.0"] * 2,
     open_files=65536,
     shared_bytes=8 << 30,
     directory=True,
@@ -69,7 +72,12 @@ def test_hosts_that_are_well_get_one_line_per_question_and_no_remedy() -> None:
         ({"address": "127.0.1.1"}, "network .* w1: 127.0.1.1 .the loopback.; .* give the host `interface:`"),
         ({"address": None, "no_address": "interface ib0: no address"}, "network .* w1: interface ib0: .*; correct"),
         ({"ports": 3}, "free ports .* w1: 3; 128 or more are needed"),
-        ({"cuda": None}, "GPUs .* w1: .*; torch there was built without CUDA"),
+        ({"cuda": None}, "CUDA .* w1: .*; torch was built without CUDA; install the cu126 wheel"),
+        ({"cuda": "13.0"}, "CUDA .* w1: driver 570.86.15, .* needs driver 580 or newer.*; install the cu126 wheel"),
+        (
+            {"cuda": "13.0", "driver": "580.65.06", "capabilities": ["7.0"] * 2},
+            "CUDA .* w1: .* no kernels for compute capability 7.0; install the cu126 wheel",
+        ),
         (
             {"gpus": ["H200, 140 GB"], "node": {"cards": (GpuSpec(), GpuSpec())}},
             "GPUs .* w1: .*; the cluster file has `gpus: 2`",
@@ -118,6 +126,38 @@ def test_every_pair_of_hosts_is_measured_once_and_no_host_twice_at_a_time(count:
     found = rounds(names)
     assert sorted(pair for pairs in found for pair in pairs) == sorted(combinations(names, 2))
     assert all(len({host for pair in pairs for host in pair}) == 2 * len(pairs) for pairs in found)
+
+
+class FakeProbe:
+    def __init__(self, error: str = "") -> None:
+        self.error = error
+        self.tests: list[dict[str, Any]] = []
+
+    def ask(self, kind: str, **request: Any) -> dict[str, Any]:
+        if kind == "port":
+            return {"port": 1234}
+        self.tests.append(request)
+        return {"error": self.error}
+
+
+def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> None:
+    reports = [host("w0"), host("w1", address="10.0.0.5", networks={"ib0": ["10.0.0.5"]}), host("w2")]
+    reports += [host("old driver", cuda="13.0"), host("no GPU", gpus=[])]
+    probes: Any = {"w0": FakeProbe(), "w1": FakeProbe(), "w2": FakeProbe("not finished after 120 s")}
+    results = check_nccl(reports, probes, map, env={"NCCL_IB_DISABLE": "1"})
+    assert results[-1] == NcclResult(("w0", "w1"), 2)
+    within, between = probes["w1"].tests
+    assert (within["ranks"], within["size"], within["init_method"]) == ([0, 1], 2, None)
+    assert (between["ranks"], between["size"], between["init_method"]) == ([1], 2, "tcp://10.0.0.4:1234")
+    assert between["env"] == {"NCCL_SOCKET_IFNAME": "ib0", "NCCL_IB_DISABLE": "1"}
+    lines = [each for each in findings(reports, (), directory="/", nccl=results) if each.about == "NCCL"]
+    assert [bool(each.remedy) for each in lines] == [False, False, True, False]
+    assert "2 GPU(s) of w2 failed: not finished" in lines[2].text
+
+
+def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
+    error = run_ranks([0], size=1, init_method=None, env={"CUDA_VISIBLE_DEVICES": ""}, timeout_s=100)
+    assert error == "GPU 0: torch finds 0 GPU(s), so there is no GPU 0"
 
 
 def test_a_responder_answers_those_alone_who_know_its_token() -> None:

@@ -1,0 +1,59 @@
+"""One rank of `heturun doctor`'s NCCL test: an all-reduce and a send around a ring, with checked results."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+
+from pipeline.cluster.devices import cuda_device_count, cuda_problem
+from pipeline.errors import UserError
+
+ELEMENTS = 1 << 22  # 16 MB, more than NCCL buffers
+
+
+def round_trip(init_method: str, *, rank: int, size: int, gpu: int, timeout_s: float) -> None:
+    """Exchange tensors over NCCL with the other ranks, as `rank` of `size` on the given GPU.
+
+    Raises:
+        UserError: torch cannot use the GPU.
+        RuntimeError: NCCL fails or delivers wrong values.
+    """
+    if problem := cuda_problem(range(gpu, gpu + 1)):
+        raise UserError(problem)
+    if gpu >= cuda_device_count():
+        raise UserError(f"torch finds {cuda_device_count()} GPU(s), so there is no GPU {gpu}")
+    device = torch.device("cuda", gpu)
+    torch.cuda.set_device(device)
+    timeout = timedelta(seconds=timeout_s)
+    dist.init_process_group("nccl", init_method=init_method, rank=rank, world_size=size, timeout=timeout)
+    total = torch.full((ELEMENTS,), rank + 1.0, device=device)
+    dist.all_reduce(total)
+    _expect(total, size * (size + 1) / 2, "the all-reduce")
+    if size > 1:
+        sent, received = torch.full_like(total, rank + 1.0), torch.zeros_like(total)
+        source, destination = (rank - 1) % size, (rank + 1) % size
+        transfers = [dist.P2POp(dist.isend, sent, destination), dist.P2POp(dist.irecv, received, source)]
+        for work in dist.batch_isend_irecv(transfers):
+            work.wait()
+        _expect(received, source + 1.0, f"the receive from rank {source}")
+    dist.destroy_process_group()
+
+
+def _expect(tensor: torch.Tensor, value: float, what: str) -> None:
+    wrong = int((tensor != value).sum())
+    if wrong:
+        raise RuntimeError(f"{what} delivered {wrong} wrong values of {tensor.numel()}")
+
+
+def main() -> None:
+    """Run a rank from the arguments INIT_METHOD RANK SIZE GPU TIMEOUT_S; the last line of output is its error."""
+    init_method, (rank, size, gpu, timeout_s) = sys.argv[1], map(int, sys.argv[2:])
+    signal.alarm(timeout_s + 5)  # ends a rank that hangs in NCCL after its parent has gone
+    try:
+        round_trip(init_method, rank=rank, size=size, gpu=gpu, timeout_s=timeout_s)
+    except (UserError, RuntimeError) as error:
+        sys.exit(" ".join(str(error).split()))

@@ -1,0 +1,67 @@
+"""The default number of loader processes, and the warning that loading dominates."""
+
+import pytest
+
+from pipeline.cluster.rank_info import RankInfo
+from pipeline.cluster.world import World
+from pipeline.data.loader_tuning import LoadingMonitor, default_loader_workers
+from pipeline.placement import Placement, grid, rcpu
+from pipeline.train.loader_setup import input_ranks
+
+
+@pytest.mark.parametrize(
+    "changes, expected",
+    [
+        ({}, 12),
+        ({"spare_cores": 90}, 16),
+        ({"spare_cores": -1}, 2),
+        ({"on_gpu": False}, 2),
+        ({"on_gpu": False, "decodes": False}, 0),
+        ({"decodes": False}, 4),
+        ({"decodes": False, "spare_cores": -1}, 0),
+        ({"decodes": False, "augments": False}, 0),
+        ({"elastic_microbatches": 2500}, 8),
+        ({"elastic_microbatches": 120}, 3),
+        ({"elastic_microbatches": 10}, 2),
+    ],
+)
+def test_loader_processes_grow_with_the_spare_cores_of_a_gpu_host(changes, expected):
+    usual = {"on_gpu": True, "decodes": True, "augments": True, "spare_cores": 12}
+    assert default_loader_workers(**usual | changes) == expected
+
+
+def test_the_cores_are_shared_by_the_first_stages_of_the_host():
+    me = RankInfo(launcher="torchrun", rank=6, size=8, local_rank=2, local_size=4, host="w1")
+    assert input_ranks(World(me, grid(2, 4), timeout_s=1)) == [4, 6]
+    across = Placement("across", ((rcpu("w0", 0), rcpu("w0", 1)), (rcpu("w1", 0), rcpu("w1", 1))))
+    me = RankInfo(launcher="heturun", rank=2, size=4, local_rank=1, local_size=2, host="w0")
+    assert input_ranks(World(me, across, timeout_s=1)) == [0, 2]
+
+
+@pytest.mark.parametrize(
+    "first_s, load_s, host_s, busy_s, warnings",
+    [
+        pytest.param(0.3, 0.3, 0.1, 0.1, 1, id="slow loading"),
+        pytest.param(0.1, 0.1, 0.3, 0.05, 0, id="waiting for other stages"),
+        pytest.param(500.0, 0.0, 0.4, 0.1, 0, id="slow start"),
+        pytest.param(0.3, 0.3, 0.1, 0.4, 0, id="the GPU computes meanwhile"),
+    ],
+)
+def test_the_warning_comes_once_and_only_when_loading_limits_training(
+    capsys, first_s, load_s, host_s, busy_s, warnings
+):
+    now = busy = 0.0
+
+    def feed():
+        nonlocal now
+        for number in range(100):
+            now += load_s if number else first_s
+            yield number
+
+    monitor = LoadingMonitor(workers=2, busy_s=lambda: busy, now=lambda: now)
+    for _ in range(2):  # two epochs
+        for expected, number in zip(range(100), monitor.watch(feed()), strict=True):
+            assert number == expected
+            now, busy = now + host_s, busy + busy_s
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) == warnings and all("loading dominates" in line and " 75 % " in line for line in lines)
