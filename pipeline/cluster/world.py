@@ -427,7 +427,7 @@ def _torch_device(device: Device, *, warn: bool) -> torch.device:
     if not torch.cuda.is_available():
         if warn:
             logger.warning(
-                f"warning: no CUDA on {socket.gethostname()}: {device} and this host's other GPU workers run on the CPU"
+                f"warning: no CUDA on {socket.gethostname()}: {device} and its other GPU workers run on the CPU"
             )
         return torch.device("cpu")
     if device.index >= torch.cuda.device_count():

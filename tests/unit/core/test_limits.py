@@ -41,7 +41,7 @@ FILES = {
     "large profile": ("profile.json", " " * 16_000_001, "limit of 16 MB"),
     "many workers": ("cluster.yml", MANY_HOSTS, "limit of 65,536"),
     "long number": ("cluster.yml", f"nodes: [{{host: a, workers: {HUGE}}}]", "from 0 to 1024"),
-    "long host": ("cluster.yml", f"nodes: [{{host: {'a b ' * 9999}}}]", "is no name"),
+    "long host": ("cluster.yml", f"nodes: [{{host: {'a b ' * 9999}}}]", "is not a valid name"),
     "long variable": ("cluster.yml", f"nodes: [{{host: a}}]\nenv: {{A: {'x' * 200_000}}}", "at most 100,000"),
     "long entry": ("hetero.yml", f"- slow:factor=2,stage={HUGE}", "not a whole number"),
     "long cell": ("trace.csv", f"time_s,speed\n0,{'x ' * 9999}", "are not numbers"),
