@@ -243,7 +243,9 @@ def may_use_nccl(settings: Settings) -> bool:
     return settings.backend in ("auto", "nccl") and settings.emulate is None and settings.device != "cpu"
 
 
-def _on_own_gpus(placement: Placement) -> bool:
+def _on_own_gpus(settings: Settings, placement: Placement) -> bool:
+    if placement.is_shape:
+        return settings.device in ("cuda", "auto")
     devices = [device for row in placement.stages for device in row]
     return all(device.kind == "gpu" for device in devices) and len(set(devices)) == len(devices)
 
@@ -254,7 +256,7 @@ def worker_memories(
     """Estimate the memory of each worker of a pipeline, above that of an idle process."""
     moments = num_moments(settings)
     footprint = sync_footprint(settings, job.pipelines, moments=moments)
-    spec = replace(job.shape(), ordered=job.stages > 1 and may_use_nccl(settings) and _on_own_gpus(placement))
+    spec = replace(job.shape(), ordered=job.stages > 1 and may_use_nccl(settings) and _on_own_gpus(settings, placement))
     return tuple(
         estimate_memory(
             costs.blocks, costs.counts, schedule_of(job.schedule), spec, worker,

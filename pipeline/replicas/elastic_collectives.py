@@ -141,6 +141,7 @@ class ElasticCollectives:
             address=world.address,
             timeout_s=world.timeout_s,
             pin_memory=world.device.type == "cuda",
+            parallel_sends=world.device.type == "cuda",
             waiter=device_waiter(world),
         )
         self.elastic_group = ElasticGroup(

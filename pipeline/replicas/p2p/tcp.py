@@ -42,6 +42,7 @@ class TcpCommunicator(Communicator):
         timeout_s: the deadline of every operation.
         on_broken: called on a reader thread with a pipeline whose connection broke.
         pin_memory: receive into pinned buffers, for a replica on a GPU.
+        parallel_sends: use a sender thread per peer. It needs idle cores, which a replica that trains on CPUs lacks.
         waiter: waits for copies from and to a GPU.
     """
 
@@ -54,11 +55,13 @@ class TcpCommunicator(Communicator):
         timeout_s: float,
         on_broken: Callable[[int], object] = lambda pipeline: None,
         pin_memory: bool = False,
+        parallel_sends: bool = False,
         waiter: DeviceWaiter = DEFAULT_WAITER,
     ) -> None:
         super().__init__(pipeline, Mailbox(pipeline), timeout_s=timeout_s, waiter=waiter)
         if pin_memory:
             self.memory = PinnedPool()
+        self._parallel_sends = parallel_sends
         self._senders: dict[Peer, SenderThread] = {}
         self.on_broken = on_broken
         self._key = frames.p2p_key(key)
@@ -178,9 +181,9 @@ class TcpCommunicator(Communicator):
             self._mailbox.cut(peer, link.generation, own)
 
     def send_all(self, header: Header, payloads: Mapping[Peer, Sequence[frames.View | bytes]]) -> None:
-        """Send large frames in parallel, from one thread per peer, so that a slow link delays no other peer."""
+        """With `parallel_sends`, send large frames from a thread per peer, so that a slow link delays no other peer."""
         large = [peer for peer, payload in payloads.items() if sum(map(len, payload)) >= MIN_PARALLEL_BYTES]
-        if len(large) < 2:
+        if len(large) < 2 or not self._parallel_sends:
             super().send_all(header, payloads)
             return
         with self._lock:

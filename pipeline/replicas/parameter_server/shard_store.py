@@ -20,7 +20,6 @@ import json
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -32,6 +31,7 @@ from pipeline.replicas.parameter_server.health_check import PING
 from pipeline.replicas.parameter_server.optimizer import ShardOptimizer
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
+from pipeline.sync.config import SyncConfig
 from pipeline.sync.parameter_server.client import SliceHeading
 
 CACHED_MEANS = 2  # a slow member may still ask for the previous round's mean
@@ -59,7 +59,7 @@ class Shard:
         self.x, self._config_json = x.clone(), config.clone()
         rules: Mapping[str, Any] = json.loads(bytes(config.numpy()).decode())
         spec = rules.get("compressor")
-        self._compressor = None if spec is None else make_compressor(spec, SimpleNamespace())
+        self._compressor = None if spec is None else make_compressor(spec, SyncConfig())
         self._optimizer = ShardOptimizer(rules, self.x, state, start=start) if "optimizer" in rules else None
         self.made: dict[tuple[Peer, int], LedgerEntry] = {}
         self._scales_by_staleness = (

@@ -39,11 +39,13 @@ Results = dict[int, Any]
 
 @contextlib.contextmanager
 def communicators(
-    count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0.1"
+    count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0.1", **options: Any
 ) -> Iterator[list[TcpCommunicator]]:
     """Replicas that know each other."""
     with contextlib.ExitStack() as stack:
-        made = [TcpCommunicator(pipeline, KEY, timeout_s=timeout_s, address=address) for pipeline in range(count)]
+        made = [
+            TcpCommunicator(pipeline, KEY, timeout_s=timeout_s, address=address, **options) for pipeline in range(count)
+        ]
         for p2p in made:
             stack.callback(p2p.close)
         introduce(made)
@@ -381,7 +383,7 @@ def wait_until_sending(p2p: TcpCommunicator) -> None:
 
 
 def test_a_frozen_receiver_does_not_delay_the_payloads_of_other_peers() -> None:
-    with communicators(3) as made, frozen_peer() as address:
+    with communicators(3, parallel_sends=True) as made, frozen_peer() as address:
         made[0].set_peers({0: made[0].address, 1: address, 2: made[2].address}, {}, 0)
 
         def receive_then_declare_lost() -> Any:
@@ -396,7 +398,7 @@ def test_a_frozen_receiver_does_not_delay_the_payloads_of_other_peers() -> None:
 
 
 def test_chunks_that_are_sent_in_parallel_give_the_same_mean() -> None:
-    with communicators(3) as made:
+    with communicators(3, parallel_sends=True) as made:
         xs = random_models((0, 1, 2), 1_000_000)
         expected = mean_of(list(xs.values()), torch.empty_like(xs[0]))
         assert all(torch.equal(mean, expected) for mean in averages(made, xs, 0).values())
