@@ -146,7 +146,7 @@ class Segments:
         first_batch_index: the global index of the schedule's first batch.
     """
 
-    calendar: StepSchedule
+    step_schedule: StepSchedule
     pipelines: int
     global_batches_per_epoch: int
     first_batch_index: int = 0
@@ -154,31 +154,31 @@ class Segments:
     @cached_property
     def sync_points(self) -> tuple[int, ...]:
         """The batch counts, per pipeline, at which segments end."""
-        sync_points, at = [], self.calendar.start
-        while at < self.calendar.total_batches:
-            at = self.calendar.next_sync_point(at)
+        sync_points, at = [], self.step_schedule.start
+        while at < self.step_schedule.total_batches:
+            at = self.step_schedule.next_sync_point(at)
             sync_points.append(at)
         return tuple(sync_points)
 
     def batch_indices(self, segment: int) -> tuple[int, int]:
         """Return the half-open range of a segment's global batch indices."""
-        sync_points = (self.calendar.start, *self.sync_points)
+        sync_points = (self.step_schedule.start, *self.sync_points)
         return self.batch_index(sync_points[segment]), self.batch_index(sync_points[segment + 1])
 
     def batch_index(self, batch: int) -> int:
         """Return the first global index that belongs to a batch of the schedule."""
-        epoch, within = divmod(batch, self.calendar.batches_per_epoch)
+        epoch, within = divmod(batch, self.step_schedule.batches_per_epoch)
         first = epoch * self.global_batches_per_epoch
         if epoch == self._resumed_epoch:
-            first, within = self._first, batch - self.calendar.start
+            first, within = self._first, batch - self.step_schedule.start
         return min(first + within * self.pipelines, (epoch + 1) * self.global_batches_per_epoch)
 
     def batch(self, batch_index: int) -> int:
         """Return the batch of the schedule that a global index belongs to."""
         epoch, within = divmod(batch_index, self.global_batches_per_epoch)
-        first, per_epoch = epoch * self.calendar.batches_per_epoch, self.calendar.batches_per_epoch
+        first, per_epoch = epoch * self.step_schedule.batches_per_epoch, self.step_schedule.batches_per_epoch
         if epoch == self._resumed_epoch:
-            first, within = self.calendar.start, batch_index - self._first
+            first, within = self.step_schedule.start, batch_index - self._first
         return min(first + within // self.pipelines, (epoch + 1) * per_epoch - 1)
 
     @property
@@ -188,8 +188,8 @@ class Segments:
 
     @property
     def _resumed_epoch(self) -> int:
-        return self.calendar.start // self.calendar.batches_per_epoch
+        return self.step_schedule.start // self.step_schedule.batches_per_epoch
 
     def update(self, batch_index: int) -> int:
         """Return the zero-based update that a global batch contributes to, which decides its learning rate."""
-        return self.calendar.updates_after(self.batch(batch_index) + 1) - 1
+        return self.step_schedule.updates_after(self.batch(batch_index) + 1) - 1

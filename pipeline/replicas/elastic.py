@@ -270,8 +270,8 @@ class ElasticReplicas:
 
         That is of the whole run, whoever began it: schedules go on where they were, and chance draws other numbers.
         """
-        calendar, sync_points = self._segments.calendar, self._segments.sync_points
-        return calendar.updates_after(sync_points[segment - 1] if segment else calendar.start)
+        step_schedule, sync_points = self._segments.step_schedule, self._segments.sync_points
+        return step_schedule.updates_after(sync_points[segment - 1] if segment else step_schedule.start)
 
     def _average(self, mine: Tensor) -> tuple[Tensor, Sequence[int]]:
         """The mean, and over whom."""
@@ -304,7 +304,7 @@ class ElasticReplicas:
             if own is not None:
                 self._held.write(own)
                 self._held.weights_replaced(self.k * self._plan.microbatches)
-            if self._segments.calendar.checkpoints(self._segments.sync_points[self.segment]):
+            if self._segments.step_schedule.checkpoints(self._segments.sync_points[self.segment]):
                 self._begin()  # as whoever goes on from there will
         self.segment += 1
 
@@ -364,8 +364,8 @@ class ElasticReplicas:
         if client.fenced or self._elastic_group.pipeline != min(client.live, default=0):
             return None
         self.writer_pipeline, self._deserted = self._elastic_group.pipeline, True
-        calendar = self._segments.calendar
-        return calendar.batch_after(calendar.updates_after(self._segments.batch(self._ticket)))
+        step_schedule = self._segments.step_schedule
+        return step_schedule.batch_after(step_schedule.updates_after(self._segments.batch(self._ticket)))
 
     # --- what it cost
 

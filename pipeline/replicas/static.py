@@ -43,7 +43,7 @@ class StaticReplicas:
     ) -> None:
         self._collectives, self._stage = collectives, stage
         self._pipelines = collectives.world.num_pipelines
-        start, end = segments.calendar.start, segments.calendar.total_batches
+        start, end = segments.step_schedule.start, segments.step_schedule.total_batches
         self._work = BatchAssignment(
             segments=segments,
             plan=plan,

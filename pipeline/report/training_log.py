@@ -140,7 +140,7 @@ class TrainingLog:
     def __init__(
         self,
         settings: Settings,
-        calendar: StepSchedule,
+        step_schedule: StepSchedule,
         criterion: Criterion,
         *,
         is_logging_rank: Callable[[], bool],
@@ -155,7 +155,7 @@ class TrainingLog:
         own_writer: ScalarWriter | None = None,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
-        self._settings, self._calendar, self._is_logging_rank = settings, calendar, is_logging_rank
+        self._settings, self._step_schedule, self._is_logging_rank = settings, step_schedule, is_logging_rank
         self._listeners, self._length = listeners, length
         self._rate, self._clock, self._progress = rate, clock, progress
         self._busy_s, self._device = busy_s, device
@@ -188,12 +188,12 @@ class TrainingLog:
         """Training starts, or goes on, after `batches` batches, with this ticket; None: the others train already."""
         self.log.settings(self._settings.to_values(), batches=batches)
         if batches == 0:
-            self.log.start(self._settings.epochs, self._calendar.batches_per_epoch)
+            self.log.start(self._settings.epochs, self._step_schedule.batches_per_epoch)
         self._window_start = self._epoch_start = self._clock()
         self._batches = batches
         self._since = batch_index
         self._tickets = batch_index or 0
-        self.log.go_on(self._calendar.updates_after(batches))
+        self.log.go_on(self._step_schedule.updates_after(batches))
 
     def joined(self) -> None:
         """This pipeline has come (back) while the others went on: what they did meanwhile is nobody's speed."""
@@ -213,7 +213,7 @@ class TrainingLog:
         self._tickets = max(self._tickets, batch_index + 1)
         if self._since is None:
             self._since, self._window_start = self._tickets, self._clock()
-            self.log.go_on(self._calendar.updates_after(self._batches))
+            self.log.go_on(self._step_schedule.updates_after(self._batches))
             self._window_busy = self._busy_s()
         ends = self._listeners.in_step and self._ends_epoch(batches)
         if due or ends or (len(self._own) >= READ_EVERY and not self._listeners.in_step):
@@ -244,22 +244,22 @@ class TrainingLog:
             self._close_epoch(batches, {**since, **dict(sorted(done.items()))})
 
     def _ends_epoch(self, batches: int) -> bool:
-        return self._calendar.ends_epoch(batches) or batches == self._calendar.total_batches
+        return self._step_schedule.ends_epoch(batches) or batches == self._step_schedule.total_batches
 
     def _note(self, batches: int, sums: dict[str, Tensor]) -> bool:
         """Keeps the sums of an update; whether a line is due."""
         self._unread.add(**sums)
-        update = self._calendar.updates_after(batches)
+        update = self._step_schedule.updates_after(batches)
         self._updates.append(float(update))
         if self._own_writer is not None:
-            epoch, within = divmod(batches - 1, self._calendar.batches_per_epoch)
+            epoch, within = divmod(batches - 1, self._step_schedule.batches_per_epoch)
             done = {"epoch": epoch, "batch": within + 1, "update": update, "lr": self._rate(update - 1), "sums": sums}
             self._own_writer.write("update", done)
         if len(self._updates) >= READ_EVERY:
             self._read()
         before, self._batches = self._batches, max(batches, self._batches)
         self._show_progress(self._batches)
-        every, per_epoch = self._settings.disp_batches, self._calendar.batches_per_epoch
+        every, per_epoch = self._settings.disp_batches, self._step_schedule.batches_per_epoch
         return line_due(before, self._batches, every=every, per_epoch=per_epoch)
 
     def _read(self) -> None:
@@ -296,11 +296,11 @@ class TrainingLog:
     def _close_window(self, batches: int, samples: float) -> None:
         """A line about all that was done since the last one: `samples`, of all pipelines."""
         now, busy, rows = self._clock(), self._busy_s(), self._window
-        seconds, update = now - self._window_start, self._calendar.updates_after(batches)
+        seconds, update = now - self._window_start, self._step_schedule.updates_after(batches)
         names = dict.fromkeys(name for _, row in rows for name in row)
         self.log.window(
-            epoch=(batches - 1) // self._calendar.batches_per_epoch,
-            batch=(batches - 1) % self._calendar.batches_per_epoch + 1,
+            epoch=(batches - 1) // self._step_schedule.batches_per_epoch,
+            batch=(batches - 1) % self._step_schedule.batches_per_epoch + 1,
             update=update,
             sums={name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names},
             samples=samples,
@@ -315,37 +315,40 @@ class TrainingLog:
         if self._own_writer is not None:
             self._own_writer.write("pipeline", self._means(self._epoch_sums))
         sums = self._listeners.total(self._epoch_sums)
-        update = self._calendar.updates_after(batches)
+        update = self._step_schedule.updates_after(batches)
         self.log.epoch(
-            epoch=(batches - 1) // self._calendar.batches_per_epoch,
+            epoch=(batches - 1) // self._step_schedule.batches_per_epoch,
             update=update,
             sums=sums,
             lr=self._rate(update - 1),
             seconds=self._clock() - self._epoch_start,
             **extra,
         )
-        if self._calendar.ends_epoch(batches):  # else the run ends here, and a resumed one finishes the epoch
+        if self._step_schedule.ends_epoch(batches):  # else the run ends here, and a resumed one finishes the epoch
             self._epoch_sums = {}
         self._epoch_start = self._clock()
 
     def sent(self, batches: int, more: Mapping[str, float]) -> None:
         """What all workers have sent to other replicas since the last stop: `bytes`, and `payload_bytes` among them."""
-        epoch, update = (batches - 1) // self._calendar.batches_per_epoch, self._calendar.updates_after(batches)
+        epoch, update = (
+            (batches - 1) // self._step_schedule.batches_per_epoch,
+            self._step_schedule.updates_after(batches),
+        )
         self.log.traffic(epoch=epoch, update=update, more=Traffic(more["bytes"], more["payload_bytes"]))
 
     def validated(self, batches: int, sums: dict[str, float]) -> None:
         """A validation is over; `sums` are those of this pipeline's share."""
         total = self._listeners.total(sums)
-        epoch = max(0, batches - 1) // self._calendar.batches_per_epoch  # --evaluate may come before any batch
-        self.log.validation(epoch=epoch, update=self._calendar.updates_after(batches), sums=total)
+        epoch = max(0, batches - 1) // self._step_schedule.batches_per_epoch  # --evaluate may come before any batch
+        self.log.validation(epoch=epoch, update=self._step_schedule.updates_after(batches), sums=total)
 
     def _show_progress(self, batches: int) -> None:
         if self._is_logging_rank():
-            epoch = (batches - 1) // self._calendar.batches_per_epoch
+            epoch = (batches - 1) // self._step_schedule.batches_per_epoch
             text = f"epoch {epoch + 1}/{self._settings.epochs}"
             if self.log.losses.last is not None:
                 text += f" loss {self.log.losses.last:.4f}"
-            self._progress(batches, self._calendar.total_batches, text)
+            self._progress(batches, self._step_schedule.total_batches, text)
 
     def gather_state(self) -> dict[str, Any]:
         """What a resumed run needs to go on with the same epoch line and curve; all last stages call this, and wait."""

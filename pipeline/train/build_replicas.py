@@ -56,7 +56,7 @@ class SyncComponents:
 
 def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
     """The run cut at its stops, and what each ticket holds: a batch of this pipeline, or of whoever gets it."""
-    pipelines, calendar = collectives.world.num_pipelines, plan.calendar
+    pipelines, step_schedule = collectives.world.num_pipelines, plan.step_schedule
     handed_out = isinstance(collectives, ElasticCollectives)
     share = plan.settings.team if handed_out else pipelines  # pipelines that do a ticket together
     sync = make_synchroniser(plan.settings)
@@ -77,7 +77,7 @@ def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[
             own, team=share, keep_tail=plan.settings.elastic
         )  # all-reduce reads what processes read
     segments = Segments(
-        calendar=calendar,
+        step_schedule=step_schedule,
         pipelines=pipelines // share,
         global_batches_per_epoch=own.batches_per_epoch,
         first_batch_index=own.first_batch,
@@ -204,7 +204,7 @@ def _make_reducer(
         mixer,
         find_unused_parameters=True,
         uneven=uneven,
-        ends_epoch=lambda step: plan.calendar.ends_epoch(plan.calendar.batch_after(step)),
+        ends_epoch=lambda step: plan.step_schedule.ends_epoch(plan.step_schedule.batch_after(step)),
     )
     if momentum_before_compression(plan.settings):
         return cast(Reducer, DecayFirstReducer(make(), stage, weight_decay=plan.settings.weight_decay))

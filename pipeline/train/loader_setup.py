@@ -29,5 +29,5 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *
         decodes=task.photos,
         augments=isinstance(task.train.inputs, DeviceNormalisable),
         spare_cores=(threads_per_worker(1) - world.local_size) // max(1, len(input_ranks(world))),
-        elastic_microbatches=plan.calendar.batches_per_epoch * plan.microbatches if elastic else None,
+        elastic_microbatches=plan.step_schedule.batches_per_epoch * plan.microbatches if elastic else None,
     )

@@ -107,7 +107,7 @@ class RunPlan:
     counts: tuple[int, ...]  # blocks per stage of the model
     schedule: Schedule
     shape: PipelineSpec
-    calendar: StepSchedule
+    step_schedule: StepSchedule
     ties: tuple[Tie, ...]
     pipelines: int
     least: int = 1  # samples in a micro-batch
@@ -161,12 +161,12 @@ def plan_run(
     if data.left_out:
         logger.warning(data.left_out, extra=STDOUT)
     schedule = schedule_of(settings.pipeline)
-    calendar = _calendar(settings, data, task, resume=resume, syncs_at_epoch_end=elastic)
-    if elastic and _runs_across_epochs(settings, calendar, stale=len(counts) > 1 and not schedule.splits_batches):
-        calendar = replace(calendar, syncs_at_epoch_end=False)
+    step_schedule = _step_schedule(settings, data, task, resume=resume, syncs_at_epoch_end=elastic)
+    if elastic and _runs_across_epochs(settings, step_schedule, stale=len(counts) > 1 and not schedule.splits_batches):
+        step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
-    shape = _shape(settings, counts, data, calendar, ties=ties, pipelines=pipelines, elastic=elastic)
-    _prove(schedule, shape, calendar)
+    shape = _shape(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
+    _prove(schedule, shape, step_schedule)
     if shape.norm and not schedule.splits_batches and shape.workers > 1:
         logger.warning(
             f"--pipeline {schedule.name} agrees on a norm at every update: stages wait for each other", extra=STDOUT
@@ -176,7 +176,7 @@ def plan_run(
         counts=counts,
         schedule=schedule,
         shape=shape,
-        calendar=calendar,
+        step_schedule=step_schedule,
         ties=ties,
         pipelines=pipelines,
         least=least,
@@ -184,8 +184,8 @@ def plan_run(
     )
 
 
-def _prove(schedule: Schedule, shape: PipelineSpec, calendar: StepSchedule) -> None:
-    validate(schedule, shape, (calendar.total_batches - calendar.start) * shape.microbatches)
+def _prove(schedule: Schedule, shape: PipelineSpec, step_schedule: StepSchedule) -> None:
+    validate(schedule, shape, (step_schedule.total_batches - step_schedule.start) * shape.microbatches)
 
 
 def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
@@ -193,7 +193,7 @@ def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
     if ordered == plan.shape.ordered:
         return plan
     plan = replace(plan, shape=replace(plan.shape, ordered=ordered))
-    _prove(plan.schedule, plan.shape, plan.calendar)
+    _prove(plan.schedule, plan.shape, plan.step_schedule)
     return plan
 
 
@@ -208,18 +208,18 @@ def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> No
         )
 
 
-def _runs_across_epochs(settings: ReplicaConfig, calendar: StepSchedule, *, stale: bool) -> bool:
+def _runs_across_epochs(settings: ReplicaConfig, step_schedule: StepSchedule, *, stale: bool) -> bool:
     """Whether all-reduce between threads must keep the pipeline full at the end of an epoch, as processes do.
 
     Draining changes the result only where weights are `stale`, and only if no validation or checkpoint drains anyway.
     Threads count their batches from 0, so after a resume within an epoch they cannot tell where accumulation ends.
     """
-    stops_anyway = calendar.validate_every == 1 or calendar.checkpoint_every is not None
-    aligned = calendar.accumulate == 1 or calendar.start % calendar.batches_per_epoch == 0
+    stops_anyway = step_schedule.validate_every == 1 or step_schedule.checkpoint_every is not None
+    aligned = step_schedule.accumulate == 1 or step_schedule.start % step_schedule.batches_per_epoch == 0
     return stale and aligned and not settings.elastic and not stops_anyway
 
 
-def _calendar(
+def _step_schedule(
     settings: Settings, data: TrainSampler, task: Task, *, resume: ResumeState | None, syncs_at_epoch_end: bool
 ) -> StepSchedule:
     """When the run stops, and for what."""
@@ -242,7 +242,7 @@ def _shape(
     settings: Settings,
     counts: tuple[int, ...],
     data: TrainSampler,
-    calendar: StepSchedule,
+    step_schedule: StepSchedule,
     *,
     ties: tuple[Tie, ...],
     pipelines: int,
@@ -256,8 +256,8 @@ def _shape(
         stages_per_worker=settings.num_stages_per_worker,
         microbatches=settings.num_microbatches,
         accumulate=settings.accumulate,
-        batches_per_epoch=None if calendar.syncs_at_epoch_end else data.batches_per_epoch,
-        first=calendar.start,
+        batches_per_epoch=None if step_schedule.syncs_at_epoch_end else data.batches_per_epoch,
+        first=step_schedule.start,
         replicas=pipelines if "gradients" in acts_on else 1,
         mixing=sync.every if "parameters" in acts_on else 0,
         first_come=sync.partners == "partial" or mixes_on_device(settings.replica_transport, sync),

@@ -245,7 +245,7 @@ def describe_run(plan: RunPlan, world: World) -> str:
         rate = with_scaled_lr(plan.settings, pipelines=world.num_pipelines).learning_rate
         parts.append(f"learning rate {rate:g} (--scale-lr {plan.settings.scale_lr})")
     if plan.settings.optimizer == "lbsgd":
-        parts.append(describe_large_batch(plan.settings, plan.calendar))
+        parts.append(describe_large_batch(plan.settings, plan.step_schedule))
     return "; ".join(parts)
 
 
@@ -278,7 +278,7 @@ def write_summary(trainer: Trainer) -> str:
     while not written:
         gathered = collectives.gather_to_zero(mine)
         if gathered is not None and trainer.was_already_complete:
-            updates = trainer.calendar.made
+            updates = trainer.step_schedule.made
             logger.info(
                 f"this run was over before, after {updates} updates: nothing was trained, {out} is left as it was"
             )

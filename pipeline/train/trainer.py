@@ -75,8 +75,8 @@ class Trainer:
         slowdowns: Slowdowns = NO_SLOWDOWNS,
     ) -> None:
         self.plan, self.task, self.collectives, self.transport = plan, task, collectives, transport
-        self.world, self.settings, self.calendar = collectives.world, plan.settings, plan.calendar
-        self.batches = plan.calendar.start  # done at the last sync point
+        self.world, self.settings, self.step_schedule = collectives.world, plan.settings, plan.step_schedule
+        self.batches = plan.step_schedule.start  # done at the last sync point
         self.samples, self.seconds = 0, 0.0  # trained by this pipeline, and the time that took
         self.job_ended = False  # whether the job has ended without this rank
         self.guard = RLock()  # held while the weights change, and while they are copied
@@ -148,14 +148,14 @@ class Trainer:
         end, stats = self.segments.batch_indices(segment)[1], self.replicas.sync_stats()
         self.log.stopped(batches, end, stats, pipeline=self.world.pipeline, samples=float(self.samples))
         self._log_traffic()
-        if self.calendar.ends_epoch(batches):
+        if self.step_schedule.ends_epoch(batches):
             self.checkpoints.call_epoch_hook(batches)
         pipelines, index = self.replicas.size_and_index()
-        if self.calendar.validates(batches):
+        if self.step_schedule.validates(batches):
             sums = self._validate(pipelines=pipelines, pipeline=index)
             if message := self.lr_scheduler.after_validation(batches, sums):
                 self.log.info(message)
-        if self.calendar.checkpoints(batches):
+        if self.step_schedule.checkpoints(batches):
             self.checkpoints.save(batches)
         self.log.paused(perf_counter() - started)
 
@@ -233,7 +233,7 @@ class Trainer:
     @property
     def was_already_complete(self) -> bool:
         """Whether the resumed run had no step left."""
-        return self.calendar.start >= self.calendar.total_batches
+        return self.step_schedule.start >= self.step_schedule.total_batches
 
     def status(self) -> dict[str, Any]:
         """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
@@ -397,10 +397,10 @@ class Trainer:
         batches_per_index = 1 if collectives.is_elastic else self.world.num_pipelines
         return TrainingLog(
             self.settings,
-            self.calendar,
+            self.step_schedule,
             self.task.criterion,
             is_logging_rank=collectives.is_logging_rank,
-            listeners=collectives.metrics_channel() if self.calendar.syncs_at_epoch_end else in_step,
+            listeners=collectives.metrics_channel() if self.step_schedule.syncs_at_epoch_end else in_step,
             length=lambda batch_index: batches_per_index * self.sampler.batch_length(batch_index),
             rate=self.lr_scheduler,
             progress=self.progress,

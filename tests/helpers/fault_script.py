@@ -76,7 +76,7 @@ class Doomed:
 
         def writing(self_: Any) -> None:
             trainer = self._trainer
-            if self.hits(trainer.world, "saving") and trainer.batches == trainer.calendar.total_batches:
+            if self.hits(trainer.world, "saving") and trainer.batches == trainer.step_schedule.total_batches:
                 die()
             if self.hits(trainer.world, "standing"):
                 self._fates.clear()

@@ -155,14 +155,14 @@ class JobRun:
         whole = TrainSampler(
             size=job.samples, batch_size=job.batch_size, microbatches=job.microbatches, pipelines=apart
         )
-        calendar = StepSchedule(
+        step_schedule = StepSchedule(
             batches_per_epoch=whole.batches_per_epoch,
             epochs=job.epochs,
             accumulate=job.accumulate,
             checkpoint_every=job.checkpoint_every,
         )
         self.segments = Segments(
-            calendar=calendar, pipelines=apart, global_batches_per_epoch=self.plan.batches_per_epoch
+            step_schedule=step_schedule, pipelines=apart, global_batches_per_epoch=self.plan.batches_per_epoch
         )
         self.links = self._make_links()
         self.nccl = VirtualNccl(self.engine, self._delay_s, [])

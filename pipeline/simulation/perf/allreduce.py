@@ -125,7 +125,7 @@ class AllReduceWorker(TimedWorker):
             microbatches=job.microbatches,
         )
         segments = Segments(
-            calendar=run.segments.calendar, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
+            step_schedule=run.segments.step_schedule, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
         )
         self.reducer = TimedReducer(run.sums[self.place.stage], run.engine.time)
         self.mixer = NullMixer()

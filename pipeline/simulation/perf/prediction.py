@@ -104,7 +104,7 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
     return Prediction(
         samples_per_s=run.job.samples / seconds,
         seconds=seconds,
-        updates=run.segments.calendar.total_updates,
+        updates=run.segments.step_schedule.total_updates,
         makespan_bubble=1 - mean(worker.busy_s for worker in workers) / makespan,
         span_bubble=1 - mean(worker.busy_s / (worker.last - worker.first) for worker in working),
         waited=mean(worker.waited for worker in found),

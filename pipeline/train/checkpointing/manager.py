@@ -174,12 +174,12 @@ class CheckpointManager:
 
     def call_epoch_hook(self, batches: int) -> None:
         """Pass the weights to `Task.keep` on the writer pipeline, at the end of an epoch."""
-        keep, epochs = self._task.keep, batches // self._plan.calendar.batches_per_epoch
+        keep, epochs = self._task.keep, batches // self._plan.step_schedule.batches_per_epoch
         if keep is not None:
             self._run_on_writer(batches, lambda: keep(epochs, self._stage.model_state()))
 
     def _run_on_writer(self, batches: int, write: Callable[[], None]) -> None:
-        self._replicas.run_on_writer(write, last=batches >= self._plan.calendar.total_batches)
+        self._replicas.run_on_writer(write, last=batches >= self._plan.step_schedule.total_batches)
 
     def _save_replica(self, batches: int) -> None:
         kinds = self._replicas.per_replica_kinds
@@ -187,7 +187,7 @@ class CheckpointManager:
             return
         with self._replicas.local_weights():
             self._store.save_replica(
-                self._plan.calendar.updates_after(batches),
+                self._plan.step_schedule.updates_after(batches),
                 tensors={
                     name: each for name, each in self._states.tensors().items() if kind_of(name).startswith(kinds)
                 },
@@ -204,7 +204,7 @@ class CheckpointManager:
                 self._store.failure = ""  # another pipeline has written a newer checkpoint, or reports its own failure
 
     def _write_shared(self, batches: int, log_state: dict[str, Any] | None) -> None:
-        updates, world = self._plan.calendar.updates_after(batches), self._world
+        updates, world = self._plan.step_schedule.updates_after(batches), self._world
         values = {
             "position": self._data_position(batches)._asdict(),
             "updates": updates,
@@ -243,7 +243,7 @@ class CheckpointManager:
         try:
             saved = dcp.save(
                 parts,
-                self._plan.calendar.updates_after(batches),
+                self._plan.step_schedule.updates_after(batches),
                 tensors=tensors,
                 values={"settings": self._settings.to_values(), "ties": dict(self._task.model.ties)},
                 group=self._world.pipeline_group(),

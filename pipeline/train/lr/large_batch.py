@@ -45,9 +45,11 @@ def multipliers(settings: LearningRateConfig, *, batches_per_epoch: int) -> Call
     strategy = settings.warmup_strategy
     if strategy not in GROWTH:
         return lambda update: 1.0
-    calendar = StepSchedule(batches_per_epoch=batches_per_epoch, epochs=settings.epochs, accumulate=settings.accumulate)
-    seen = calendar.batch_after
-    warmup = seen(settings.warmup_updates(calendar.updates_per_epoch))
+    step_schedule = StepSchedule(
+        batches_per_epoch=batches_per_epoch, epochs=settings.epochs, accumulate=settings.accumulate
+    )
+    seen = step_schedule.batch_after
+    warmup = seen(settings.warmup_updates(step_schedule.updates_per_epoch))
     return lambda update: multiplier(strategy, seen(update + 1) - seen(update), seen=seen(update + 1), warmup=warmup)
 
 
@@ -70,9 +72,9 @@ def with_macrobatch(settings: Settings, *, pipelines: int) -> Settings:
     return replace(settings, accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
 
 
-def describe_large_batch(settings: LearningRateConfig, calendar: StepSchedule) -> str:
+def describe_large_batch(settings: LearningRateConfig, step_schedule: StepSchedule) -> str:
     """What lbsgd is about to do, in a few words."""
-    scale = min(settings.accumulate, calendar.batches_per_epoch)
-    updates, strategy = settings.warmup_updates(calendar.updates_per_epoch), settings.warmup_strategy
+    scale = min(settings.accumulate, step_schedule.batches_per_epoch)
+    updates, strategy = settings.warmup_updates(step_schedule.updates_per_epoch), settings.warmup_strategy
     rate = f"{strategy} warm-up over {updates} updates" if strategy in GROWTH else "a rate for every layer (lars)"
     return f"lbsgd: {scale} batch(es) an update, {rate}"

@@ -31,19 +31,19 @@ class LRScheduler:
     def __init__(
         self, plan: RunPlan, task: Task, *, pipelines: int, add_up: Callable[[dict[str, float]], dict[str, float]]
     ) -> None:
-        self._settings, self._calendar = plan.settings, plan.calendar
+        self._settings, self._step_schedule = plan.settings, plan.step_schedule
         self._means, self._add_up = task.criterion.means, add_up
         self._schedule = make_learning_rate(
             with_scaled_lr(plan.settings, pipelines=pipelines),
-            updates_per_epoch=plan.calendar.updates_per_epoch,
-            batches_per_epoch=plan.calendar.batches_per_epoch,
+            updates_per_epoch=plan.step_schedule.updates_per_epoch,
+            batches_per_epoch=plan.step_schedule.batches_per_epoch,
             photos=task.photos,
         )
         self._state = PlateauState()
         self.stateful: list[Stateful] = [self._state] if plan.settings.lr_schedule == "plateau" else []
 
     def __call__(self, update: int) -> float:
-        return self._schedule(update - self._calendar.shift) * self._state.plateau.scale
+        return self._schedule(update - self._step_schedule.shift) * self._state.plateau.scale
 
     def after_validation(self, batches: int, sums: dict[str, float]) -> str:
         """Hears this rank's sums of the validation after so many batches; all ranks do. Why the rate falls, or ""."""
@@ -57,14 +57,17 @@ class LRScheduler:
         self._state.plateau = known.after(self._means(total)["loss"], patience=patience, factor=factor)
         if self._state.plateau.scale == known.scale:
             return ""
-        rate = self(self._calendar.updates_after(batches))
+        rate = self(self._step_schedule.updates_after(batches))
         return f"no better loss in {known.waited + 1} validation(s): the learning rate falls to {rate:g}"
 
     def _counts(self, batches: int) -> bool:
         """Neither those within the warm-up do, nor one that a longer run would not have made."""
-        calendar = self._calendar
-        warmup = self._settings.warmup_updates(calendar.updates_per_epoch)
-        return calendar.validation_due(batches) and calendar.updates_after(batches) - calendar.shift >= warmup
+        step_schedule = self._step_schedule
+        warmup = self._settings.warmup_updates(step_schedule.updates_per_epoch)
+        return (
+            step_schedule.validation_due(batches)
+            and step_schedule.updates_after(batches) - step_schedule.shift >= warmup
+        )
 
 
 def agreed(added: dict[str, float]) -> tuple[Plateau, dict[str, float]]:

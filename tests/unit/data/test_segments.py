@@ -11,24 +11,24 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 
 
 def test_a_segment_per_epoch_holds_all_its_batches() -> None:
-    calendar = StepSchedule(batches_per_epoch=4, epochs=2)
-    segments = Segments(calendar=calendar, pipelines=3, global_batches_per_epoch=10)
+    step_schedule = StepSchedule(batches_per_epoch=4, epochs=2)
+    segments = Segments(step_schedule=step_schedule, pipelines=3, global_batches_per_epoch=10)
     assert segments.sync_points == (4, 8)
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 10), (10, 20)]
 
 
 def test_checkpoints_cut_an_epoch_where_all_reduce_would_write_them() -> None:
-    calendar = StepSchedule(batches_per_epoch=4, epochs=1, checkpoint_every=3)
-    segments = Segments(calendar=calendar, pipelines=2, global_batches_per_epoch=8)
+    step_schedule = StepSchedule(batches_per_epoch=4, epochs=1, checkpoint_every=3)
+    segments = Segments(step_schedule=step_schedule, pipelines=2, global_batches_per_epoch=8)
     assert segments.sync_points == (3, 4)
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 6), (6, 8)]
 
 
 def test_a_resumed_run_begins_where_the_other_ended() -> None:
-    calendar = StepSchedule(batches_per_epoch=4, epochs=2, start=4, made=4)
-    assert Segments(calendar=calendar, pipelines=2, global_batches_per_epoch=8, first_batch_index=8).batch_indices(
-        0
-    ) == (8, 16)
+    step_schedule = StepSchedule(batches_per_epoch=4, epochs=2, start=4, made=4)
+    assert Segments(
+        step_schedule=step_schedule, pipelines=2, global_batches_per_epoch=8, first_batch_index=8
+    ).batch_indices(0) == (8, 16)
 
 
 @given(
@@ -37,16 +37,20 @@ def test_a_resumed_run_begins_where_the_other_ended() -> None:
 def test_segments_cover_every_ticket_once_and_updates_never_fall(
     pipelines: int, batches: int, epochs: int, accumulate: int, every: int, extra: int
 ) -> None:
-    calendar = StepSchedule(batches_per_epoch=batches, epochs=epochs, accumulate=accumulate, checkpoint_every=every)
+    step_schedule = StepSchedule(
+        batches_per_epoch=batches, epochs=epochs, accumulate=accumulate, checkpoint_every=every
+    )
     global_batches_per_epoch = max(1, pipelines * batches - extra % pipelines)
-    segments = Segments(calendar=calendar, pipelines=pipelines, global_batches_per_epoch=global_batches_per_epoch)
+    segments = Segments(
+        step_schedule=step_schedule, pipelines=pipelines, global_batches_per_epoch=global_batches_per_epoch
+    )
     covered = [
         batch_index for n in range(len(segments.sync_points)) for batch_index in range(*segments.batch_indices(n))
     ]
     assert covered == list(range(epochs * global_batches_per_epoch))
     updates = [segments.update(batch_index) for batch_index in covered]
     assert updates == sorted(updates)
-    assert updates[0] == 0 and updates[-1] == calendar.total_updates - 1
+    assert updates[0] == 0 and updates[-1] == step_schedule.total_updates - 1
 
 
 @given(
@@ -81,7 +85,7 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
     ]
     common = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, seed=3, begun=begun)
     new = pipelines[0]
-    calendar = StepSchedule(
+    step_schedule = StepSchedule(
         batches_per_epoch=new.batches_per_epoch, epochs=4, accumulate=accumulate, start=new.first_batch, made=made
     )
     names = [
@@ -91,9 +95,12 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
     ]
     earlier = [old.name(m) for m in range(first.batch_after(made) * microbatches)]  # of the first of its pipelines
     assert len({*names, *earlier}) == len(names) + len(earlier), "no two micro-batches draw the same random numbers"
-    assert calendar.updates_after(calendar.start) == made and calendar.batch_after(made) == calendar.start
-    for update in range(made, calendar.total_updates):
-        assert calendar.updates_after(calendar.batch_after(update + 1)) == update + 1
+    assert (
+        step_schedule.updates_after(step_schedule.start) == made
+        and step_schedule.batch_after(made) == step_schedule.start
+    )
+    for update in range(made, step_schedule.total_updates):
+        assert step_schedule.updates_after(step_schedule.batch_after(update + 1)) == update + 1
     if new.first_batch < 4 * new.batches_per_epoch:
         epoch = new.epoch(new.first_batch)
         seen = [
@@ -108,7 +115,7 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
         again = new.position((epoch + 1) * new.batches_per_epoch)
         assert again == (epoch + 1, 0) and new.position(new.first_batch) in (begun, (begun.epoch + 1, 0))
         segments = Segments(
-            calendar=calendar,
+            step_schedule=step_schedule,
             pipelines=after,
             global_batches_per_epoch=common.batches_per_epoch,
             first_batch_index=common.first_batch,
@@ -120,12 +127,12 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
         through = [i for t in batch_indices if common.epoch(t) == epoch for i in common.indices(t)]
         assert through == rest[: len(through)] and len(rest) - len(through) < max(after, 1) * microbatches
         numbers = [segments.update(batch_index) for batch_index in batch_indices]
-        assert numbers == sorted(numbers) and numbers[0] == made and numbers[-1] == calendar.total_updates - 1
+        assert numbers == sorted(numbers) and numbers[0] == made and numbers[-1] == step_schedule.total_updates - 1
 
 
 def test_the_picture_of_an_epoch_that_another_number_of_pipelines_began() -> None:
-    calendar = StepSchedule(batches_per_epoch=5, epochs=2, accumulate=2, start=2, made=5)
-    assert [calendar.updates_after(n) for n in (2, 4, 5, 7, 9, 10)] == [5, 6, 7, 8, 9, 10]
-    assert [calendar.batch_after(n) for n in range(5, 11)] == [2, 4, 5, 7, 9, 10]
+    step_schedule = StepSchedule(batches_per_epoch=5, epochs=2, accumulate=2, start=2, made=5)
+    assert [step_schedule.updates_after(n) for n in (2, 4, 5, 7, 9, 10)] == [5, 6, 7, 8, 9, 10]
+    assert [step_schedule.batch_after(n) for n in range(5, 11)] == [2, 4, 5, 7, 9, 10]
     shape = PipelineSpec(stages=1, accumulate=2, batches_per_epoch=5, first=2)
     assert [n for n in range(2, 10) if shape.ends_update(n)] == [3, 4, 6, 8, 9]

@@ -58,7 +58,9 @@ class Desk:
         self.told_to_others: list[Any] = []
         self.from_others: list[Any] = []
         settings = tiny_settings(folder, metrics=None, batch_size=BATCH, microbatches=None, pipeline="dp", **values)
-        self.calendar = StepSchedule(batches_per_epoch=10, epochs=2, accumulate=settings.accumulate, validate_every=0)
+        self.step_schedule = StepSchedule(
+            batches_per_epoch=10, epochs=2, accumulate=settings.accumulate, validate_every=0
+        )
         options: dict[str, Any] = {
             "is_logging_rank": lambda: is_logging_rank, "rate": lambda update: 0.1,
             "progress": lambda *_: None, "busy_s": lambda: 0.0, "device": "cpu", "run_name": "run",
@@ -67,7 +69,12 @@ class Desk:
         listeners = AsynchronousExchange(self, lambda: is_logging_rank) if elastic else SynchronousExchange(add)
         length = BATCH if elastic else 2 * BATCH  # of a ticket: of one pipeline, or of both
         self.journal = TrainingLog(
-            settings, self.calendar, Classification(), listeners=listeners, length=lambda batch_index: length, **options
+            settings,
+            self.step_schedule,
+            Classification(),
+            listeners=listeners,
+            length=lambda batch_index: length,
+            **options,
         )
 
     def tell(self, value: Any) -> None:

@@ -62,8 +62,8 @@ def go_on(replicas: Replicas, syncs: Sequence[Synchroniser], step: int, rate: fl
     replicas.mix(syncs, step, rate)
 
 
-def local_sgd(count: int, rule: OuterRule | None = None, **calendar: int | bool | None) -> list[LocalSgd]:
-    return [LocalSgd(LocalSteps(**calendar), OuterOptimiser(rule) if rule else None) for _ in range(count)]  # type: ignore[arg-type]
+def local_sgd(count: int, rule: OuterRule | None = None, **step_schedule: int | bool | None) -> list[LocalSgd]:
+    return [LocalSgd(LocalSteps(**step_schedule), OuterOptimiser(rule) if rule else None) for _ in range(count)]  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("groups", [everyone, pairs, ragged])
@@ -120,9 +120,9 @@ def test_synchronous_adpsgd_in_pairs_of_two_replicas_is_model_averaging() -> Non
         (LocalSteps(local_steps=1), "AAAAAAAAAAAA"),
     ],
 )
-def test_the_calendar_of_local_sgd(calendar: LocalSteps, picture: str) -> None:
+def test_the_calendar_of_local_sgd(step_schedule: LocalSteps, picture: str) -> None:
     letters = {"": ".", "average": "A", "adopt": "L", "host": "h"}
-    assert "".join(letters[calendar.after(step)] for step in range(1, 13)) == picture
+    assert "".join(letters[step_schedule.after(step)] for step in range(1, 13)) == picture
 
 
 @given(
@@ -131,8 +131,8 @@ def test_the_calendar_of_local_sgd(calendar: LocalSteps, picture: str) -> None:
 @settings(deadline=None, max_examples=100)
 def test_mixing_every_so_often_misses_nothing(local: int, initial: int, single: bool, divisor: int | None) -> None:
     host = None if divisor is None or local % divisor else divisor
-    calendar = LocalSteps(local_steps=local, initial_steps=initial, single_process=single, host_steps=host)
-    assert all(step % calendar.every == 0 for step in range(1, 100) if calendar.after(step))
+    step_schedule = LocalSteps(local_steps=local, initial_steps=initial, single_process=single, host_steps=host)
+    assert all(step % step_schedule.every == 0 for step in range(1, 100) if step_schedule.after(step))
 
 
 def test_single_process_trains_apart_and_then_everyone_adopts_the_first_pipelines_weights() -> None:

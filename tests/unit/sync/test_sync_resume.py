@@ -73,7 +73,7 @@ def test_a_replica_that_joins_late_counts_as_the_others_do() -> None:
     for at in (0.03, 0.11):
         run = JobRun(replace(job, faults=(Fault(at, "killed", 1, 0, 0.02),))).run()
         assert not run.unfinished() and run.workers[1, 0].incarnation == 1
-        assert {worker.mixer.step for worker in run.workers.values()} == {run.segments.calendar.total_updates}
+        assert {worker.mixer.step for worker in run.workers.values()} == {run.segments.step_schedule.total_updates}
 
 
 def test_an_update_takes_one_meeting_whatever_the_batches_hold(tmp_path: Path) -> None:

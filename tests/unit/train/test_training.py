@@ -218,11 +218,13 @@ calendars = st.builds(
 
 
 @given(calendars, st.integers(0, 60))
-def test_the_next_stop_is_the_first_update_after_which_something_is_due(calendar: StepSchedule, updates: int) -> None:
-    begin = min(updates, calendar.total_updates)
-    ends = (calendar.batch_after(update) for update in range(begin + 1, calendar.total_updates + 1))
-    due = (end for end in ends if calendar.validates(end) or calendar.checkpoints(end))
-    assert calendar.next_sync_point(calendar.batch_after(begin)) == next(due, calendar.total_batches)
+def test_the_next_stop_is_the_first_update_after_which_something_is_due(
+    step_schedule: StepSchedule, updates: int
+) -> None:
+    begin = min(updates, step_schedule.total_updates)
+    ends = (step_schedule.batch_after(update) for update in range(begin + 1, step_schedule.total_updates + 1))
+    due = (end for end in ends if step_schedule.validates(end) or step_schedule.checkpoints(end))
+    assert step_schedule.next_sync_point(step_schedule.batch_after(begin)) == next(due, step_schedule.total_batches)
 
 
 def test_a_last_batch_of_one_sample_is_left_out_where_batchnorm_could_not_use_it(
