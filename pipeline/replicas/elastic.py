@@ -141,7 +141,7 @@ class ElasticReplicas:
         except Fenced:
             pass
         while True:
-            self._elastic_group.diary.note("fenced", segment=self.segment)
+            self._elastic_group.event_log.note("fenced", segment=self.segment)
             self._book.part(self.k)
             with suppress(Fenced):
                 self._rejoin()
@@ -168,7 +168,7 @@ class ElasticReplicas:
         self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # what comes next is due for all others
         self._held.weights_replaced(self.k * self._plan.microbatches)
         self._returned()
-        self._elastic_group.diary.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
+        self._elastic_group.event_log.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
 
     def _copy_a_replica(self, *, of_segment: int = 0) -> int:
         """Takes over the state of whoever can give it, in that segment or a later one; the segment it is of.
@@ -192,7 +192,7 @@ class ElasticReplicas:
         started = self._now()
         tensors, values = self._held.state_dict()
         paused_s = self._now() - started
-        self._elastic_group.diary.note_state("gave", _of_stage(tensors), paused_s=paused_s, segment=self.segment)
+        self._elastic_group.event_log.note_state("gave", _of_stage(tensors), paused_s=paused_s, segment=self.segment)
         return tensors, {"states": values, "segment": self.segment}
 
     def _adopt(self, giver: int, address: str) -> int | str:
@@ -204,7 +204,7 @@ class ElasticReplicas:
         except PeerLost as error:
             return str(error)
         mine = self._held.load_state_dict(tensors, values["states"])
-        self._elastic_group.diary.note_state("took", _of_stage(mine), giver=giver)
+        self._elastic_group.event_log.note_state("took", _of_stage(mine), giver=giver)
         segment: int = values["segment"]
         return segment
 
@@ -230,9 +230,9 @@ class ElasticReplicas:
         batch_index = self._ticket = assignment.batch_index(k)
         if self._elastic_group.stage == 0:
             self._elastic_group.client.done(k)
-        if self._elastic_group.diary.open:
+        if self._elastic_group.event_log.open:
             mixed = self._elastic_group.stats.now().mixed
-            self._elastic_group.diary.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
+            self._elastic_group.event_log.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
         if self._probe.looks:
             self._probe.updated(self._segments.update(batch_index) + 1)
 
@@ -256,7 +256,7 @@ class ElasticReplicas:
         if self.sync.at_stops == "keep":
             self._own = mine
         self.distance = _distance(mine, mean)
-        self._elastic_group.diary.note_state(
+        self._elastic_group.event_log.note_state(
             "averaged", {"x": mean}, segment=self.segment, members=members, **self.sync.notes()
         )
         try:

@@ -134,7 +134,7 @@ class ElasticCollectives:
         world.connect(everybody=False)
         address, key = self._find_coordinator()
         self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
-        diary = EventLog.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
+        event_log = EventLog.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
         p2p = TcpCommunicator(
             world.pipeline,
             key,
@@ -145,7 +145,7 @@ class ElasticCollectives:
             waiter=device_waiter(world),
         )
         self.elastic_group = ElasticGroup(
-            p2p, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, diary=diary
+            p2p, stage=world.stage, pipeline=world.pipeline, stages=world.num_stages, event_log=event_log
         )
         self.elastic_group.client = client = self._client = Client(
             address,
@@ -162,9 +162,9 @@ class ElasticCollectives:
             max_silence_s=OUTAGE_S,
         )
         p2p.on_broken = client.suspect
-        diary.note("hello")
+        event_log.note("hello")
         self.welcome = client.hello()
-        diary.note("welcome", late=self.welcome.late)
+        event_log.note("welcome", late=self.welcome.late)
         self.joined_late = self.welcome.late
         if make_synchroniser(self.settings).uses_servers:
             self._find_servers(key)

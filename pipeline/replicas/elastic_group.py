@@ -37,8 +37,8 @@ class ElasticGroup:
 
     client: ClientApi
 
-    def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, diary: EventLog) -> None:
-        self.p2p, self.stage, self.pipeline, self.diary = p2p, stage, pipeline, diary
+    def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, event_log: EventLog) -> None:
+        self.p2p, self.stage, self.pipeline, self.event_log = p2p, stage, pipeline, event_log
         self.servers: Mapping[Peer, str] = {}
         self.shares: tuple[float, ...] = ()
         self.copies = 1
@@ -78,7 +78,7 @@ class ElasticGroup:
     def on_server(self, number: int) -> None:
         """It was lost, or counts again."""
         lost = number in self.client.lost_servers
-        self.diary.note("server lost" if lost else "server returned", server=number)
+        self.event_log.note("server lost" if lost else "server returned", server=number)
         self.update_peers()
         if lost:
             self.p2p.lost(server(number))

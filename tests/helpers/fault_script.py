@@ -80,7 +80,7 @@ class Doomed:
                 die()
             if self.hits(trainer.world, "standing"):
                 self._fates.clear()
-                self_._elastic_group.diary.note("stands", pid=os.getpid())
+                self_._elastic_group.event_log.note("stands", pid=os.getpid())
                 os.kill(os.getpid(), signal.SIGSTOP)
             may_write(self_)
 

@@ -139,7 +139,7 @@ class VirtualWorker:
             stage=place.stage,
             pipeline=place.pipeline,
             stages=job.stages,
-            diary=EventLog(None),
+            event_log=EventLog(None),
         )
         hello = Hello(place.stage, place.pipeline, self.incarnation, p2p.address, job.timeout_s, run.rules)
         self.client = run.client_class(
