@@ -57,7 +57,7 @@ class ElasticReplicas:
         late: bool,
         segments: Segments,
         plan: TrainSampler,
-        book: BatchDispatcher,
+        dispatcher: BatchDispatcher,
         sync: FullSynchroniser,
         reducer: Reducer,
         mixer: Mixer | NullMixer,
@@ -75,7 +75,7 @@ class ElasticReplicas:
         self.lost = elastic_group.lost
         self.distance = 0.0  # between this replica and the mean, at the last stop
         self._elastic_group, self._late = elastic_group, late
-        self._segments, self._plan, self._book, self._probe = segments, plan, book, probe
+        self._segments, self._plan, self._dispatcher, self._probe = segments, plan, dispatcher, probe
         self._begin, self._returned, self._momenta_differ, self._follows = (
             begin,
             returned,
@@ -142,7 +142,7 @@ class ElasticReplicas:
             pass
         while True:
             self._elastic_group.event_log.note("fenced", segment=self.segment)
-            self._book.part(self.k)
+            self._dispatcher.part(self.k)
             with suppress(Fenced):
                 self._rejoin()
                 return
@@ -158,7 +158,7 @@ class ElasticReplicas:
         welcome = self._elastic_group.client.refreshed().result()
         self._elastic_group.update_peers()
         self._probe.begin_anew()
-        self._book.life = welcome.generation
+        self._dispatcher.life = welcome.generation
         if copied < welcome.segment < len(self._segments.sync_points):
             # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
             # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.
@@ -211,16 +211,16 @@ class ElasticReplicas:
     # --- a segment
 
     def begin_segment(self) -> BatchAssignment:
-        segment, book, plan = self.segment, self._book, self._plan
+        segment, dispatcher, plan = self.segment, self._dispatcher, self._plan
         self._elastic_group.begin_segment(segment)
         self._elastic_group.client.begin(segment, *self._segments.batch_indices(segment))
-        book.begin(segment, self.k)
+        dispatcher.begin(segment, self.k)
         return BatchAssignment(
             segments=self._segments,
             plan=plan,
-            batch_indices=book,
+            batch_indices=dispatcher,
             first=self.k,
-            samples=DispatchedSampler(plan, book),
+            samples=DispatchedSampler(plan, dispatcher),
             begin=self.k * plan.microbatches,
             end=None,
         )
@@ -238,13 +238,13 @@ class ElasticReplicas:
 
     def final_sync(self) -> None:
         """The mean over all live replicas, statistics of BatchNorm included; tried again when one is lost meanwhile."""
-        assert self._book.end is not None, "the work is done"
-        self.k = self._book.end
+        assert self._dispatcher.end is not None, "the work is done"
+        self.k = self._dispatcher.end
         self.mixer.drain()
         first, stop = self._segments.batch_indices(self.segment)
         if stop > first:  # the last probes are of all as well, whoever did the last tickets
             self._probe.updated(self._segments.update(stop - 1) + 1)
-        if self._book.abandoned:
+        if self._dispatcher.abandoned:
             raise self._elastic_group.client.failure or CoordinatorLost("the coordinator is gone")
         self._elastic_group.p2p.memory.clear()  # buffers of updates do not fit a vector with statistics, nor the other way
         mine = self._held.read()

@@ -140,7 +140,7 @@ def _elastic(
     vector = _make_vector(settings, sync, stage)
     mixes = "parameters" in sync.acts_on
     mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport) if mixes else NullMixer()
-    book = BatchDispatcher(
+    dispatcher = BatchDispatcher(
         elastic_group.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )
     replicas = ElasticReplicas(
@@ -148,7 +148,7 @@ def _elastic(
         late=collectives.joined_late,
         segments=segments,
         plan=sampler,
-        book=book,
+        dispatcher=dispatcher,
         sync=sync,
         reducer=_make_reducer(plan, sync, stage, vector, collectives, mixer, uneven=uneven),
         mixer=mixer,

@@ -192,7 +192,7 @@ class VirtualWorker:
         self.sync = sync = self._make_sync()
         comm_context = self.elastic_group.comm_context
         self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NullMixer()
-        self.book = BatchDispatcher(
+        self.dispatcher = BatchDispatcher(
             self.client,
             self.transport,
             stage=self.place.stage,
@@ -204,7 +204,7 @@ class VirtualWorker:
             late=late,
             segments=run.segments,
             plan=run.plan,
-            book=self.book,
+            dispatcher=self.dispatcher,
             sync=sync,
             reducer=self._make_reducer() if "gradients" in sync.acts_on else NoReducer(),
             mixer=self.mixer,
@@ -335,7 +335,7 @@ class VirtualWorker:
         self.counted = k + 1
 
     def on_sync_point(self, segment: int) -> None:
-        self.ends[segment] = self.book.end
+        self.ends[segment] = self.dispatcher.end
         self.run.stopped(self, segment)
         if self.place.stage == self.job.stages - 1:
             with suppress(Fenced, CoordinatorLost, TooFewReplicas):  # the next ticket ends the work of all stages alike
