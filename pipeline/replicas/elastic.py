@@ -44,7 +44,7 @@ class ElasticReplicas:
     Args:
         late: whether the others were training already when this worker came.
         per_replica_momentum: whether each replica's optimiser remembers a way of its own.
-        follows: whether it comes back as a copy of the first of its team, which waits for it.
+        follows_team_leader: whether it comes back as a copy of the first of its team, which waits for it.
         plan: the order of all samples as one pipeline would read them: batch n of it is ticket n.
         begin: tells the synchroniser from which weights all begin. returned: is called after every return.
         timeout_s: how long a copy of a replica's state is tried for. now, pause: of the time.
@@ -63,10 +63,10 @@ class ElasticReplicas:
         mixer: Mixer | NullMixer,
         probe: ConsensusProbe,
         begin: Callable[[], object],
-        returned: Callable[[], object],
+        on_rejoin: Callable[[], object],
         timeout_s: float,
         per_replica_momentum: bool = False,
-        follows: bool = False,
+        follows_team_leader: bool = False,
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
     ) -> None:
@@ -78,9 +78,9 @@ class ElasticReplicas:
         self._segments, self._plan, self._dispatcher, self._probe = segments, plan, dispatcher, probe
         self._begin, self._returned, self._momenta_differ, self._follows = (
             begin,
-            returned,
+            on_rejoin,
             per_replica_momentum,
-            follows,
+            follows_team_leader,
         )
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
         self._held: ReplicaState

@@ -162,10 +162,10 @@ def _elastic(
         begin=lambda: begin_anew(
             sync, vector.flat_weights().clone(), vector.parts, elastic_group.comm_context.standing
         ),
-        returned=on_rejoin,
+        on_rejoin=on_rejoin,
         timeout_s=world.timeout_s,
         per_replica_momentum=mixes and state_keys(stage.optimizer) != frozenset(),
-        follows=world.pipeline % settings.team > 0,
+        follows_team_leader=world.pipeline % settings.team > 0,
     )
     return SyncComponents(replicas, (SynchroniserState(sync, vector),))
 

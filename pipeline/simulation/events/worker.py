@@ -214,9 +214,9 @@ class VirtualWorker:
             begin=lambda: begin_anew(
                 sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, comm_context.standing
             ),
-            returned=lambda: None,
+            on_rejoin=lambda: None,
             timeout_s=job.timeout_s,
-            follows=self.place.pipeline % job.team > 0,
+            follows_team_leader=self.place.pipeline % job.team > 0,
             now=engine.time,
             pause=engine.sleep,
         )
