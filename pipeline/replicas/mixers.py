@@ -300,7 +300,7 @@ class ReceivingMixer(Mixer):
         )
         arriving.wait(1)
         with self._guard:
-            self._weights.receive(arriving.x, self._comm_context.stats.counted(arriving.wait, self._now))
+            self._weights.receive(arriving.x, self._comm_context.stats.timed(arriving.wait, self._now))
         self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
 

@@ -361,7 +361,7 @@ class SynchroniserReducer:
         arriving = IncomingVector(flat)
         arriving.fill_with(lambda: drive_generator(talk, self._comm_context, arriving), beside)
         arriving.wait(1)
-        self._weights.coming = self._comm_context.stats.counted(arriving.wait, self._now)
+        self._weights.coming = self._comm_context.stats.timed(arriving.wait, self._now)
         return flat
 
     def _join(self) -> Group | None:

@@ -103,15 +103,15 @@ class MixStats:
         with self._lock:
             self._broken += 1
 
-    def counted(self, wait: Callable[[int], object], now: Callable[[], float]) -> Callable[[int], None]:
+    def timed(self, wait: Callable[[int], object], now: Callable[[], float]) -> Callable[[int], None]:
         """The same wait, whose seconds count as spent mixing."""
 
-        def counted(count: int) -> None:
+        def timed(count: int) -> None:
             started = now()
             wait(count)
             self.add_time(mixing_s=now() - started)
 
-        return counted
+        return timed
 
     def add_time(self, *, waiting_s: float = 0.0, mixing_s: float = 0.0) -> None:
         with self._lock:
