@@ -94,7 +94,7 @@ class ElasticGroup:
                 self.update_peers()
 
     @property
-    def keepers(self) -> Mapping[Peer, str]:
+    def live_servers(self) -> Mapping[Peer, str]:
         """Where those servers are that count."""
         returned = {server(number): address for number, address in self.client.returned_servers.items()}
         lost = {server(number) for number in self.client.lost_servers}
@@ -102,7 +102,7 @@ class ElasticGroup:
 
     def update_peers(self) -> None:
         with self._telling:
-            client, servers = self.client, self.keepers
+            client, servers = self.client, self.live_servers
             sought = {
                 returning_server(number): there
                 for number, there in self.sought.items()

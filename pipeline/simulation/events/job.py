@@ -244,7 +244,7 @@ class JobRun:
             return False
         running = [worker for worker in self.workers.values() if worker.machine.alive and not worker.ended]
         return all(
-            worker.elastic_group.keepers == self.servers.addresses and not worker.client.awaits(SuspectServer)
+            worker.elastic_group.live_servers == self.servers.addresses and not worker.client.awaits(SuspectServer)
             for worker in running
         )
 
