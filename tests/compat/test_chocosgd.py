@@ -29,6 +29,8 @@ from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.unit.datasets.test_images import with_cifar10
 from tests.unit.models.test_lstm import write_text
 
+pytestmark = pytest.mark.forkable
+
 README = """
     --arch resnet20 --optimizer parallel_choco --avg_model True --experiment demo --manual_seed 6
     --data cifar10 --pin_memory True --batch_size 128 --base_batch_size 64 --num_workers 2
@@ -536,6 +538,7 @@ def run_py(folder: Path, *flags: str) -> str:
     return done.stdout
 
 
+@pytest.mark.integration
 def test_a_job_trains_says_and_leaves_what_chocosgds_does(tmp_path: Path) -> None:
     flags = (
         f"{CHOCO} sign --arch resnet8 --batch_size 8 --num_epochs 5 --lr 0.01 --data_dir data --launcher threads "
@@ -562,6 +565,7 @@ def test_a_job_trains_says_and_leaves_what_chocosgds_does(tmp_path: Path) -> Non
     assert float(measured[0]) == pytest.approx(float(measured[1]), rel=1e-5)
 
 
+@pytest.mark.integration
 def test_workers_that_gossip_read_a_text_each(tmp_path: Path) -> None:
     write_text(tmp_path / "data" / "wikitext-2" / "wikitext-2")
     flags = (
@@ -575,6 +579,7 @@ def test_workers_that_gossip_read_a_text_each(tmp_path: Path) -> None:
     assert f"(best epoch 2.000, current epoch 2.000): {found[1]}." in printed, "the lowest is the best"
 
 
+@pytest.mark.integration
 def test_a_mistake_is_one_line_and_status_2(tmp_path: Path) -> None:
     for flags, expected in (
         (("--optimizr", "sgd"), "run.py: error: unknown option --optimizr; did you mean --optimizer?"),
@@ -622,6 +627,7 @@ EXPERIMENTS = {  # of ChocoSGD's exps/: the rest of the command, and the MiB of 
 }
 
 
+@pytest.mark.integration
 @thorough
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_the_experiments_that_chocosgd_ships_run(tmp_path: Path, name: str) -> None:

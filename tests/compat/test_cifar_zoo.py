@@ -24,6 +24,8 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.unit.datasets.test_images import with_cifar10
 
+pytestmark = pytest.mark.forkable
+
 ZOO = ROOT / "examples" / "cifar_zoo"
 EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand before it for it to matter
     "arch": ("vgg16", ""),
@@ -234,6 +236,7 @@ def test_a_run_goes_on_where_it_was_left_and_its_best_epoch_can_be_tested(
     assert float(tested[2]) == pytest.approx(float(best[4]), abs=0.01)
 
 
+@pytest.mark.integration
 @thorough
 @pytest.mark.parametrize("framework", ["dist", "horovod"])
 def test_the_launcher_starts_a_process_for_every_gpu_that_is_named(framework: str, tmp_path: Path) -> None:

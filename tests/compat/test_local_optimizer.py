@@ -35,6 +35,8 @@ import pipeline
 from pipeline.errors import PeerLost
 from tests.conftest import ROOT, shared_data
 
+pytestmark = pytest.mark.forkable
+
 WORLD = 4
 LIMIT_S = 240  # for a world that should take ten seconds; the machine may be busy
 
@@ -514,6 +516,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, str]]:
     return [json.loads(file.read_text()) if file.exists() else {"": f"no results: {logs}"} for file in files]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_in_a_world_of_processes(scenario: Callable[[], None], outcomes: list[dict[str, str]]) -> None:
     said = [results.get(scenario.__name__, f"not reached: {list(results.values())[-1]}") for results in outcomes]
@@ -529,6 +532,7 @@ def sgd(**options: Any) -> SGD:
     return SGD(model_of(0).parameters(), **{"lr": 0.1, **options})
 
 
+@pytest.mark.integration
 def test_importing_the_package_imports_no_torch() -> None:
     code = "import sys, pipeline; assert 'torch' not in sys.modules; pipeline.get_distributed_optimizer"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
@@ -616,6 +620,7 @@ def test_slowmo_stands_still_while_the_rate_is_zero() -> None:
     assert all(map(torch.equal, before, optimizer.param_groups[0]["params"]))
 
 
+@pytest.mark.integration
 def test_the_example_trains_on_a_folder_of_images(tmp_path: Path) -> None:
     images = shared_data("cifar10")
     for split, kind in itertools.product(("train", "test"), ("cat", "ship")):

@@ -33,6 +33,8 @@ from pipeline.settings import Settings
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment
 
+pytestmark = pytest.mark.forkable
+
 EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand before it for it to matter
     "network": ("vgg", "--num-layers 11"),
     "num_layers": ("18", ""),
@@ -445,6 +447,7 @@ def test_reading_can_be_measured_alone(
     assert [each.partition("\t")[0] for each in said[1:]] == ["Batch [1]", "Batch [3]", "Batch [5]"]
 
 
+@pytest.mark.integration
 @thorough
 def test_a_lone_process_gets_the_servers_that_it_asks_for(tmp_path: Path) -> None:
     write_records(tmp_path / "train", 48)

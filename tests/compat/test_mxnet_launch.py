@@ -102,6 +102,7 @@ GIVEN = {  # what a queue tells the script of a job on hosts a and b
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", GIVEN)
 def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: str, tmp_path: Path) -> None:
     variable, told = GIVEN[name]
@@ -117,6 +118,7 @@ def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: 
     assert done.stdout.endswith(f"# {tmp_path}: train it's $HOME\n")
 
 
+@pytest.mark.integration
 def test_containers_of_yarn_meet_at_a_file_and_end_as_their_command_does(tmp_path: Path) -> None:
     says = 'echo "$RANK of $WORLD_SIZE at $MASTER_ADDR:$MASTER_PORT ${#HETURUN_KEY}"; exit $((RANK * 3))'
     text = script(BATCH_SCHEDULERS["yarn"], ["bash", "-c", says], launcher=[], hosts=2, folder=str(tmp_path))
@@ -145,6 +147,7 @@ exit 3
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", BATCH_SCHEDULERS)
 def test_a_queue_is_handed_the_script_with_the_users_options(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -184,6 +187,7 @@ sys.exit(7) if os.environ["RANK"] == "1" else time.sleep(600)
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(find("rsync") is None, reason="no `rsync` on this machine (apt-get install rsync)")
 def test_the_folder_comes_to_both_hosts_and_a_worker_that_fails_ends_all(tmp_path: Path) -> None:
     here, there = tmp_path / "here", tmp_path / "here" / "of mine" / "there"
@@ -211,6 +215,7 @@ def test_the_folder_comes_to_both_hosts_and_a_worker_that_fails_ends_all(tmp_pat
     assert not (there / "of mine" / "there").exists(), "a folder is not copied into itself"
 
 
+@pytest.mark.integration
 @thorough
 def test_workers_start_here_without_any_host(tmp_path: Path) -> None:
     done = run("-n", "2", "--launcher", "mpi", "bash", "-c", "echo $RANK of $WORLD_SIZE -n $0", "5", cwd=tmp_path)

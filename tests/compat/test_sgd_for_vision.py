@@ -21,6 +21,8 @@ from pipeline.models import build_whole, make_model
 from tests.helpers.heturun_jobs import ROOT
 from tests.unit.datasets.test_images import with_cifar10
 
+pytestmark = pytest.mark.forkable
+
 SCRIPTS = ROOT / "examples" / "local_sgd"
 README = (  # of theirs, word for word
     "--dist-url tcp://127.0.0.1:23451 --dist-backend nccl --multiprocessing-distributed --world-size 1 --rank 0 "

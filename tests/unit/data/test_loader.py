@@ -200,6 +200,7 @@ def keys_in(tensors: tuple[Tensor, ...]) -> list[tuple[int, int]]:
     return [(epoch, index) for epoch, index in tensors[0].tolist()]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
 def test_the_feed_brings_exactly_the_planned_microbatches_across_epochs(workers: int) -> None:
     plan = TrainSampler(size=23, batch_size=4, pipelines=2, pipeline=1, microbatches=2, seed=5)
@@ -222,6 +223,7 @@ def test_a_feed_that_starts_later_goes_on_as_one_that_never_stopped(plan: TrainS
     assert [(m, keys_in(tensors)) for m, tensors in later] == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_validation_feed_ends_and_can_be_run_again(workers: int) -> None:
     plan = ValidationSampler(size=11, batch_size=2, pipelines=2, pipeline=1)
@@ -231,6 +233,7 @@ def test_a_validation_feed_ends_and_can_be_run_again(workers: int) -> None:
         assert keys == [(0, index) for index in range(5, 11)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
 def test_what_a_worker_cannot_read_is_one_line_in_the_main_process_after_the_good_ones(workers: int) -> None:
     plan = ValidationSampler(size=12, batch_size=2)
@@ -241,6 +244,7 @@ def test_what_a_worker_cannot_read_is_one_line_in_the_main_process_after_the_goo
     assert received == [0, 1, 2]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 1])
 def test_reading_leaves_the_global_random_state_alone(workers: int) -> None:
     torch.manual_seed(3)
@@ -255,6 +259,7 @@ def test_a_negative_number_of_workers_is_refused() -> None:
         MicrobatchFeed(Numbers(8), ValidationSampler(size=8, batch_size=2), workers=-1)
 
 
+@pytest.mark.integration
 def test_closing_a_feed_half_way_ends_its_workers() -> None:
     feed = MicrobatchFeed(Numbers(100), TrainSampler(size=100, batch_size=2), workers=2)
     reading = iter(feed)
@@ -267,6 +272,7 @@ def test_closing_a_feed_half_way_ends_its_workers() -> None:
     feed.close()
 
 
+@pytest.mark.integration
 def test_a_feed_that_nobody_holds_any_more_ends_its_workers_without_a_complaint(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -294,6 +300,7 @@ class Stuck(Numbers):
         return f"/data/{index}.jpg"
 
 
+@pytest.mark.integration
 def test_a_worker_that_hangs_is_waited_for_until_the_deadline_and_the_message_says_what_it_reads() -> None:
     feed = MicrobatchFeed(Stuck(12), ValidationSampler(size=12, batch_size=2), workers=1, timeout_s=2.0)
     with pytest.raises(UserError, match=r"sent nothing for 2 s; process 0 was reading /data/3\.jpg; .*--timeout"):
@@ -309,6 +316,7 @@ def test_shared_memory_serves_where_it_is_large_enough_and_its_socket_can_be_mad
     assert not can_use_shared_memory(needed_bytes=0, free_bytes=10, temporary="/tmp/" + "x" * 80)
 
 
+@pytest.mark.integration
 def test_a_temporary_folder_whose_path_no_socket_can_have_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

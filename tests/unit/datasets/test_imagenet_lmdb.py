@@ -66,6 +66,7 @@ def test_samples_are_those_of_the_folders(tmp_path: Path, how: dict[str, Any]) -
             torch.testing.assert_close(one.targets[key], other.targets[key])
 
 
+@pytest.mark.integration
 def test_other_threads_and_processes_read_what_is_open_already(tmp_path: Path) -> None:
     first, second = load(with_both(tmp_path)), load(tmp_path / "lmdb")
     assert torch.equal(first.train.inputs[4][0], pickle.loads(pickle.dumps(second.train.inputs))[4][0])

@@ -136,6 +136,7 @@ def test_training_images_change_by_epoch_and_by_seed_and_validation_images_do_no
     assert torch.equal(images(splits.val, 0), images(splits.val, 1))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", ALL)
 def test_loader_processes_bring_the_same_images_as_reading_in_place(make: Maker, tmp_path: Path) -> None:
     train = datasets.load(**make(tmp_path)).train
@@ -413,6 +414,7 @@ def test_thumbnails_of_several_sizes_take_the_commonest_and_one_line_says_so(tmp
     ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("content", ["truncated", "empty", "text"])
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_damaged_jpeg_is_one_line_with_its_name(content: str, workers: int, tmp_path: Path) -> None:
@@ -527,6 +529,7 @@ def test_real_cifar_images_in_folders() -> None:
     assert images.mean().abs() < 0.5 and 0.7 < images.std() < 1.4
 
 
+@pytest.mark.integration
 def test_real_photographs() -> None:
     train = datasets.load("imagenet", data_dir=shared_data("imagenet"), warn=lambda line: None, image_size=64).train
     assert train.num_classes is not None and train.num_classes <= train.size
@@ -535,6 +538,7 @@ def test_real_photographs() -> None:
         assert images.shape == (8, 3, 64, 64) and 0.3 < images.std() < 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
 def test_reading_alone_reports_samples_per_second(workers: int) -> None:
     lines: list[str] = []

@@ -376,6 +376,7 @@ def test_prepared_shards_can_be_loaded_and_restore_the_text(text: Path, vocab: P
         assert int(used.sum()) == len(first) + len(second) + 3
 
 
+@pytest.mark.integration
 def test_the_shards_do_not_depend_on_the_number_of_processes(text: Path, tmp_path: Path) -> None:
     for processes in (1, 2):
         prepare([text], tmp_path / f"{processes}", JOB, train_vocab=80, processes=processes, console=QUIET)
@@ -487,6 +488,7 @@ def test_text_that_is_not_utf8_is_named_with_its_line(vocab: Path, tmp_path: Pat
     assert not list((tmp_path / "out").iterdir())
 
 
+@pytest.mark.integration
 def test_an_error_in_a_process_is_its_own_line(vocab: Path, tmp_path: Path) -> None:
     path = tmp_path / "text.txt"
     path.write_text("\n\n".join(["The cat."] * 2 + ["\u200d"] * 2))  # nothing is left of the last two articles

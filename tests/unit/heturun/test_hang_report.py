@@ -6,6 +6,8 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
+import pytest
+
 from heturun.launch.events import HangReport
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.hang_report import HangReporter, format_hang_report
@@ -99,6 +101,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.integration
 def test_the_table_is_printed_before_the_job_ends() -> None:
     with job("-w", "2", "--launcher", "local", code=STUCK) as running:
         assert running.finish(within_s=60) == 1
@@ -108,6 +111,7 @@ def test_the_table_is_printed_before_the_job_ends() -> None:
     assert [row.split()[1] for row in rows] == ["0", "1"] and all(row.endswith("stage 1      F7 SA7") for row in rows)
 
 
+@pytest.mark.integration
 @thorough
 def test_a_stage_that_freezes_is_the_one_that_does_not_answer(tmp_path: Path) -> None:
     """The one before it waits for its gradient, and says so."""

@@ -200,6 +200,7 @@ def test_a_worker_that_is_a_thread_leaves_the_profiler_alone() -> None:
         assert worker.submit(peak_allocated_bytes, x.median, x.device).result() == 0
 
 
+@pytest.mark.integration
 def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> None:
     job = ["--dataset", "digits", "--placement", "2x1", "--pipeline", "1f1b", "--batch-size", "8"]
     train = [sys.executable, str(ROOT / "train_resnet.py"), *job]
@@ -212,6 +213,7 @@ def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> 
     assert [path.name for path in tmp_path.iterdir()] == ["p.json"]  # nothing was trained
 
 
+@pytest.mark.integration
 def test_a_profile_by_workers_that_are_threads_is_refused_at_once(tmp_path: Path) -> None:
     """The one process waited for five minutes for the others, and ended in a traceback."""
     train = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "1x2"]
@@ -356,6 +358,7 @@ def test_a_profile_is_read_once_as_soon_as_it_is_there(tmp_path: Path) -> None:
     assert costs and profile.costs() is costs
 
 
+@pytest.mark.integration
 @thorough
 def test_a_dry_run_of_heturun_asks_the_training_for_its_memory(tmp_path: Path) -> None:
     train = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "2x1"]
@@ -444,6 +447,7 @@ HEAVY = {"model": "mlp", "options": WIDE, "batch": 8, "counts": [3, 3, 2]}
 PICTURES = {"num_classes": 10, "stem": "cifar", "image_size": 32}
 
 
+@pytest.mark.integration
 @thorough
 @pytest.mark.parametrize(
     "job",

@@ -228,6 +228,7 @@ def test_losses_are_drawn_with_and_without_a_validation(tmp_path: Path) -> None:
     assert orange not in colours(tmp_path / "a.png") and orange in colours(tmp_path / "b.png")
 
 
+@pytest.mark.integration
 def test_a_report_is_made_without_importing_what_draws_it() -> None:
     code = "import sys, pipeline.report.summary; print({'torch', 'matplotlib', 'rich'} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "set()\n"
