@@ -226,7 +226,7 @@ class SynchroniserReducer:
     Args:
         mixer: counts the updates.
         early: makes what hands them over while the backward runs.
-        beside: where a mean goes on coming while the next forward has begun, of a synchroniser that `gives_early`.
+        background_runner: where a mean goes on coming while the next forward has begun, of a synchroniser that `gives_early`.
         now: the time, of which is counted what is waited.
         find_unused_parameters: leave None as the gradient of parameters that no replica used, instead of zeros.
         uneven: whether batches of equally many samples may have different normalisers (`Criterion.uneven`).
@@ -241,7 +241,7 @@ class SynchroniserReducer:
         comm_context: CommContext,
         mixer: WeightMixer,
         early: EarlyGradientsFactory | None = None,
-        beside: BackgroundRunner | None = None,
+        background_runner: BackgroundRunner | None = None,
         now: Callable[[], float] = perf_counter,
         *,
         find_unused_parameters: bool = False,
@@ -253,7 +253,7 @@ class SynchroniserReducer:
         self._weights, self._vector, self._sync, self._comm_context = weights, vector, sync, comm_context
         self._mixer = mixer
         self._early = None if early is None else early(self._send_early)
-        self._beside, self._now = beside, now
+        self._beside, self._now = background_runner, now
         self._group: Group | None = None  # of the update under way
         self.bytes_sent = 0  # the mesh counts them
 
@@ -356,10 +356,10 @@ class SynchroniserReducer:
             found.keep_zeros_of(combined)
         return combined, found.parts
 
-    def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, beside: BackgroundRunner) -> Tensor:
+    def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, background_runner: BackgroundRunner) -> Tensor:
         """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""
         arriving = IncomingVector(flat)
-        arriving.fill_with(lambda: drive_generator(talk, self._comm_context, arriving), beside)
+        arriving.fill_with(lambda: drive_generator(talk, self._comm_context, arriving), background_runner)
         arriving.wait(1)
         self._weights.coming = self._comm_context.stats.timed(arriving.wait, self._now)
         return flat

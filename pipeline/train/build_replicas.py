@@ -212,8 +212,8 @@ def _make_reducer(
         return make()
     background = ThreadRunner("exchanging gradients", longest_s=longest_s)
     early = _early(stage, vector, background)
-    beside = background if _takes_early(stage, sync) else None
-    return make(early, beside)
+    background_runner = background if _takes_early(stage, sync) else None
+    return make(early, background_runner)
 
 
 def _early(stage: Stage, vector: StageVector, background: BackgroundRunner) -> EarlyGradientsFactory:
