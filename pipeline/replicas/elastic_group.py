@@ -83,7 +83,7 @@ class ElasticGroup:
         if lost:
             self.p2p.lost(server(number))
 
-    def seek_server(self, number: int, address: str | None) -> None:
+    def set_server_candidate(self, number: int, address: str | None) -> None:
         """Makes known where one that was lost may be again; None: it is not there, and nobody waits for it."""
         with self._telling:
             if address is None:

@@ -39,7 +39,7 @@ from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
 from pipeline.sync.protocol import begin_anew, pushes_early
-from pipeline.train.plan import RunPlan, Task, data_plan, partitioned_order, samples_read
+from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
 from pipeline.train.stateful import Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
 
@@ -62,7 +62,7 @@ def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[
     sync = make_synchroniser(plan.settings)
     rows = handed_out and sync.even and averages_gradients(sync)  # all take part in the last update of an epoch
     cut = pipelines if rows else share
-    own = data_plan(
+    own = make_sampler(
         plan.settings,
         samples_read(plan.settings, task.train.size, pipelines=pipelines),
         pipelines=cut,

@@ -157,7 +157,7 @@ def plan_run(
             "since all pipelines have whole batches of their own; smaller batches leave out fewer",
             extra=STDOUT,
         )
-    data = data_plan(settings, size, pipelines=pipelines, pipeline=0, least=least, begun=position)
+    data = make_sampler(settings, size, pipelines=pipelines, pipeline=0, least=least, begun=position)
     if data.left_out:
         logger.warning(data.left_out, extra=STDOUT)
     schedule = schedule_of(settings.pipeline)
@@ -276,7 +276,7 @@ def min_microbatch_size(settings: ScheduleConfig, task: Task, position: DataPosi
     """The fewest samples of a micro-batch: one, unless it came to that and the model cannot do with one."""
     if position.samples:  # what is left of that epoch is cut anew, and may end in a smaller batch than whole ones
         return task.least_samples
-    plans = [data_plan(settings, task.train.size, pipelines=n, pipeline=0) for n in (pipelines, 1)]
+    plans = [make_sampler(settings, task.train.size, pipelines=n, pipeline=0) for n in (pipelines, 1)]
     return 1 if min(plan.shortest for plan in plans) > 1 else task.least_samples
 
 
@@ -304,7 +304,7 @@ def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team:
     return InterleavedOrder(own, batch_size=settings.batch_size * team)
 
 
-def data_plan(
+def make_sampler(
     settings: ScheduleConfig,
     size: int,
     *,

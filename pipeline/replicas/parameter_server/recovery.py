@@ -39,7 +39,7 @@ class ServerRecovery:
         elastic_group = self._elastic_group
         if min(elastic_group.client.live, default=-1) != elastic_group.pipeline:
             return False
-        elastic_group.seek_server(number, self._find(number))
+        elastic_group.set_server_candidate(number, self._find(number))
         return True
 
     def on_unreachable(self, number: int, why: str) -> None:
@@ -47,7 +47,7 @@ class ServerRecovery:
         if self.is_live(number):
             self._elastic_group.client.suspect_server(number, why)
         else:
-            self._elastic_group.seek_server(number, None)
+            self._elastic_group.set_server_candidate(number, None)
 
     def on_reply(self, number: int) -> None:
         if not self.is_live(number):
