@@ -17,7 +17,15 @@ from pipeline.core.registry import did_you_mean
 from pipeline.core.topologies.registry import canonical_topology_name
 from pipeline.errors import UserError
 from pipeline.settings import FLAGS as HETURUN_FLAGS
-from pipeline.sync.registry import ALLREDUCE, ALSO, EF_SIGN_SGD, LOCAL, SYNCHRONISERS, canonical_sync_name, sync_option
+from pipeline.sync.registry import (
+    ALLREDUCE,
+    CHOCOSGD_NAMES,
+    EF_SIGN_SGD,
+    LOCAL,
+    SYNCHRONISERS,
+    canonical_sync_name,
+    sync_option,
+)
 
 COMPRESSORS: Mapping[str, str] = {
     "sign": "sign",
@@ -53,7 +61,10 @@ def synchroniser_of(args: ParsedArgs) -> str:
     if optimizer in ("sgd", ADAM):
         return "d_psgd" if not complete else ALLREDUCE if steps == 1 else "local_sgd"
     name = "signum" if optimizer == "sign_sgd" and args["majority_vote"] else canonical_sync_name(optimizer)
-    known = (*ALSO, *(each for each, sync in SYNCHRONISERS.items() if not sync.servers and each not in ALSO.values()))
+    known = (
+        *CHOCOSGD_NAMES,
+        *(each for each, sync in SYNCHRONISERS.items() if not sync.servers and each not in CHOCOSGD_NAMES.values()),
+    )
     known = (*known, ADAM)
     if name not in SYNCHRONISERS or SYNCHRONISERS[name].servers:
         raise UserError(

@@ -104,6 +104,7 @@ def test_simulate_explains_why_it_refuses_a_script(
     assert message in line
 
 
+@pytest.mark.integration
 def test_dry_run_checks_the_memory_of_a_renamed_copy(capfd: pytest.CaptureFixture[str]) -> None:
     options = ["--placement", "2x1", "--dataset", "synthetic", "--model", "resnet20", "--image-size", "8"]
     assert main(["-w", "2", "--dry-run", sys.executable, "images.py", *options, "--batch-size", "4"]) == 0
