@@ -1,4 +1,4 @@
-"""The synchronisers of this package as the settings ask for them."""
+"""Factory functions that build synchronisers from a `SyncConfig`; other algorithms keep theirs in their own files."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import Synchroniser
 from pipeline.sync.registry import momentum_order, resolve_local_steps
 
-REFERENCE_WAVE = 10  # updates between two pulls of the SDPipe reference
+REFERENCE_WAVE = 10  # SDPipe's number of updates between two pulls
 NO_RULES: Mapping[str, Any] = MappingProxyType({})
-OPTIMIZER_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(  # what each rule remembers of a weight
+OPTIMIZER_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(  # per-weight state keys
     {
         "sgd": ("momentum_buffer",),
         "lbsgd": ("momentum_buffer",),
@@ -66,37 +66,41 @@ def ef_sgd(settings: SyncConfig) -> Synchroniser:
     compressor = make_compressor(_compressor(settings) or "sign", settings)
     momentum = settings.momentum if momentum_before_compression(settings) else 0.0
     return EfSgd(
-        compressor, unit=1 / _of_sums(settings), seed=settings.seed, momentum=momentum, nesterov=settings.nesterov
+        compressor,
+        unit=1 / _gradient_scale(settings),
+        seed=settings.seed,
+        momentum=momentum,
+        nesterov=settings.nesterov,
     )
 
 
 def momentum_before_compression(settings: SyncConfig) -> bool:
-    """Whether weight decay and momentum are applied before compression, and so not by the optimiser."""
+    """Return whether weight decay and momentum are applied before compression, instead of by the optimiser."""
     return momentum_order(lambda field: getattr(settings, field)) == "before"
 
 
 def hetpipe(settings: SyncConfig) -> Synchroniser:
-    """With `--wave reference` as SDPipe has it: D is infinite for ResNets and 0 for BERT."""
+    """Build HetPipe. `--wave reference` follows SDPipe: D is infinite for ResNets and 0 for BERT."""
     reference = settings.wave == "reference"
-    usual = (0.0 if settings.task == "bert" else inf) if reference else 1.0
+    default_staleness = (0.0 if settings.task == "bert" else inf) if reference else 1.0
     return HetPipe(
-        _served(settings, {"async": settings.async_rule}),
+        _client(settings, {"async": settings.async_rule}),
         length=REFERENCE_WAVE if reference else settings.wave,  # type: ignore[arg-type]
         push_every=1 if reference else None,
-        staleness=usual if settings.staleness is None else settings.staleness,
+        staleness=default_staleness if settings.staleness is None else settings.staleness,
         mean=settings.push_scale == "mean",
-        batch_size=_of_sums(settings),
+        batch_size=_gradient_scale(settings),
         timing="background" if settings.overlap_sync else "blocking",
         checks=settings.check_staleness,
     )
 
 
 def dist_sync(settings: SyncConfig) -> Synchroniser:
-    return DistSync(_served(settings), batch_size=_of_sums(settings))
+    return DistSync(_client(settings), batch_size=_gradient_scale(settings))
 
 
 def dist_async(settings: SyncConfig) -> Synchroniser:
-    """The servers' optimiser is the one that the settings ask for."""
+    """Build the asynchronous parameter-server worker; the configured optimiser runs on the servers."""
     optimizer = {
         "name": settings.optimizer,
         "learning_rate": settings.learning_rate,
@@ -107,7 +111,7 @@ def dist_async(settings: SyncConfig) -> Synchroniser:
         "eps": settings.adam_eps,
         "warmup_strategy": settings.warmup_strategy,
     }
-    measures = settings.optimizer in ("lars", "lamb") or settings.warmup_strategy == "lars"
+    layer_wise = settings.optimizer in ("lars", "lamb") or settings.warmup_strategy == "lars"
     keys = (*OPTIMIZER_KEYS[settings.optimizer], *([SQUARES] if settings.async_rule == "dc-asgd-adaptive" else []))
     rules = {
         "async": settings.async_rule,
@@ -115,31 +119,31 @@ def dist_async(settings: SyncConfig) -> Synchroniser:
         "keys": sorted(keys),
         "spares_norms": settings.no_decay_norm_bias,
     }
-    weights = _served(settings, rules, keys, whole=measures)
-    return DistAsync(weights, batch_size=_of_sums(settings))
+    weights = _client(settings, rules, keys, whole=layer_wise)
+    return DistAsync(weights, batch_size=_gradient_scale(settings))
 
 
-def _served(
+def _client(
     settings: SyncConfig, rules: Mapping[str, Any] = NO_RULES, keys: tuple[str, ...] = (), *, whole: bool = False
 ) -> ParameterServerClient:
-    small = _compressor(settings)
+    name = _compressor(settings)
     return ParameterServerClient(
-        compressor=None if small in (None, "none") else make_compressor(small, settings),
+        compressor=None if name in (None, "none") else make_compressor(name, settings),
         seed=settings.seed,
         slice_bytes=settings.slice_bytes,
-        rules={**rules, "compressor": None if small == "none" else small},
+        rules={**rules, "compressor": None if name == "none" else name},
         keys=keys,
         whole=whole,
     )
 
 
 def _compressor(settings: SyncConfig) -> str | None:
-    """As given, or what MXNet's options for it mean."""
+    """Return `--compressor`, or the equivalent of MXNet's `--gc-type` and `--gc-threshold`."""
     return settings.compressor if settings.gc_type == "none" else f"{settings.gc_type}:{settings.gc_threshold!r}"
 
 
-def _of_sums(settings: SyncConfig) -> int:
-    """By what a mean gradient is multiplied before it is compressed: a threshold is one for sums over a batch."""
+def _gradient_scale(settings: SyncConfig) -> int:
+    """Return the factor on a mean gradient before compression: 2bit's threshold refers to sums over a batch."""
     return settings.batch_size if (_compressor(settings) or "").startswith("2bit") else 1
 
 

@@ -122,6 +122,7 @@ def make_hierarchical(sync: FullSynchroniser, size: int, *, name: str) -> FullSy
         return sync
     if not sync.even or sync.partners != "all" or sync.uses_servers:
         raise UserError(
-            f"--team {size} with --sync {name}: mates have to make the same steps; choose one where all do, as d_psgd"
+            f"--team {size} with --sync {name}: teams need an algorithm in which all replicas step together, "
+            "such as d_psgd"
         )
     return cast(FullSynchroniser, HierarchicalSynchroniser(sync, size))

@@ -1,4 +1,4 @@
-"""What makes vectors small before they are sent, one compressor per file; their names stand in `catalogue.py`."""
+"""Compressors for gradients and weights; `registry.py` lists them."""
 
 from __future__ import annotations
 
@@ -17,12 +17,10 @@ __all__ = ["COMPRESSORS", "make_compressor"]
 
 
 def make_compressor(given: str, settings: SyncConfig) -> Compressor:
-    """The compressor of that name: one of the table, as "sign" or "top-k:0.01", or FILE.py:NAME.
-
-    The user's own is a function or class that makes one.
+    """Build a compressor from a registry name such as "sign" or "top-k:0.01", or from a `FILE.py:NAME` plug-in.
 
     Raises:
-        UserError: an unknown one, a number that it cannot have, or something else in a file of the user's own.
+        UserError: the name is unknown, its argument is invalid, or the plug-in is no compressor.
     """
     if is_plugin(given):
         made = load_plugin(given, option="--compressor", offered={"settings": settings})()
@@ -31,8 +29,8 @@ def make_compressor(given: str, settings: SyncConfig) -> Compressor:
                 f"--compressor {given} gives {made!r:.60}, which cannot encode; see "
                 "pipeline/sync/compression/protocol.py"
             )
-        own: Compressor = made
-        return own
+        plugin: Compressor = made
+        return plugin
     name, number = read_compressor(given)
     make = load(COMPRESSORS[name])
     compressor: Compressor = make() if number is None else make(number)

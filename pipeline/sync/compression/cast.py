@@ -1,9 +1,4 @@
-"""Numbers rounded to bfloat16: the range of float32 with 8 bits of precision, in 2 bytes.
-
-No compression: C(x) = x, to compare others with.
-
-Numbers rounded to float16: 11 bits of precision between 6e-5 and 65504, in 2 bytes.
-"""
+"""Compression by casting to a 16-bit float, and the identity compressor as a baseline."""
 
 from __future__ import annotations
 
@@ -15,20 +10,20 @@ from pipeline.sync.compression.protocol import StatelessCompressor
 
 
 class BFloat16(StatelessCompressor):
-    """To the nearest, ties to even; beyond the largest, to the largest."""
+    """Casts to bfloat16 (float32's range, 8 bits of precision): rounds to nearest even, and saturates."""
 
     dtype = torch.bfloat16
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        most = torch.finfo(self.dtype).max
-        return (x.to(self.dtype, copy=True).clamp_(-most, most),), memory
+        limit = torch.finfo(self.dtype).max
+        return (x.to(self.dtype, copy=True).clamp_(-limit, limit),), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         return payload[0].to(like)
 
 
 class Uncompressed(StatelessCompressor):
-    """x itself."""
+    """The identity, C(x) = x."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         return (x.clone(),), memory
@@ -38,6 +33,6 @@ class Uncompressed(StatelessCompressor):
 
 
 class Float16(BFloat16):
-    """The same with that type: larger numbers become 65504, and those below 3e-8 nothing, until enough are left out."""
+    """Casts to float16 (11 bits of precision): saturates at 65504, and flushes magnitudes below 3e-8 to zero."""
 
     dtype = torch.float16

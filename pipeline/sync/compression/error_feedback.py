@@ -1,10 +1,12 @@
-"""Error feedback: compressors around a compressor, which bring later what it leaves out now.
+"""Error feedback: wrappers that make a biased compressor send its error later.
 
-EF14 (Seide et al., Interspeech 2014): it is added to the next x.      EF21 (Richtarik, Sokolov, Fatkhullin, NeurIPS
-                                                                       2021): both ends add up what is sent.
-    p <- x + e,  send C(p),  e <- p - C(p)                             send C(x - h),  h <- h + C(x - h)
+EF14 (Seide et al., Interspeech 2014) adds the residual to the next input:
 
-They are for those that are `biased`.
+    p <- x + e,  send C(p),  e <- p - C(p)
+
+EF21 (Richtarik, Sokolov, Fatkhullin, NeurIPS 2021) has both ends accumulate what is sent:
+
+    send C(x - h),  h <- h + C(x - h)
 """
 
 from __future__ import annotations
@@ -24,10 +26,10 @@ from pipeline.sync.protocol import Part
 
 @dataclass(frozen=True)
 class ErrorFeedback:
-    """EF14. Memory: e, (n,); as much room for the next e, so that this one stays whole; the compressor's.
+    """EF14. Its state is the residual e, (n,); a spare buffer for the next e, so e stays intact; and the compressor's.
 
-    A compressor without memory may do all of it in one pass: `encode_with_error(x, e, room)` writes the next e and
-    gives the payload, or None for vectors with which it cannot.
+    A stateless compressor may offer a fused `encode_with_error(x, e, spare)`, which writes the next e and returns the
+    payload, or None for vectors that it does not support.
     """
 
     compressor: Compressor
@@ -39,12 +41,12 @@ class ErrorFeedback:
         return (error, torch.empty_like(error), *self.compressor.init(x, seed))
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        error, room, *own = memory
-        at_once = getattr(self.compressor, "encode_with_error", None)
-        if at_once and (payload := at_once(x, error, room)):
-            return payload, (room, error, *own)
-        p = torch.add(x, error, out=room)
-        payload, after = self.compressor.encode(p, tuple(own))
+        error, spare, *inner = memory
+        fused = getattr(self.compressor, "encode_with_error", None)
+        if fused and (payload := fused(x, error, spare)):
+            return payload, (spare, error, *inner)
+        p = torch.add(x, error, out=spare)
+        payload, after = self.compressor.encode(p, tuple(inner))
         return payload, (p.sub_(self.decode(payload, p)), error, *after)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
@@ -53,7 +55,7 @@ class ErrorFeedback:
 
 @dataclass(frozen=True)
 class Ef21Feedback:
-    """EF21. Memory: h, (n,), and the compressor's. Receivers add up what `decode` gives them; the sum is their h."""
+    """EF21. Its state is h, (n,), and the compressor's. A receiver gets h by summing what `decode` returns."""
 
     compressor: Compressor
 
@@ -63,20 +65,20 @@ class Ef21Feedback:
         return (torch.zeros(x.numel(), dtype=x.dtype, device=x.device), *self.compressor.init(x, seed))
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        known, *own = memory
-        difference = x - known
-        payload, after = self.compressor.encode(difference, tuple(own))
-        return payload, (known + self.decode(payload, difference), *after)
+        estimate, *inner = memory
+        difference = x - estimate
+        payload, after = self.compressor.encode(difference, tuple(inner))
+        return payload, (estimate + self.decode(payload, difference), *after)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         return self.compressor.decode(payload, like)
 
 
 class ErrorFeedbackCodec(PerParameterCodec):
-    """`PerParameterCodec` that adds what it left out of every part to the next x, if its compressor is biased (EF14).
+    """A `PerParameterCodec` that applies error feedback (EF14) if its compressor is biased.
 
     Args:
-        error: (n,): what was left out before this began, if anything.
+        error: the initial residual, (n,), if any.
     """
 
     def __init__(
@@ -91,21 +93,21 @@ class ErrorFeedbackCodec(PerParameterCodec):
     ) -> None:
         self._biased = is_biased(compressor)
         super().__init__(ErrorFeedback(compressor) if self._biased else compressor, x, parts, seed=seed, named=named)
-        self._nothing = partial(torch.zeros, x.shape, dtype=x.dtype, device=x.device)
+        self._zeros = partial(torch.zeros, x.shape, dtype=x.dtype, device=x.device)
         if self._biased and error is not None:
-            for part, (own, *_) in zip(self.parts, self.memories, strict=True):
-                own.copy_(part_view(error, part))
+            for part, (residual, *_) in zip(self.parts, self.memories, strict=True):
+                residual.copy_(part_view(error, part))
 
     def error(self) -> Tensor | None:
-        """What was left out so far, (n,), in new memory; None of a compressor that needs no feedback."""
+        """Return a copy of the residual, (n,); None if the compressor needs no feedback."""
         if not self._biased:
             return None
-        error = self._nothing()
-        for part, (own, *_) in zip(self.parts, self.memories, strict=True):
-            write_back(error, part, part_view(error, part).copy_(own))
+        error = self._zeros()
+        for part, (residual, *_) in zip(self.parts, self.memories, strict=True):
+            write_back(error, part, part_view(error, part).copy_(residual))
         return error
 
 
 def is_biased(compressor: Compressor) -> bool:
-    """Whether it needs feedback; one of the user's own that does not say so does."""
+    """Return whether a compressor needs error feedback; a plug-in without a `biased` attribute does."""
     return getattr(compressor, "biased", True)

@@ -1,11 +1,11 @@
-"""Low rank: a parameter of n rows and m columns as the product of two matrices with r columns: r (n + m) numbers.
+"""Low-rank compression: an n x m parameter as the product of two factors with r columns, r (n + m) elements in all.
 
 Vogels, Karimireddy, Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization", NeurIPS
-2019, where every replica has factors of its own, and sends them, for they are not averaged in between:
+2019, except that each replica computes and sends its own factors, without averaging them:
 
-    P <- orthogonalised(M Q),  Q <- M^T P,  C(M) = P Q^T          a projection of M; the next M begins with this Q
+    P <- orthogonalised(M Q),  Q <- M^T P,  C(M) = P Q^T          a projection of M; Q warm-starts the next step
 
-Vectors, and matrices that would not become smaller, go as they are.
+Vectors, and matrices that would not shrink, are sent uncompressed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.sync.compression.protocol import StatelessCompressor
 
 @dataclass(frozen=True)
 class LowRank(StatelessCompressor):
-    """Payload: P (n, r) and Q (m, r); or x and nothing. Memory: Q; without rows where x goes as it is."""
+    """Payload: P (n, r) and Q (m, r), or x and an empty Q if it is not compressed. State: Q."""
 
     rank: float
 
@@ -34,9 +34,9 @@ class LowRank(StatelessCompressor):
         rows = len(x) if x.dim() > 1 else 0
         columns, r = x.numel() // max(1, rows), int(self.rank)
         if r * (rows + columns) >= rows * columns:
-            return (x.new_zeros((0, r), dtype=_precise(x)),)
-        chance = torch.Generator().manual_seed(seed)
-        return (torch.randn(columns, r, generator=chance).to(x.device, _precise(x)),)
+            return (x.new_zeros((0, r), dtype=_compute_dtype(x)),)
+        generator = torch.Generator().manual_seed(seed)
+        return (torch.randn(columns, r, generator=generator).to(x.device, _compute_dtype(x)),)
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         (q,) = memory
@@ -48,7 +48,7 @@ class LowRank(StatelessCompressor):
         return (p, q), (q,)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        """Sums the products in the order of the columns, as a multiplication of matrices does not on every device."""
+        """Return P Q^T, summed column by column, since a matrix product's rounding depends on the device."""
         p, q = (tensor.to(like.device) for tensor in payload)
         if not len(q):
             return p.to(like)
@@ -58,6 +58,6 @@ class LowRank(StatelessCompressor):
         return total.flatten().to(like)
 
 
-def _precise(x: Tensor) -> torch.dtype:
-    """The type in which to multiply."""
+def _compute_dtype(x: Tensor) -> torch.dtype:
+    """Return the dtype to compute in: at least float32."""
     return torch.promote_types(x.dtype, torch.float32)

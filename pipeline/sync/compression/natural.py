@@ -1,10 +1,10 @@
-"""Natural compression: a power of two beside each number, by chance; what stays of a float32 is sign and exponent.
+"""Natural compression: stochastic rounding to a power of two, which keeps only a float32's sign and exponent.
 
 Horvath, Ho, Horvath, Sahu, Canini, Richtarik, "Natural Compression for Distributed Deep Learning", 2019:
 
     x = 1.25 * 2^e ──► 2^e with probability 0.75, 2^(e+1) with 0.25        E|C(x) - x|^2 <= |x|^2 / 8
 
-    sign | exponent | mantissa + 23 random bits         what is carried over is the chance
+    sign | exponent | mantissa + 23 random bits         the carry into the exponent does the rounding
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ LARGEST = 2.0**127
 
 
 class Natural(RandomCompressor):
-    """Payload: 9 bits per number, packed."""
+    """Payload: 9 bits per element, packed."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        chance, after = noise(memory[0], x)
+        random_bits, after = noise(memory[0], x)
 
-        def codes(piece: Tensor, drawn: Tensor) -> Tensor:
+        def codes(piece: Tensor, random: Tensor) -> Tensor:
             bits = piece.to(torch.float32).clamp(-LARGEST, LARGEST).view(torch.int32)
-            return bits.add_(drawn.bitwise_and_((1 << MANTISSA) - 1)) >> MANTISSA
+            return bits.add_(random.bitwise_and_((1 << MANTISSA) - 1)) >> MANTISSA
 
-        return (pack(map(codes, pieces(x), chance), CODE, x),), (after,)
+        return (pack(map(codes, pieces(x), random_bits), CODE, x),), (after,)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        found = torch.empty_like(like)
-        for piece, codes in zip(pieces(found), unpack(payload[0], CODE, found), strict=True):
+        decoded = torch.empty_like(like)
+        for piece, codes in zip(pieces(decoded), unpack(payload[0], CODE, decoded), strict=True):
             piece.copy_((codes << MANTISSA).view(torch.float32))
-        return found
+        return decoded

@@ -1,11 +1,11 @@
-"""One bit per number, and a size for those above 0 and one for those below.
+"""1-bit SGD: one sign bit per element, and one reconstruction value for each sign.
 
 Seide, Fu, Droppo, Li, Yu, "1-Bit Stochastic Gradient Descent and its Application to Data-Parallel Distributed Training
-of Speech DNNs", Interspeech 2014, with its threshold 0 and all of a parameter in place of one column:
+of Speech DNNs", Interspeech 2014, with threshold 0, and per parameter instead of per column:
 
     C(x) = mean of all x_i >= 0 where x >= 0, mean of all x_i < 0 elsewhere       ceil(n / 8) + 8 bytes
 
-No other two sizes leave less out.
+These two values minimise the squared error.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.sync.compression.protocol import StatelessCompressor
 
 
 class OneBit(StatelessCompressor):
-    """Payload: the bits as those of `sign`; both means, the lower one first, (2,) float32."""
+    """Payload: the bits as for `sign`, and the negative and the positive mean, (2,) float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         sums, counts = torch.zeros(2, 2, dtype=torch.float64, device=x.device)

@@ -1,7 +1,7 @@
-"""A compressor applied to each parameter of a flat vector, and one payload for all of them.
+"""Apply a compressor to each parameter of a flat vector, and join the results into one payload.
 
-x         | conv1.weight      | bn1.weight | ...       parameters lie where `Part` says; between them are zeros
-payload   (bits bits bits ..., size size size ...)     the tensors of all end to end: few, however many parameters
+x         | conv1.weight      | bn1.weight | ...       `Part` gives each place; zero padding lies between them
+payload   (bits bits bits ..., scale scale ...)        concatenated: few tensors, however many parameters
 """
 
 from __future__ import annotations
@@ -18,19 +18,20 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import Part
 
-MOST = 1 << 19  # numbers
+MAX_BUCKET = 1 << 19  # elements per bucket, at most
 
 
 class PerParameterCodec:
-    """Compresses flat vectors of one layout, (n,), and keeps the compressor's memory of each parameter.
+    """Compresses flat vectors of one layout, (n,), and keeps the compressor's state for each parameter.
 
     Args:
-        x: a vector of that layout. parts: what is compressed by itself; without them all of it is one.
-        seed: of whatever is drawn.
-        named: the parameters that a complaint names, where the parts are others.
+        x: a vector of that layout.
+        parts: the pieces that are compressed separately; by default the whole vector.
+        seed: seeds a random compressor.
+        named: the parameters to name in error messages, if `parts` are buckets.
 
     Attributes:
-        memories: of each part. They are values: put back, they undo what was encoded last.
+        memories: each part's compressor state. Restoring the previous list undoes the last `encode`.
     """
 
     def __init__(
@@ -56,55 +57,55 @@ class PerParameterCodec:
         return list(zip(self.parts, self.memories, strict=True))
 
     def encode(self, x: Tensor) -> Payload:
-        """The payload of x.
+        """Return the payload of x.
 
         Raises:
-            UserError: a number in it is not finite.
+            UserError: x has a non-finite element.
         """
-        sums, made = [], []
+        sums, encoded = [], []
         for part, memory in self._with_memories():
-            own = part_view(x, part)
-            sums.append(own.sum())  # here, where it fetches what is worked on next
-            made.append(self._compressor.encode(own, memory))
-        if not isfinite(torch.stack(sums).sum()):  # if it is, all are; the sum of large ones may not be
+            values = part_view(x, part)
+            sums.append(values.sum())  # also loads the part into the cache
+            encoded.append(self._compressor.encode(values, memory))
+        if not isfinite(torch.stack(sums).sum()):  # a cheap test first; a sum of finite values can overflow too
             check_finite(x, self._named)
-        self.memories = [memory for _, memory in made]
-        return _end_to_end([payload for payload, _ in made])
+        self.memories = [memory for _, memory in encoded]
+        return _concatenate([payload for payload, _ in encoded])
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        """C(x), in new memory; `like` as in `Compressor.decode`."""
+        """Return C(x) as a new tensor; `like` is as in `Compressor.decode`."""
         return self.add(payload, torch.zeros_like(like))
 
     def add(self, payload: Payload, x: Tensor) -> Tensor:
-        """x + C(...), in x's memory: new memory for a whole vector costs more than all that is done here."""
+        """Add the decoded payload to x in place, and return x; a new vector would cost more than the decoding."""
         if not x.is_cpu:  # one copy per message, not per parameter; what `encode` leaves on the host stays there
             moved = zip(payload, self._on_gpu, strict=True)
             payload = tuple(tensor.to(x.device, non_blocking=True) if on_gpu else tensor for tensor, on_gpu in moved)
-        for part, own in zip(self.parts, self.cut(payload), strict=True):
+        for part, part_payload in zip(self.parts, self.cut(payload), strict=True):
             place = part_view(x, part)
-            place += self._compressor.decode(own, place)
+            place += self._compressor.decode(part_payload, place)
             write_back(x, part, place)
         return x
 
     def cut(self, payload: Payload) -> list[Payload]:
-        """The payload of each part."""
+        """Split a payload into the parts' payloads."""
         columns = []
-        for tensor, of_all in zip(payload, zip(*self._shapes, strict=True), strict=True):
-            pieces = torch.split(tensor, [shape.numel() for shape in of_all])
-            columns.append([piece.view(shape) for piece, shape in zip(pieces, of_all, strict=True)])
+        for tensor, shapes in zip(payload, zip(*self._shapes, strict=True), strict=True):
+            pieces = torch.split(tensor, [shape.numel() for shape in shapes])
+            columns.append([piece.view(shape) for piece, shape in zip(pieces, shapes, strict=True)])
         return list(zip(*columns, strict=True))
 
 
 class ParameterBucket(Part):
-    """A bucket: the numbers of its members end to end, without what lies between them."""
+    """A bucket: its members' elements concatenated, without the padding between them."""
 
     members: tuple[Part, ...]
 
 
-def buckets(parts: Sequence[Part], least: int = 0, most: int = MOST) -> tuple[Part, ...]:
-    """What is compressed by itself: every parameter; neighbours together, until they have `least` numbers.
+def buckets(parts: Sequence[Part], least: int = 0, most: int = MAX_BUCKET) -> tuple[Part, ...]:
+    """Return the pieces to compress separately: parameters, merged with their successors up to `least` elements.
 
-    Those of more than `most` are cut between rows: smaller ones stay in the cache, and new memory for them is cheap.
+    Pieces above `most` elements are split between rows, so that they fit in the cache and are cheap to allocate.
 
     >>> net = Part("a", Size((6, 2)), 0), Part("b", Size((3,)), 12), Part("c", Size((2,)), 16)
     >>> [(part.name, part.start, *part.shape) for part in buckets(net, most=8)]
@@ -118,16 +119,16 @@ def buckets(parts: Sequence[Part], least: int = 0, most: int = MOST) -> tuple[Pa
         together.append(part)
         if sum(each.shape.numel() for each in together) < least and part is not parts[-1]:
             continue
-        found += _in_rows(part, most) if len(together) == 1 else _as_one(together, most)
+        found += _split_rows(part, most) if len(together) == 1 else _merge(together, most)
         together = []
     return tuple(found)
 
 
-def _as_one(parts: Sequence[Part], most: int) -> list[Part]:
-    """Their bucket; several, where they have more than `most` numbers."""
+def _merge(parts: Sequence[Part], most: int) -> list[Part]:
+    """Merge the parts into one bucket, or into several if they exceed `most` elements."""
     filled: list[list[Part]] = [[]]
     room = most
-    for member in (rows for part in parts for rows in _in_rows(part, most)):
+    for member in (rows for part in parts for rows in _split_rows(part, most)):
         if member.shape.numel() > room and filled[-1]:
             filled, room = [*filled, []], most
         filled[-1].append(member)
@@ -144,7 +145,7 @@ def _bucket(members: Sequence[Part]) -> Part:
     return bucket
 
 
-def _in_rows(part: Part, most: int) -> list[Part]:
+def _split_rows(part: Part, most: int) -> list[Part]:
     if part.shape.numel() <= most:
         return [part]
     rows, *rest = part.shape
@@ -156,33 +157,33 @@ def _in_rows(part: Part, most: int) -> list[Part]:
 
 
 def part_view(x: Tensor, part: Part) -> Tensor:
-    """That parameter's numbers, in x's memory; of a bucket a copy, for `write_back`."""
+    """Return a view of a parameter's elements in x. For a bucket it is a copy, which `write_back` stores."""
     if isinstance(part, ParameterBucket):
         return torch.cat([part_view(x, member) for member in part.members])
     return x[part.start : part.start + part.shape.numel()]
 
 
-def write_back(x: Tensor, part: Part, own: Tensor) -> None:
-    """Lets x have what was written to `own`, which `part_view` gave."""
+def write_back(x: Tensor, part: Part, values: Tensor) -> None:
+    """Store in x what was written to `values`, the result of `part_view`."""
     if isinstance(part, ParameterBucket):
-        pieces = torch.split(own, [member.shape.numel() for member in part.members])
+        pieces = torch.split(values, [member.shape.numel() for member in part.members])
         for member, piece in zip(part.members, pieces, strict=True):
             part_view(x, member).copy_(piece)
 
 
-def _end_to_end(payloads: Sequence[Payload]) -> Payload:
-    """The first tensors of all in one, the second ones in another, and so on."""
+def _concatenate(payloads: Sequence[Payload]) -> Payload:
+    """Concatenate the payloads tensor by tensor."""
     return tuple(torch.cat([each.flatten() for each in tensors]) for tensors in zip(*payloads, strict=True))
 
 
 def check_finite(x: Tensor, parts: Sequence[Part]) -> None:
-    """Raises `UserError` for a vector with numbers that are not, naming their parameter."""
+    """Raise a `UserError` that names the first parameter with non-finite elements, if there is one."""
     for part in parts:
         if isinstance(part, ParameterBucket):
             check_finite(x, part.members)
-        wrong = int((~part_view(x, part).isfinite()).sum())
-        if wrong:
+        count = int((~part_view(x, part).isfinite()).sum())
+        if count:
             raise UserError(
-                f"{wrong} of {part.shape.numel()} numbers of {part.name}'s gradient are not finite, and cannot be "
+                f"{count} of {part.shape.numel()} elements of {part.name}'s gradient are not finite, and cannot be "
                 "compressed: the training has diverged; give a lower --learning-rate or a longer warm-up"
             )

@@ -1,8 +1,8 @@
-"""What a compressor is: pure functions that make a vector small, and a vector again.
+"""The compressor interface: pure functions that encode a vector as a small payload, and decode it.
 
-    x (n,) ── encode ──► payload ── decode ──► C(x) (n,)      the same bits for all who decode it, the sender too
+    x (n,) ── encode ──► payload ── decode ──► C(x) (n,)      bit-identical for all receivers, and for the sender
 
-The payload is what goes over the wire, and no byte more: a compressor that counts bits packs them.
+The payload is exactly what is sent, so a compressor with sub-byte codes packs them.
 """
 
 from __future__ import annotations
@@ -16,37 +16,37 @@ from pipeline.sync.comm_ops import Payload
 
 
 class Compressor(Protocol):
-    """Compresses one parameter, or whatever else is one vector.
+    """Compresses one parameter, or any other vector.
 
-    All payloads have as many tensors, of the same types, and their sizes follow from the parameter's shape: so those of
-    several parameters can lie end to end.
+    Every payload has the same number of tensors with the same dtypes, and their sizes depend only on the parameter's
+    shape, so that the payloads of several parameters can be concatenated.
 
     Attributes:
-        biased: C(x) is not x on average, but nearer to x than 0 is, or as near: so what is left out has to be added to
-            the next x (`error_feedback`). Else nothing has to: with that, errors that chance makes would only add up.
+        biased: E[C(x)] differs from x, but |C(x) - x| <= |x|, so it needs error feedback (`error_feedback.py`).
+            Unbiased compressors get none, since it would only accumulate their noise.
     """
 
     @property
     def biased(self) -> bool: ...
 
     def init(self, x: Tensor, seed: int = 0) -> Payload:
-        """Its memory before the first x, in the shape of the parameter; () of one that remembers nothing.
+        """Return the initial state ("memory") for a parameter shaped like x; () if the compressor is stateless.
 
-        All that it draws follows from `seed`, and nothing that a receiver has to know.
+        All randomness must derive from `seed`, and `decode` must not depend on the state.
         """
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        """The payload for x, (n,) of finite numbers, which is not written; and the memory for the next x.
+        """Return the payload of x, (n,) and finite, and the next state.
 
-        The payload is memory of its own: x may be written when this has returned.
+        It must not modify x, and the payload must not alias it.
         """
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        """C(x), of the size, type and device of `like`, (n,); the payload may lie on another device."""
+        """Return C(x), (n,), with the size, dtype and device of `like`; the payload may be on another device."""
 
 
 class StatelessCompressor:
-    """The part of those compressors that remember nothing."""
+    """Base class of deterministic, biased compressors without state."""
 
     @property
     def biased(self) -> bool:
@@ -57,7 +57,7 @@ class StatelessCompressor:
 
 
 class RandomCompressor:
-    """The part of those that draw: their memory is the state of `chance`, (), int64."""
+    """Base class of unbiased random compressors, whose state is that of `ops/rng.py`: () int64."""
 
     @property
     def biased(self) -> bool:

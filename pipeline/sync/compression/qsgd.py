@@ -1,12 +1,12 @@
-"""QSGD: every number as a multiple of a part of the vector's length, up or down by chance.
+"""QSGD: stochastic quantisation of each element to a multiple of a fraction of the vector's L2 norm.
 
 Alistarh, Grubic, Li, Tomioka, Vojnovic, "QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding",
-NeurIPS 2017, with codes of b bits in place of Elias':
+NeurIPS 2017, with fixed b-bit codes instead of Elias coding:
 
-    C(x) = |x|_2 / s  xi(s x / |x|_2)        s = 2^(b-1) - 1, xi(a) one of the two whole numbers beside a, E[xi(a)] = a
+    C(x) = |x|_2 / s  xi(s x / |x|_2)        s = 2^(b-1) - 1; xi rounds stochastically, E[xi(a)] = a
     E|C(x) - x|^2 <= w |x|^2                 w = min(n / s^2, sqrt(n) / s); ceil(n b / 8) + 4 bytes
 
-ChocoSGD's `--quantize_level L` has s = 2^L - 1, and a sign beside its L bits: that is b = L + 1 here.
+ChocoSGD's `--quantize_level L` has s = 2^L - 1 and a separate sign bit, which is b = L + 1 here.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from torch import Tensor
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.chunking import norm
-from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, most, quantisation_step
+from pipeline.sync.compression.ops.stochastic_rounding import decode_levels, encode_levels, max_level, quantisation_step
 from pipeline.sync.compression.protocol import RandomCompressor
 
-MOST_BITS = 17  # of ChocoSGD's level 16
+MAX_BITS = 17  # ChocoSGD's level 16
 
 
 @dataclass(frozen=True)
@@ -33,12 +33,12 @@ class Qsgd(RandomCompressor):
     biased: bool = False
 
     def __post_init__(self) -> None:
-        if self.bits not in range(2, MOST_BITS + 1):
-            raise UserError(f"--compressor qsgd:{self.bits:g}: expected whole bits, from 2 to {MOST_BITS}")
+        if self.bits not in range(2, MAX_BITS + 1):
+            raise UserError(f"--compressor qsgd:{self.bits:g}: expected whole bits, from 2 to {MAX_BITS}")
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         bits = int(self.bits)
-        unit = quantisation_step(norm(x), most(bits))
+        unit = quantisation_step(norm(x), max_level(bits))
         codes, after = encode_levels(x, unit, bits, memory[0])
         return (codes, unit / (1 + self.variance(x.numel())) if self.biased else unit), (after,)
 
@@ -47,11 +47,11 @@ class Qsgd(RandomCompressor):
         return decode_levels(codes, unit, int(self.bits), like)
 
     def variance(self, count: int) -> float:
-        """w, for vectors of so many numbers."""
-        s = most(int(self.bits))
+        """Return the variance bound w for vectors of `count` elements."""
+        s = max_level(int(self.bits))
         return min(count / s**2, sqrt(count) / s)
 
 
 def biased(bits: float) -> Qsgd:
-    """The form for error feedback: E|C(x) - x|^2 <= w / (1 + w) |x|^2."""
+    """Return the contractive variant, for error feedback: E|C(x) - x|^2 <= w / (1 + w) |x|^2."""
     return Qsgd(bits, biased=True)

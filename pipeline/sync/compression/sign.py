@@ -1,8 +1,8 @@
-"""The scaled sign: one bit per number, and one size for all of them.
+"""The scaled sign: one bit per element, and one scale for the whole vector.
 
 Karimireddy, Rebjock, Stich, Jaggi, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", ICML 2019:
 
-    C(x) = |x|_1 / n  sign(x)          sign(0) = 1, for a bit has no third value; ceil(n / 8) + 4 bytes
+    C(x) = |x|_1 / n  sign(x)          sign(0) = 1, since one bit cannot encode 0; ceil(n / 8) + 4 bytes
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from pipeline.sync.compression.protocol import StatelessCompressor
 
 
 class ScaledSign(StatelessCompressor):
-    """Payload: the bits, 8 to a byte, lowest first; the mean size as a float32."""
+    """Payload: the bits, 8 per byte and lowest first, and the mean magnitude as a float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        size = sum_of_sizes(x) / max(1, x.numel())
-        return (signs(x), size.to(torch.float32)), memory
+        scale = sum_of_sizes(x) / max(1, x.numel())
+        return (signs(x), scale.to(torch.float32)), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        bits, size = (tensor.to(like.device) for tensor in payload)
-        return looked_up(bits, _signs_of_bytes(like.dtype, like.device) * size.to(like.dtype), like)
+        bits, scale = (tensor.to(like.device) for tensor in payload)
+        return looked_up(bits, _signs_of_bytes(like.dtype, like.device) * scale.to(like.dtype), like)
 
 
 @cache
@@ -37,5 +37,5 @@ def _signs_of_bytes(dtype: torch.dtype, device: torch.device) -> Tensor:
 
 
 def signs(x: Tensor) -> Tensor:
-    """One bit for every number, 1 for those that are not below 0: (ceil(n / 8),) uint8."""
+    """Pack one bit per element, 1 where x >= 0: (ceil(n / 8),) uint8."""
     return pack((flags(ge, piece, 0.0) for piece in pieces(x)), 1, x)

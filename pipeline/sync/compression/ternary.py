@@ -1,10 +1,10 @@
-"""Two bits per number as `two_bit`, but sizes follow those of the numbers: no threshold has to be found by trying.
+"""Ternary quantisation: two bits per element like `two_bit.py`, with a threshold and scale derived from the data.
 
-Li, Zhang, Liu, "Ternary Weight Networks", 2016, equations 5 and 6, here for gradients:
+Li, Zhang, Liu, "Ternary Weight Networks", 2016, equations 5 and 6, applied to gradients:
 
     C(x) = a sign(x) where |x| >= D, else 0      D = 0.7 mean |x|,  a = mean of all |x_i| >= D
 
-Of normally distributed numbers a fifth of |x|^2 is left out, and of the scaled sign more than a third.
+On Gaussian inputs the squared error is a fifth of |x|^2; the scaled sign's is more than a third.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from pipeline.sync.compression.two_bit import decode_signs, encode_signs
 
 
 class Ternary(StatelessCompressor):
-    """Payload: the words of `two_bit`; a as a float32."""
+    """Payload: the words of `TwoBit`, and a as a float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        least = 0.7 * float(sum_of_sizes(x)) / max(1, x.numel())
+        threshold = 0.7 * float(sum_of_sizes(x)) / max(1, x.numel())
         total = count = torch.zeros((), dtype=torch.float64, device=x.device)
         for piece in pieces(x):
-            sizes = piece.abs()
-            large = sizes >= least
-            total, count = total + (sizes * large).sum(dtype=torch.float64), count + large.sum()
-        return (encode_signs(x, least), (total / count.clamp(min=1)).to(torch.float32)), memory
+            magnitudes = piece.abs()
+            large = magnitudes >= threshold
+            total, count = total + (magnitudes * large).sum(dtype=torch.float64), count + large.sum()
+        return (encode_signs(x, threshold), (total / count.clamp(min=1)).to(torch.float32)), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        words, size = payload
-        return decode_signs(words, size, like)
+        words, scale = payload
+        return decode_signs(words, scale, like)

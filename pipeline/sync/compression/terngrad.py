@@ -1,4 +1,4 @@
-"""TernGrad: the largest size in the vector, with a sign or not at all, by chance.
+"""TernGrad: stochastic quantisation to zero, or plus or minus the vector's largest magnitude.
 
 Wen, Xu, Yan, Wu, Wang, Chen, Li, "TernGrad: Ternary Gradients to Reduce Communication in Distributed Deep Learning",
 NeurIPS 2017, without its clipping:
@@ -17,13 +17,13 @@ from pipeline.sync.compression.protocol import RandomCompressor
 
 
 class TernGrad(RandomCompressor):
-    """Payload: the codes 0, 1 and 2 for -1, 0 and 1, of two bits; m as a float32: ceil(n / 4) + 4 bytes."""
+    """Payload: two-bit codes 0, 1 and 2 for -1, 0 and 1, and m as a float32: ceil(n / 4) + 4 bytes."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        size = quantisation_step(max_abs(x), 1)
-        codes, after = encode_levels(x, size, 2, memory[0])
-        return (codes, size), (after,)
+        scale = quantisation_step(max_abs(x), 1)
+        codes, after = encode_levels(x, scale, 2, memory[0])
+        return (codes, scale), (after,)
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
-        codes, size = payload
-        return decode_levels(codes, size, 2, like)
+        codes, scale = payload
+        return decode_levels(codes, scale, 2, like)

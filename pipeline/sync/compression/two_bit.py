@@ -1,9 +1,9 @@
-"""Two bits per number: +T, -T or nothing, as MXNet's gradient compression of type 2bit.
+"""MXNet's `2bit` gradient compression: each element becomes +T, -T or 0.
 
     C(x) = T where x >= T, -T where x <= -T, else 0        codes 11, 10 and 00
 
-What is left out has to be added to the next x (error feedback), so that a large number is sent in several steps. 16
-codes are a 32-bit word: number i of it lies in byte i // 4, and in that the first one in the highest bits.
+It needs error feedback, which sends a large value over several steps. 16 codes form a 32-bit word: code i is in byte i
+// 4, and the first code of a byte is in its highest bits.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from pipeline.sync.compression.ops.chunking import chunk_size, pieces
 from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.protocol import StatelessCompressor
 
-WORD = 16  # numbers
-_GATHER = 0x40100401  # times 4 bytes that are codes: the highest byte has them side by side, the first one highest
+WORD = 16  # codes per word
+_GATHER = 0x40100401  # multiplying four one-code bytes by this packs them into the top byte, first code highest
 
 
 @dataclass(frozen=True)
@@ -39,11 +39,11 @@ class TwoBit(StatelessCompressor):
         return (encode_signs(x, self.threshold),), memory
 
     def encode_with_error(self, x: Tensor, error: Tensor, left: Tensor) -> Payload | None:
-        """See `ErrorFeedback`."""
-        if not (loops := numba_kernels_for(x)):
+        """Encode x + error and write the new residual to `left`, in one pass; see `ErrorFeedback`."""
+        if not (kernels := numba_kernels_for(x)):
             return None
-        words = _no_codes(x)
-        loops.two_bits_with_error(
+        words = _zero_words(x)
+        kernels.two_bits_with_error(
             x.numpy(), error.numpy(), self.threshold, _GATHER, left.numpy(), words.numpy().view("B")
         )
         return (words,)
@@ -52,13 +52,13 @@ class TwoBit(StatelessCompressor):
         return decode_signs(payload[0], torch.full((), self.threshold, device=like.device), like)
 
 
-def _no_codes(x: Tensor) -> Tensor:
+def _zero_words(x: Tensor) -> Tensor:
     return x.new_zeros(-(-x.numel() // WORD), dtype=torch.int32)
 
 
 def encode_signs(x: Tensor, threshold: float) -> Tensor:
-    """Which numbers are at least this large, and their signs: the words, (ceil(n / 16),) int32."""
-    words = _no_codes(x)
+    """Encode the signs of the elements whose magnitude reaches the threshold, as (ceil(n / 16),) int32."""
+    words = _zero_words(x)
     packed = torch.split(words.view(torch.uint8), chunk_size(x) // 4)
     for piece, place in zip(pieces(x), packed, strict=True):
         above, below = flags(ge, piece, threshold), flags(le, piece, -threshold)
@@ -67,8 +67,8 @@ def encode_signs(x: Tensor, threshold: float) -> Tensor:
     return words
 
 
-def decode_signs(words: Tensor, size: Tensor, like: Tensor) -> Tensor:
-    """This size, (), with the signs of the large numbers, and 0 for the others."""
-    size = size.to(like)
-    each = table(torch.stack([0 * size, 0 * size, -size, size]), torch.arange(6, -1, -2, device=like.device))
+def decode_signs(words: Tensor, scale: Tensor, like: Tensor) -> Tensor:
+    """Decode those words to plus or minus `scale`, (), and 0."""
+    scale = scale.to(like)
+    each = table(torch.stack([0 * scale, 0 * scale, -scale, scale]), torch.arange(6, -1, -2, device=like.device))
     return looked_up(words.to(like.device).view(torch.uint8), each, like)

@@ -1,16 +1,16 @@
-"""Gossip: after every update a replica exchanges with its neighbours, and nobody ever talks to all.
+"""Base class of gossip algorithms: after every update, a replica communicates only with its neighbours.
 
     x_i <- sum_j W[i][j] x_j          W: the mixing matrix of a topology (`pipeline.core.topologies`)
 
-The coordinator names all who live before every step, in the same words to everybody. So all use the same matrix in the
-same step, and when another name comes up, or an old one in a new life, W is made anew and all begin afresh:
+Before every step the coordinator sends the same list of live replicas to all, so all use the same matrix. When the
+membership changes (a replica leaves, or rejoins in a new generation), W is rebuilt and the algorithm restarts:
 
-    groups   0123   0123   0123   023    023          the third breaks: whoever missed a message keeps its weights until
-    W        ring   ring   ring   ring   ring         all begin afresh, and goes on saying what the others need of it
+    groups   0123   0123   0123   023    023          the third step breaks: a replica that missed a message stops
+    W        ring   ring   ring   ring   ring         mixing until the restart, but keeps sending what others need
     age      0      1      2      0      1
 
-Those who have more batches than others before a stop are named without them. Only they know, and say it at the stop.
-What replicas know of each other is in each one's own checkpoint: where all have theirs again, nobody begins afresh.
+Before a sync point, replicas with batches left may gossip without the others. Only they know this, and report it in
+`settle`. Neighbour state is saved in each replica's own checkpoint; if all restore theirs, there is no restart.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from pipeline.core.topologies.static import Matrices
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, UserError
 from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate, run_all
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import GossipConfig
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
 from pipeline.sync.protocol import BaseSynchroniser, Part, Partners
 
-NEEDED: Mapping[Trait, str] = {
-    "balanced": "a graph in which all take as much as they give",
-    "symmetric": "a graph whose edges go both ways",
-    "static": "a graph that stays the same",
+TRAIT_DESCRIPTIONS: Mapping[Trait, str] = {
+    "balanced": "a balanced graph (a doubly stochastic mixing matrix)",
+    "symmetric": "an undirected graph",
+    "static": "a static graph",
     "tree": "a tree",
 }
 EXACT = 1e-9
@@ -46,9 +46,12 @@ EXACT = 1e-9
 
 @dataclass(frozen=True)
 class Neighbours:
-    """One replica among those who live, in one step.
+    """One replica's view of the gossip graph in one step.
 
-    place: its row of the matrix. age: steps since all began afresh. step: of the whole run.
+    Attributes:
+        place: its row of the matrix.
+        age: steps since the last restart.
+        step: the step of the whole run.
     """
 
     group: Group
@@ -59,32 +62,32 @@ class Neighbours:
 
     @property
     def first(self) -> bool:
-        """Nobody knows anything of anybody yet."""
+        """Whether this is the first step after a restart, so that no neighbour state exists yet."""
         return self.age == 0
 
     @property
     def seed(self) -> int:
-        """Of what a compressor that begins now draws: as in no other step, and as no other replica."""
+        """A seed for a compressor created now, unique to this step and replica."""
         return draw(self.step, self.place)
 
     @property
     def own(self) -> float:
-        """w_ii."""
+        """The self-weight w_ii."""
         return self.matrix[self.place].get(self.place, 0.0)
 
     @property
     def takes(self) -> Mapping[Peer, float]:
-        """w_ij of all neighbours that it hears."""
+        """The weight w_ij of each in-neighbour j."""
         return {self.group.members[at]: weight for at, weight in self.matrix[self.place].items() if at != self.place}
 
     @property
     def gives(self) -> frozenset[Peer]:
-        """Who hears it."""
+        """The out-neighbours."""
         members = self.group.members
         return frozenset(members[at] for at, row in enumerate(self.matrix) if self.place in row and at != self.place)
 
     def tell(self, payload: Payload, stream: str = "gossip") -> CommGenerator[Mapping[Peer, Payload]]:
-        """Gives its payload to all who hear it; those of whomever it hears. Once a step for each stream.
+        """Send the payload to all out-neighbours, and return the in-neighbours' payloads. Once per step and stream.
 
         Raises:
             GroupBroken: a neighbour was lost meanwhile.
@@ -94,7 +97,7 @@ class Neighbours:
     def tell_each(
         self, payloads: Mapping[Peer, Payload], stream: str = "gossip"
     ) -> CommGenerator[Mapping[Peer, Payload]]:
-        """The same with a payload for each."""
+        """Like `tell`, with a separate payload for each out-neighbour."""
         takes = self.takes
         given = {peer: payloads.get(peer, ()) for peer in sorted({*payloads, *takes})}
         if not given:
@@ -103,12 +106,12 @@ class Neighbours:
         return {peer: payload for peer in takes if (payload := theirs[peer]) is not None}
 
     def mixed(self, x: Tensor, stream: str = "gossip") -> CommGenerator[Tensor]:
-        """sum_j w_ij x_j, in new memory; raises as `tell`."""
+        """Return sum_j w_ij x_j as a new tensor; raises as `tell`."""
         theirs = yield from self.tell((x,), stream)
         return self.weighted(x, lambda peer: theirs[peer][0])
 
     def weighted(self, own: Tensor, theirs: Callable[[Peer], Tensor]) -> Tensor:
-        """w_ii own + sum_j w_ij theirs(j) in new memory, added up in float32 at least; one of theirs at a time."""
+        """Return w_ii own + sum_j w_ij theirs(j) as a new tensor, summed one at a time in at least float32."""
         total = own.to(torch.promote_types(own.dtype, torch.float32)) * self.own
         for peer, weight in self.takes.items():
             total.add_(theirs(peer).to(total), alpha=weight)
@@ -116,14 +119,12 @@ class Neighbours:
 
 
 class Gossip(BaseSynchroniser, ABC):
-    """One stage of a replica that gossips after every update.
-
-    Args:
-        topology: whom with.
+    """Base class of gossip synchronisers; a subclass implements `gossip`, and `known` and `know` if it has state.
 
     Attributes:
-        needs: of the topology. paper: what it is called there.
-        remembers: what `known` gives.
+        needs: the traits that the topology must have.
+        paper: the algorithm's name in messages.
+        remembers: the keys of `known`.
     """
 
     partners: Partners = "all"
@@ -136,34 +137,34 @@ class Gossip(BaseSynchroniser, ABC):
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
         self._local = LocalSteps(local_steps=1)
-        self._count: int | None = None  # weights among the numbers of x
+        self._count: int | None = None  # how many leading elements of x are weights
         self._parts: Sequence[Part] = ()
-        self._named: tuple[Sequence[int], Mapping[int, int]] | None = None  # who gossips, and in which life of each
+        self._named: tuple[Sequence[int], Mapping[int, int]] | None = None  # members and generations
         self._matrices: Matrices = ()
         self._pipeline: int | None = None
-        self._resumed = 0  # replicas, who may go on with what an earlier run knew
-        self._steps = 0  # since all began afresh
-        self._fewer = False  # whether some of them were missing since the last stop
-        self._whole = True  # all has been heard since
+        self._resumed = 0  # number of replicas in the loaded state; 0: none was loaded
+        self._steps = 0  # since the last restart
+        self._shrunk = False  # whether the group has shrunk since the last sync point
+        self._whole = True  # no message was missed since the last restart
 
     @abstractmethod
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
-        """The weights to go on with, (weights,) in new memory, after an update that has made x.
+        """Run one round on the updated weights x, (weights,), and return the new weights as a new tensor.
 
         Raises:
-            GroupBroken: a neighbour was lost; what others need to know of this replica is true all the same.
+            GroupBroken: a neighbour was lost. The state that the neighbours mirror must stay consistent all the same.
         """
 
     def known(self) -> Mapping[str, Tensor]:
-        """What must be there before the next step, besides the weights: (weights,) each."""
+        """Return the algorithm's state tensors, (weights,) each."""
         return {}
 
     def numbers(self) -> Mapping[str, Any]:
-        """What else must be there, as JSON; `load_values` gets it."""
+        """Return the remaining state as JSON values; `load_values` receives it."""
         return {}
 
     def know(self, known: Mapping[str, Tensor]) -> None:
-        """Takes that over; compressors draw anew."""
+        """Load what `known` returned; compressors are seeded anew."""
 
     def says(self, stages: int, pipelines: int) -> str:
         if pipelines == 1:
@@ -171,13 +172,13 @@ class Gossip(BaseSynchroniser, ABC):
         matrices, name = self._topology.of(pipelines), self._topology.name
         lacking = sorted(self.needs - traits(matrices))
         if lacking:
-            fit = ", ".join(other for other in TOPOLOGIES if self.needs <= _traits_of(other, pipelines))
-            needed = " and ".join(NEEDED[trait] for trait in lacking)
-            raise UserError(f"--topology {name}: {self.paper} needs {needed}; of {pipelines} replicas there are {fit}")
+            suitable = ", ".join(other for other in TOPOLOGIES if self.needs <= _traits_of(other, pipelines))
+            needed = " and ".join(TRAIT_DESCRIPTIONS[trait] for trait in lacking)
+            raise UserError(f"--topology {name}: {self.paper} needs {needed}; for {pipelines} replicas use {suitable}")
         return f"{name} of {pipelines}: {quality(matrices)}"
 
     def go_local(self, steps: LocalSteps) -> None:
-        """It gossips after some updates only."""
+        """Gossip only at the steps of this schedule."""
         self._local, self.every = steps, steps.every
 
     def scope(self, step: int) -> str | None:
@@ -188,18 +189,18 @@ class Gossip(BaseSynchroniser, ABC):
         self._pipeline = self._pipeline if standing is None else standing.pipeline
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        assert group is not None, "the coordinator names all who live"
+        assert group is not None, "the coordinator forms the group"
         if len(group.members) == 1:
-            self._named, self._fewer = None, True
+            self._named, self._shrunk = None, True
             return x
-        near = self._look((yield from locate()).pipeline, group, step)
+        near = self._neighbours((yield from locate()).pipeline, group, step)
         weights, rest = x[: self._count], x[x.numel() if self._count is None else self._count :]
         exchanges = [self.gossip(weights, near, learning_rate)]
         if rest.numel():
             exchanges.append(near.mixed(rest, "gossip of the rest"))
         try:
             parts = yield from run_all(exchanges)
-        except (GroupBroken, Fenced, CoordinatorLost):  # it goes on with updates, and knows nothing of this step
+        except (GroupBroken, Fenced, CoordinatorLost):  # training continues without this round
             self._whole = False
             return x
         if not self._whole:
@@ -207,11 +208,11 @@ class Gossip(BaseSynchroniser, ABC):
         return torch.cat(parts) if rest.numel() else parts[0]
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
-        said = x.new_tensor([self._fewer or not self._whole])
-        mean = yield from average(group, torch.cat([x, said]))
+        needs_restart = x.new_tensor([self._shrunk or not self._whole])
+        mean = yield from average(group, torch.cat([x, needs_restart]))
         if mean[-1] > 0:
             self._named, self._resumed = None, 0
-        self._fewer = False
+        self._shrunk = False
         return mean[:-1]
 
     @property
@@ -219,50 +220,50 @@ class Gossip(BaseSynchroniser, ABC):
         return self.remembers
 
     @property
-    def _knows(self) -> bool:
+    def _has_state(self) -> bool:
         return self._whole and (self._named is not None or self._resumed > 0)
 
     def state(self) -> dict[str, Tensor]:
-        return dict(self.known()) if self._knows else {}
+        return dict(self.known()) if self._has_state else {}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         if self.remembers <= tensors.keys():
             self.know({name: tensors[name].clone() for name in self.remembers})
 
     def values(self) -> Mapping[str, Any]:
-        if not self._knows:
+        if not self._has_state:
             return {}
         replicas = len(self._named[0]) if self._named is not None else self._resumed
         return {"pipeline": self._pipeline, "replicas": replicas, "steps": self._steps, **self.numbers()}
 
     def load_values(self, values: Mapping[str, Any]) -> None:
-        """Of another replica's state nothing is true of this one."""
+        """Load the values if they are this pipeline's own; another replica's state forces a restart."""
         own = bool(values) and values["pipeline"] == self._pipeline
         self._named, self._whole = None, True
         self._resumed, self._steps = (values["replicas"], values["steps"]) if own else (0, 0)
 
-    def _look(self, pipeline: int, group: Group, step: int) -> Neighbours:
-        """Where it stands in this step; makes W anew for other members."""
-        members, lives = group.members, dict(group.generations or {})
-        if (members, lives) != self._named:
-            if self._named is not None or len(members) != self._resumed or any(lives.values()):
-                self._steps = 0  # not all of them know what they knew
+    def _neighbours(self, pipeline: int, group: Group, step: int) -> Neighbours:
+        """Return this step's neighbours, rebuilding W if the membership has changed."""
+        members, generations = group.members, dict(group.generations or {})
+        if (members, generations) != self._named:
+            if self._named is not None or len(members) != self._resumed or any(generations.values()):
+                self._steps = 0  # the neighbour state is not valid on all replicas
             before = self._resumed if self._named is None else len(self._named[0])
-            self._fewer = self._fewer or len(members) < before
-            self._named, self._matrices = (members, lives), self._topology.among(members)
+            self._shrunk = self._shrunk or len(members) < before
+            self._named, self._matrices = (members, generations), self._topology.among(members)
             self._resumed, self._whole, self._pipeline = 0, True, pipeline
         age, self._steps = self._steps, self._steps + 1
         matrix = self._matrices[age % len(self._matrices)]
         return Neighbours(group, matrix, members.index(pipeline), age, step)
 
 
-def topology_of(settings: SyncConfig) -> Topology:
-    """Raises `UserError`, as `read_topology`."""
+def topology_of(settings: GossipConfig) -> Topology:
+    """Return the configured topology, a ring by default; raises as `read_topology`."""
     return read_topology(settings.topology or "ring")
 
 
 def quality(matrices: Matrices) -> str:
-    """How fast replicas come to agree, in words.
+    """Describe how fast the replicas reach consensus.
 
     >>> quality(read_topology("ring").of(8)), quality(read_topology("base-k").of(5))
     ('spectral gap 0.195', 'all agree after 5 steps')
@@ -280,15 +281,15 @@ def quality(matrices: Matrices) -> str:
 
 
 def _dense(matrix: Matrix) -> Tensor:
-    whole = torch.zeros(len(matrix), len(matrix), dtype=torch.float64)
+    dense = torch.zeros(len(matrix), len(matrix), dtype=torch.float64)
     for node, row in enumerate(matrix):
         for other, weight in row.items():
-            whole[node, other] = weight
-    return whole
+            dense[node, other] = weight
+    return dense
 
 
 def _traits_of(name: str, pipelines: int) -> frozenset[Trait]:
-    """Of a topology of the table; none where there is none of so many."""
+    """Return the traits of a registered topology; none if it does not exist for this many replicas."""
     try:
         return traits(read_topology(name).of(pipelines))
     except UserError:

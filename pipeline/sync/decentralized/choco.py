@@ -1,12 +1,12 @@
-"""CHOCO-SGD: gossip with small messages, beside the next forward and backward.
+"""CHOCO-SGD: gossip with compressed messages, overlapped with the next forward and backward.
 
 Koloskova, Stich, Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed Communication",
 ICML 2019; Koloskova, Lin, Stich, Jaggi, "Decentralized Deep Learning with Arbitrary Communication Compression", ICLR
-2020, algorithm 1, with y for x^ and s_i = sum_j w_ij y_j:
+2020, algorithm 1, with y for the estimate x^ and s_i = sum_j w_ij y_j:
 
-    x_i <- x_i - lr d_i + gamma (s_i - y_i)          y_i <- y_i + C(x_i - y_i), told to the neighbours meanwhile
+    x_i <- x_i - lr d_i + gamma (s_i - y_i)          y_i <- y_i + C(x_i - y_i), sent to the neighbours meanwhile
 
-With no compression and gamma 1 this is D-PSGD whose gradients are one step old: x_i <- sum_j w_ij x_j - lr d_i.
+With no compression and gamma 1 this is D-PSGD with gradients that are one step stale: x_i <- sum_j w_ij x_j - lr d_i.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from pipeline.sync.decentralized.neighbor_estimates import (
 from pipeline.sync.decentralized.stepsize_tuning import best_stepsize, distances_by_stepsize
 from pipeline.sync.timing import Timing
 
-TRIED = 400  # rounds times replicas, with each step size: a few seconds
+TUNING_BUDGET = 400  # rounds times replicas per candidate step size: a few seconds in all
 
 
 class Choco(EstimatingGossip):
-    """Tells how its weights differ from what the neighbours know of them.
+    """Sends the compressed difference between its weights and the neighbours' estimate of them.
 
     Args:
-        stepsize: gamma; None: what suits the compressor; "auto": what is best for whoever gossips, found by trying.
+        stepsize: gamma. None derives it from the compressor; "auto" searches for it whenever the graph changes.
     """
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
@@ -47,43 +47,45 @@ class Choco(EstimatingGossip):
 
     def __init__(self, topology: Topology, compressor: Compressor, *, stepsize: float | str | None = None) -> None:
         super().__init__(topology, compressor)
-        self._tries = stepsize == "auto"
+        self._auto_tune = stepsize == "auto"
         self._stepsize = default_stepsize(compressor) if stepsize in (None, "auto") else float(stepsize)
 
     def says(self, stages: int, pipelines: int) -> str:
-        said = super().says(stages, pipelines)
-        stepsize = "to be found" if self._tries else f"{self._stepsize:g}"
-        return f"{said}, consensus step size {stepsize}" if said else ""
+        text = super().says(stages, pipelines)
+        stepsize = "to be found" if self._auto_tune else f"{self._stepsize:g}"
+        return f"{text}, consensus step size {stepsize}" if text else ""
 
     def numbers(self) -> Mapping[str, Any]:
         return {"stepsize": self._stepsize}
 
     def load_values(self, values: Mapping[str, Any]) -> None:
         super().load_values(values)
-        if self._tries:
+        if self._auto_tune:
             self._stepsize = values.get("stepsize", self._stepsize)
 
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._copies = NeighbourEstimates(self._compressor, self._parts)
         operations: list[CommGenerator[Any]] = [near.tell(self._copies.tell(x, near))]
-        if near.first and self._tries:
-            operations.append(self._found(x, near))
+        if near.first and self._auto_tune:
+            operations.append(self._tune_stepsize(x, near))
         theirs, *tuned = yield from run_all(operations)
         self._copies.hear(theirs, near)
         if tuned:
             self._stepsize = tuned[0]
         return (self._copies.heard - self._copies.own).mul_(self._stepsize).add_(x)
 
-    def _found(self, x: Tensor, near: Neighbours) -> CommGenerator[float]:
-        """The best gamma for this graph. The first replica tries, for all must have the same, to the last bit."""
+    def _tune_stepsize(self, x: Tensor, near: Neighbours) -> CommGenerator[float]:
+        """Search for the best gamma on this graph; the first replica broadcasts it, so all get the same bits."""
         best, replicas = self._stepsize, len(near.matrix)
         if near.place == 0:
-            here = NamedTopology(self._topology.name, lambda _: (near.matrix,))
-            found = distances_by_stepsize(
-                lambda gamma: Choco(here, self._compressor, stepsize=gamma), replicas, rounds=max(20, TRIED // replicas)
+            topology_now = NamedTopology(self._topology.name, lambda _: (near.matrix,))
+            distances = distances_by_stepsize(
+                lambda gamma: Choco(topology_now, self._compressor, stepsize=gamma),
+                replicas,
+                rounds=max(20, TUNING_BUDGET // replicas),
             )
-            best = best_stepsize(found) or best
+            best = best_stepsize(distances) or best
         return float((yield from broadcast(near.group, near.group.members[0], x.new_tensor([best]))))
 
 

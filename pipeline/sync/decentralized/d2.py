@@ -1,16 +1,16 @@
-"""D2: gossip that also brings replicas together whose data differ, since each corrects what its own data add.
+"""D2: gossip with a correction that removes the bias caused by non-IID data.
 
 Tang, Lian, Yan, Zhang, Liu, "D2: Decentralized Training over Decentralized Data", ICML 2018, algorithm 1:
 
-    x_i(t + 1) <- sum_j v_ij (2 x_j(t) - x_j(t - 1) - lr d_j(t) + lr d_j(t - 1))          at first as D-PSGD
+    x_i(t + 1) <- sum_j v_ij (2 x_j(t) - x_j(t - 1) - lr d_j(t) + lr d_j(t - 1))          first step: as D-PSGD
 
-V = (I + W) / 2: the paper needs eigenvalues above -1/3, where those of an even ring end. After an update, which has
-made u_i = x_i - lr d_i, that is D-PSGD with a correction c_i, the sum of all that its gossip has ever done:
+V = (I + W) / 2, since the paper needs eigenvalues above -1/3, which an even ring's W only just reaches. With the
+updated weights u_i = x_i - lr d_i, this is D-PSGD with a correction c_i, the sum of all its earlier gossip steps:
 
     v_i <- u_i + c_i ;  c_i <- c_i + sum_j w_ij (v_j - v_i) / 2 ;  x_i <- u_i + c_i
 
-In the paper's form a rounding of x is a step like any other, and is taken again and again; a sum of small differences
-has small ones. Where D-PSGD ends beside the optimum, as far as gradients differ there, this one goes on to it.
+In the paper's form a rounding error in x acts as a step and is repeated forever; this form only sums small differences.
+D-PSGD stalls at a distance from the optimum that grows with the heterogeneity of the data; D2 converges to it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CORRECTION = "gossip_correction"
 
 
 class D2(Gossip):
-    """Gossips with weights that already go against what its own data did to them."""
+    """Gossips on the weights plus the accumulated correction."""
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "D2"
@@ -50,10 +50,10 @@ class D2(Gossip):
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._correction = torch.zeros_like(x)
-        told = x + self._correction
-        theirs = yield from near.tell((told,))
-        apart = near.weighted(torch.zeros_like(x), lambda peer: theirs[peer][0].to(told) - told)
-        self._correction = apart.div_(2).add_(self._correction)
+        corrected = x + self._correction
+        theirs = yield from near.tell((corrected,))
+        difference = near.weighted(torch.zeros_like(x), lambda peer: theirs[peer][0].to(corrected) - corrected)
+        self._correction = difference.div_(2).add_(self._correction)
         return x + self._correction
 
 

@@ -1,11 +1,11 @@
-"""D-PSGD: every replica takes a part of its neighbours' weights after every update.
+"""D-PSGD: after every update, each replica takes a weighted average of its own and its neighbours' weights.
 
 Lian, Zhang, Zhang, Hsieh, Zhang, Liu, "Can Decentralized Algorithms Outperform Centralized Algorithms?", NeurIPS 2017;
 first the update, then the mixing, as in their section 4:
 
-    x_i <- sum_j W[i][j] (x_j - lr d_j)          d: the local direction, with momentum, which stays where it is
+    x_i <- sum_j W[i][j] (x_j - lr d_j)          d: the local step direction; momentum stays local
 
-On the complete graph all take the mean of all, which is an all-reduce of gradients where the optimiser is plain SGD.
+On the complete graph this is the global mean, which under plain SGD equals an all-reduce of the gradients.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 
 
 class DPsgd(Gossip):
-    """Gossips with the weights themselves."""
+    """Gossips on the uncompressed weights."""
 
     paper: ClassVar[str] = "D-PSGD"
 

@@ -1,10 +1,10 @@
-"""DCD-PSGD: gossip in which weights only ever change by what was told, so that neighbours know them exactly.
+"""DCD-PSGD: weights change only by the compressed differences that are sent, so neighbours know them exactly.
 
 Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Training", NeurIPS 2018, algorithm 1:
 
-    z_i <- sum_j w_ij x_j - lr d_i - x_i          x_i <- x_i + C(z_i), here and in the copies of the neighbours
+    z_i <- sum_j w_ij x_j - lr d_i - x_i          x_i <- x_i + C(z_i), here and in the neighbours' copies
 
-Without compression this is D-PSGD whose mixing comes first: x_i <- sum_j w_ij x_j - lr d_i.
+Without compression this is D-PSGD with the mixing first: x_i <- sum_j w_ij x_j - lr d_i.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.sync.decentralized.neighbor_estimates import EstimatingGossip, Nei
 
 
 class DcdPsgd(EstimatingGossip):
-    """Goes where its neighbours and its gradient want it to go, as far as it can tell them."""
+    """Moves the weights by the compressed sum of the gossip step and the gradient step."""
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "DCD-PSGD"
@@ -30,7 +30,7 @@ class DcdPsgd(EstimatingGossip):
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._copies = NeighbourEstimates(self._compressor, self._parts)
-        elif self._whole:  # its weights before the update are what is known of them
+        elif self._whole:  # the estimate equals the weights before the update
             x = x + (self._copies.heard - self._copies.own)
         theirs = yield from near.tell(self._copies.tell(x, near))
         self._copies.hear(theirs, near)

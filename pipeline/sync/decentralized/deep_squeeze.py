@@ -1,11 +1,11 @@
-"""DeepSqueeze: gossip with compressed weights, in which what the compression left out is added to the next ones.
+"""DeepSqueeze: gossip on compressed weights, with error feedback.
 
 Tang, Lian, Qiu, Yuan, Zhang, Zhang, Liu, "DeepSqueeze: Decentralization Meets Error-Compensated Compression", 2019,
-with an error e_i per replica, and no copies of anybody:
+with a residual e_i per replica and no neighbour estimates:
 
     x_i <- x_i - lr d_i ;  v_i <- x_i + e_i ;  e_i <- v_i - C(v_i) ;  x_i <- x_i + gamma (sum_j w_ij C(v_j) - C(v_i))
 
-With no compression and gamma 1 this is D-PSGD. Compressors that are right on average have no error, as in `ef_sgd`.
+With no compression and gamma 1 this is D-PSGD. As in `ef_sgd`, unbiased compressors need no residual.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.decentralized.neighbor_estimates import default_stepsize, fixed_stepsize
 from pipeline.sync.protocol import ERROR
 
-SWAY = 1 / 64  # of their size, by which errors may move weights
+MAX_PERTURBATION = 1 / 64  # the fraction of their norm by which residuals may move the weights
 
 
 class DeepSqueeze(Gossip):
-    """Tells its weights, as well as that can be done in a few bits.
+    """Sends its compressed weights.
 
     Args:
-        stepsize: gamma; None: what suits the compressor.
+        stepsize: gamma; None derives it from the compressor.
     """
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
@@ -44,43 +44,43 @@ class DeepSqueeze(Gossip):
         super().__init__(topology)
         self._compressor = compressor
         self._stepsize = cautious_stepsize(compressor) if stepsize is None else stepsize
-        self._coder: ErrorFeedbackCodec | None = None
-        self._error: Tensor | None = None  # e_i, before there is a coder
+        self._codec: ErrorFeedbackCodec | None = None
+        self._error: Tensor | None = None  # e_i, until the codec exists
         self.remembers = frozenset({ERROR}) if is_biased(compressor) else frozenset()
 
     def says(self, stages: int, pipelines: int) -> str:
-        said = super().says(stages, pipelines)
-        return f"{said}, consensus step size {self._stepsize:g}" if said else ""
+        text = super().says(stages, pipelines)
+        return f"{text}, consensus step size {self._stepsize:g}" if text else ""
 
     def known(self) -> Mapping[str, Tensor]:
-        error = self._error if self._coder is None else self._coder.error()
+        error = self._error if self._codec is None else self._codec.error()
         return {} if error is None else {ERROR: error}
 
     def know(self, known: Mapping[str, Tensor]) -> None:
-        self._coder, self._error = None, known.get(ERROR)
+        self._codec, self._error = None, known.get(ERROR)
 
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self.know({})
-        coder = self._coder = self._coder or ErrorFeedbackCodec(
+        codec = self._codec = self._codec or ErrorFeedbackCodec(
             self._compressor, x, self._parts, error=self._error, seed=near.seed
         )
-        payload = coder.encode(x)
+        payload = codec.encode(x)
         theirs = yield from near.tell(payload)
-        own = coder.decode(payload, x)
-        mixed = near.weighted(own, lambda peer: coder.decode(theirs[peer], x))
+        own = codec.decode(payload, x)
+        mixed = near.weighted(own, lambda peer: codec.decode(theirs[peer], x))
         return x + self._stepsize * (mixed - own)
 
 
 def cautious_stepsize(compressor: Compressor) -> float:
-    """A consensus step size with which errors move weights by a 64th of their size: 0.01 for the sign.
+    """Return a consensus step size at which residuals move the weights by 1/64 of their norm: 0.01 for the sign.
 
-    It is the weights that are compressed here, and not small differences, so |e| <= r / (1 - r) |x| wherever training
-    is, with r = |C(x) - x| / |x|: the steps of CHOCO-SGD would shake them.
+    The weights themselves are compressed, not small differences, so |e| <= r / (1 - r) |x| throughout training, with r
+    = |C(x) - x| / |x|. CHOCO-SGD's step sizes would add too much noise.
     """
-    usual = default_stepsize(compressor)  # (1 - r^2) / (1 + r^2)
-    r = sqrt((1 - usual) / (1 + usual))
-    return min(1.0, float(f"{SWAY * (1 - r) / r:.2g}")) if r else 1.0
+    choco = default_stepsize(compressor)  # (1 - r^2) / (1 + r^2)
+    r = sqrt((1 - choco) / (1 + choco))
+    return min(1.0, float(f"{MAX_PERTURBATION * (1 - r) / r:.2g}")) if r else 1.0
 
 
 def deep_squeeze(settings: SyncConfig) -> DeepSqueeze:

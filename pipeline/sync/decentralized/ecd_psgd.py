@@ -1,13 +1,13 @@
-"""ECD-PSGD: gossip in which replicas tell where their steps would lead, and neighbours work out where they are.
+"""ECD-PSGD: replicas send compressed extrapolations of their weights, from which neighbours estimate the weights.
 
-Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Training", NeurIPS 2018, algorithm 2, with
-y for x~, what neighbours take x for, and a = t / 2 in step t:
+Tang, Gan, Zhang, Zhang, Liu, "Communication Compression for Decentralized Training", NeurIPS 2018, algorithm 2, with y
+for the estimate x~, and a = t / 2 in step t:
 
     x_i(t + 1) <- sum_j w_ij y_j - lr d_i
     z_i <- (1 - a) x_i(t) + a x_i(t + 1) ;  y_i <- (1 - 1 / a) y_i + 1 / a C(z_i)
 
-So errors of C count less and less, if they do not grow with z: bf16 and finer ones will do, and coarser ones diverge.
-Where all begin afresh y_i is x_i, in full, as if a were 1; and so it is once in a thousand steps, as roundings add up.
+Compression errors decay only if they do not grow with z: bf16 and finer compressors work, coarser ones diverge. x_i is
+sent uncompressed (a = 1) after a restart, and every 1000 steps to clear accumulated rounding errors.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ BEFORE = "weights_before"
 
 
 class EcdPsgd(Gossip):
-    """Tells what its weights would be, had the last step been longer."""
+    """Sends its weights extrapolated along the last step."""
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "ECD-PSGD"
@@ -42,7 +42,7 @@ class EcdPsgd(Gossip):
     def __init__(self, topology: Topology, compressor: Compressor) -> None:
         super().__init__(topology)
         self._compressor = compressor
-        self._coder: PerParameterCodec | None = None
+        self._codec: PerParameterCodec | None = None
         self._before: Tensor  # x_i(t), (weights,)
         self._heard: Tensor  # sum_j w_ij y_j
 
@@ -50,22 +50,22 @@ class EcdPsgd(Gossip):
         return {BEFORE: self._before, HEARD: self._heard}
 
     def know(self, known: Mapping[str, Tensor]) -> None:
-        self._coder, self._before, self._heard = None, known[BEFORE], known[HEARD]
+        self._codec, self._before, self._heard = None, known[BEFORE], known[HEARD]
 
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             x = x.clone()
-            self._coder, self._before, self._heard = None, x, x
+            self._codec, self._before, self._heard = None, x, x
         elif self._whole:
             x = x + (self._heard - self._before)
-        self._coder = self._coder or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
-        in_full = near.age % FULL_EVERY == 0
-        coder, a = (PerParameterCodec(Uncompressed(), x), 1.0) if in_full else (self._coder, near.age / 2)
-        payload = coder.encode(torch.lerp(self._before, x, a))
+        self._codec = self._codec or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
+        uncompressed = near.age % FULL_EVERY == 0
+        codec, a = (PerParameterCodec(Uncompressed(), x), 1.0) if uncompressed else (self._codec, near.age / 2)
+        payload = codec.encode(torch.lerp(self._before, x, a))
         self._before = x
         theirs = yield from near.tell(payload)
-        came = near.weighted(coder.decode(payload, x), lambda peer: coder.decode(theirs[peer], x))
-        self._heard = torch.lerp(self._heard, came, 1 / a)
+        received = near.weighted(codec.decode(payload, x), lambda peer: codec.decode(theirs[peer], x))
+        self._heard = torch.lerp(self._heard, received, 1 / a)
         return x.clone()
 
 

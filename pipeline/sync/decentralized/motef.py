@@ -1,13 +1,13 @@
-"""MoTEF and BEER: compressed gossip that follows the gradient of all replicas, and not the one of its own data.
+"""MoTEF and BEER: compressed gossip with gradient tracking, so that each replica follows the global gradient.
 
 Islamov, Gao, Stich, "Towards Faster Decentralized Stochastic Optimization with Communication Compression", ICLR 2025;
-BEER (Zhao et al., NeurIPS 2022) is the same with lambda 1. With y and s as in CHOCO-SGD, of x and of v apart:
+BEER (Zhao et al., NeurIPS 2022) is the case lambda = 1. With y and s as in CHOCO-SGD, kept for both x and v:
 
     m' <- (1 - lambda) m + lambda g ;  v <- v + gamma (s_v - y_v) + m' - m ;  m <- m'        the mean of v is that of m
     x  <- x - lr v + gamma (s_x - y_x) ;  y_x and y_v follow x and v by C(x - y_x) and C(v - y_v), in one message
 
-m begins at 0: with the whole of its first gradient, one batch would count as much as the 1 / lambda after it. Whoever
-begins afresh, or is alone, has v = m.
+m starts at 0; starting at the first gradient would weight one batch like the next 1 / lambda together. After a restart,
+and for a single replica, v = m.
 """
 
 from __future__ import annotations
@@ -36,22 +36,23 @@ from pipeline.sync.decentralized.neighbor_estimates import (
 from pipeline.sync.protocol import ActsOn, Part
 
 GRADIENT, COMMON = "followed_gradient", "common_gradient"  # m and v
-OF_V = "_of_gradient"
+V_SUFFIX = "_of_gradient"
 
 
 class Motef(Gossip):
-    """Gives the optimiser v for the gradient, and gossips after its update.
+    """Gives the optimiser the tracked gradient v, and gossips after the update.
 
     Args:
-        follow: lambda, how much m takes of a new gradient. stepsize: gamma; None: what suits the compressor.
-        afterwards: the momentum of the optimiser, which comes on top.
+        follow: lambda, the weight of a new gradient in m.
+        stepsize: gamma; None derives it from the compressor.
+        afterwards: the optimiser's own momentum, which is applied on top; only reported.
     """
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients", "parameters"})
-    joins: bool = True  # nobody has to be met for v
+    joins: bool = True  # `combine` needs no group
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "MoTEF"
-    remembers: frozenset[str] = frozenset({GRADIENT, COMMON, OWN, HEARD, OWN + OF_V, HEARD + OF_V})
+    remembers: frozenset[str] = frozenset({GRADIENT, COMMON, OWN, HEARD, OWN + V_SUFFIX, HEARD + V_SUFFIX})
 
     def __init__(
         self,
@@ -63,28 +64,28 @@ class Motef(Gossip):
         afterwards: float = 0.0,
     ) -> None:
         super().__init__(topology)
-        self._compressor, self._follow, self._afterwards = compressor, follow, afterwards
+        self._compressor, self._lambda, self._afterwards = compressor, follow, afterwards
         self._stepsize = default_stepsize(compressor) if stepsize is None else stepsize
-        self._of_x, self._of_v = NeighbourEstimates(compressor), NeighbourEstimates(compressor)
+        self._x_estimates, self._v_estimates = NeighbourEstimates(compressor), NeighbourEstimates(compressor)
         self._m: Tensor | None = None  # (weights,), as v
         self._v: Tensor
 
     def says(self, stages: int, pipelines: int) -> str:
-        said = super().says(stages, pipelines)
+        text = super().says(stages, pipelines)
         more = f", --momentum {self._afterwards:g} on top: 0 is the paper's" if self._afterwards else ""
-        return f"{said}, consensus step size {self._stepsize:g}{more}" if said else ""
+        return f"{text}, consensus step size {self._stepsize:g}{more}" if text else ""
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         super().begin(x, parts, standing)
         self._m = None
 
     def known(self) -> Mapping[str, Tensor]:
-        return {COMMON: self._v, **self._of_x.known(), **self._of_v.known(OF_V)}
+        return {COMMON: self._v, **self._x_estimates.known(), **self._v_estimates.known(V_SUFFIX)}
 
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._v = known[COMMON]
-        self._of_x, self._of_v = (
-            NeighbourEstimates.as_known(known, self._compressor, self._parts, of) for of in ("", OF_V)
+        self._x_estimates, self._v_estimates = (
+            NeighbourEstimates.as_known(known, self._compressor, self._parts, of) for of in ("", V_SUFFIX)
         )
 
     def state(self) -> dict[str, Tensor]:
@@ -97,32 +98,32 @@ class Motef(Gossip):
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         before = self._m
-        m = self._m = self._follow * gradient if before is None else before.lerp(gradient, self._follow)
+        m = self._m = self._lambda * gradient if before is None else before.lerp(gradient, self._lambda)
         if before is None or not (self._named or self._resumed):
             self._v = m
         else:
             self._v = self._v + (m - before)
             if self._whole:
-                self._v.add_(self._of_v.heard - self._of_v.own, alpha=self._stepsize)
+                self._v.add_(self._v_estimates.heard - self._v_estimates.own, alpha=self._stepsize)
         return self._v.clone()
         yield
 
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
-        assert self._m is not None, "an update had a gradient"
+        assert self._m is not None, "combine() comes before mix()"
         if near.first:
-            self._of_x, self._of_v = (NeighbourEstimates(self._compressor, self._parts) for _ in range(2))
+            self._x_estimates, self._v_estimates = (NeighbourEstimates(self._compressor, self._parts) for _ in range(2))
             self._v = self._m
         elif self._whole:
-            x = x + self._stepsize * (self._of_x.heard - self._of_x.own)
-        of_x, of_v = self._of_x.tell(x, near), self._of_v.tell(self._v, near)
-        theirs = yield from near.tell((*of_x, *of_v))
-        self._of_x.hear({peer: said[: len(of_x)] for peer, said in theirs.items()}, near)
-        self._of_v.hear({peer: said[len(of_x) :] for peer, said in theirs.items()}, near)
+            x = x + self._stepsize * (self._x_estimates.heard - self._x_estimates.own)
+        x_payload, v_payload = self._x_estimates.tell(x, near), self._v_estimates.tell(self._v, near)
+        theirs = yield from near.tell((*x_payload, *v_payload))
+        self._x_estimates.hear({peer: payload[: len(x_payload)] for peer, payload in theirs.items()}, near)
+        self._v_estimates.hear({peer: payload[len(x_payload) :] for peer, payload in theirs.items()}, near)
         return x
 
 
 def motef(settings: SyncConfig, *, follow: float | None = None) -> Motef:
-    """Raises `UserError` for a lambda above 1."""
+    """Build MoTEF; raises `UserError` for a lambda above 1."""
     if settings.motef_lambda > 1:
         raise UserError(f"--motef-lambda {settings.motef_lambda:g}: expected a number above 0 and up to 1, as 0.1")
     return Motef(

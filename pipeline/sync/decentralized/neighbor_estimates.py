@@ -1,10 +1,10 @@
-"""Public copies: what neighbours know of a vector that a replica tells them in small pieces.
+"""Neighbour estimates (x-hat): what the neighbours know of a vector that a replica sends as compressed differences.
 
-    q_i = C(x_i - y_i) ;  y_i <- y_i + q_i ;  s_i <- s_i + sum_j w_ij q_j    y: known to all who hear x_i; papers say x^
+    q_i = C(x_i - y_i) ;  y_i <- y_i + q_i ;  s_i <- s_i + sum_j w_ij q_j          y_i: the estimate of x_i
 
-So s_i = sum_j w_ij y_j, and two vectors do for any number of neighbours. Where all begin afresh q_i is x_i, in full.
-Once in a thousand steps y_i itself is told, since a sum of so many rounded numbers drifts away from what it stands for.
-(Not x_i: what compression has left out is spread evenly by then, and replicas that forget it come apart again.)
+So s_i = sum_j w_ij y_j, and two vectors suffice for any number of neighbours. After a restart q_i is the uncompressed
+x_i. Every 1000 steps y_i itself is sent, because rounding makes the running sum s_i drift. (Not x_i: the residuals have
+reached an equilibrium by then, and dropping them would pull the replicas apart again.)
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints
 
 
 class NeighbourEstimates:
-    """The copies of one vector, (n,), on one replica; `tell` before every exchange, `hear` after it.
+    """The estimates of one vector, (n,), on one replica. Call `tell` before every exchange and `hear` after it.
 
     Attributes:
-        own: y_i. heard: s_i.
+        own: y_i.
+        heard: s_i.
     """
 
     own: Tensor
@@ -41,30 +42,30 @@ class NeighbourEstimates:
 
     def __init__(self, compressor: Compressor, parts: Sequence[Part] = ()) -> None:
         self._compressor, self._parts = compressor, parts
-        self._coder: PerParameterCodec | None = None
+        self._codec: PerParameterCodec | None = None
         self._sent: Tensor  # q_i of this step
 
     def known(self, of: str = "") -> dict[str, Tensor]:
-        """As `Gossip.known`, if these copies are of that."""
+        """Return the state as `Gossip.known` does, with the suffix `of` on the keys."""
         return {OWN + of: self.own, HEARD + of: self.heard}
 
     @classmethod
     def as_known(
         cls, known: Mapping[str, Tensor], compressor: Compressor, parts: Sequence[Part], of: str = ""
     ) -> NeighbourEstimates:
-        """Those that `known` gave."""
-        copies = cls(compressor, parts)
-        copies.own, copies.heard = known[OWN + of], known[HEARD + of]
-        return copies
+        """Restore the estimates from what `known` returned."""
+        estimates = cls(compressor, parts)
+        estimates.own, estimates.heard = known[OWN + of], known[HEARD + of]
+        return estimates
 
     def tell(self, x: Tensor, near: Neighbours) -> Payload:
-        """What all who hear this replica must get now: from here on they count on it."""
+        """Advance y_i towards x, and return the payload that every out-neighbour must now receive."""
         if near.first:
             self.own = self._sent = x.clone()
             return (x,)
-        coder = self._coder = self._coder or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
-        payload = coder.encode(x - self.own)
-        self._sent = coder.decode(payload, x)
+        codec = self._codec = self._codec or PerParameterCodec(self._compressor, x, self._parts, seed=near.seed)
+        payload = codec.encode(x - self.own)
+        self._sent = codec.decode(payload, x)
         self.own = self.own + self._sent
         if near.age % FULL_EVERY == 0:
             self._sent = self.own
@@ -72,18 +73,18 @@ class NeighbourEstimates:
         return payload
 
     def hear(self, theirs: Mapping[Peer, Payload], near: Neighbours) -> None:
-        """Takes in what the neighbours have told in this step."""
-        sent, coder = self._sent, self._coder
-        del self._sent  # a whole vector, which nobody needs again
+        """Add the in-neighbours' payloads of this step to s_i."""
+        sent, codec = self._sent, self._codec
+        del self._sent  # frees a whole vector
         if near.age % FULL_EVERY == 0:
             self.heard = near.weighted(sent, lambda peer: theirs[peer][0])
             return
-        assert coder is not None, "it has told something itself"
-        self.heard = near.weighted(sent, lambda peer: coder.decode(theirs[peer], sent)).add_(self.heard)
+        assert codec is not None, "tell() comes before hear()"
+        self.heard = near.weighted(sent, lambda peer: codec.decode(theirs[peer], sent)).add_(self.heard)
 
 
 class EstimatingGossip(Gossip):
-    """The part of those whose neighbours know copies of their weights."""
+    """Base class of gossip algorithms that keep neighbour estimates of the weights."""
 
     remembers: frozenset[str] = frozenset({OWN, HEARD})
 
@@ -100,20 +101,17 @@ class EstimatingGossip(Gossip):
 
 
 def default_stepsize(compressor: Compressor) -> float:
-    """A consensus step size that suits a compressor: w / (2 - w), where w is the part of a vector that it keeps.
+    """Return the consensus step size w / (2 - w) for a compressor with contraction factor w.
 
-    That is 1 without compression, 0.46 for the sign, and 0.05 for one number in a hundred: near the best for rings of 4
-    to 16 replicas, and far from where they diverge.
+    That is 1 without compression, 0.46 for the sign, and 0.05 at 1 % density: near the optimum for rings of 4 to 16
+    replicas, and far from divergence.
     """
     kept = contraction_factor(compressor)
     return float(f"{kept / (2 - kept) or 0.01:.2g}")
 
 
 def contraction_factor(compressor: Compressor) -> float:
-    """w in |C(x) - x|^2 = (1 - w) |x|^2, measured on a matrix of normal numbers.
-
-    0 where C(x) is no nearer to x than 0 is.
-    """
+    """Return w in |C(x) - x|^2 = (1 - w) |x|^2, measured on a Gaussian matrix; 0 if C is not contractive."""
     matrix = torch.randn(64, 64, generator=torch.Generator().manual_seed(0))
     x = matrix.flatten()
     payload, _ = compressor.encode(x, compressor.init(matrix))
@@ -122,24 +120,24 @@ def contraction_factor(compressor: Compressor) -> float:
 
 
 def contractive_compressor(settings: SyncConfig) -> Compressor:
-    """The one that was chosen, or the sign.
+    """Return the configured compressor, the scaled sign by default.
 
     Raises:
-        UserError: copies would run away from the weights: |x - y|^2 grows by C's error, whatever the step size.
+        UserError: it is not contractive, so |x - y|^2 would grow at any step size.
     """
     name = settings.compressor or "sign"
     compressor = make_compressor(name, settings)
     if not contraction_factor(compressor):
         raise UserError(
-            f"--compressor {name}: what neighbours know of a replica would run away from it, since C(x) is no nearer "
-            "to x than 0 is; give one that only leaves out, such as sign, top-k:0.01 or qsgd-biased:4"
+            f"--compressor {name} is not contractive: its error can exceed the norm of the input, so the estimates "
+            "would diverge; give a contractive one, such as sign, top-k:0.01 or qsgd-biased:4"
         )
     return compressor
 
 
 def fixed_stepsize(settings: SyncConfig) -> float | None:
-    """The one that was given, for algorithms for which none can be tried; None: none was given."""
+    """Return `--consensus-stepsize`, or None if it was not given; raises `UserError` for "auto"."""
     given = settings.consensus_stepsize
     if isinstance(given, str):
-        raise UserError(f"--consensus-stepsize {given}: that is tried for --sync parallel_choco; give a number")
+        raise UserError(f"--consensus-stepsize {given}: only --sync parallel_choco can tune it; give a number")
     return given

@@ -1,14 +1,14 @@
-"""RelaySGD: replicas of a tree pass sums of weights on, so that everybody's count as much, however far they have to go.
+"""RelaySGD: replicas relay sums of weights along a tree, so that all have equal weight whatever their distance.
 
 Vogels, He, Koloskova, Lin, Karimireddy, Stich, Jaggi, "RelaySum for Decentralized Deep Learning on Heterogeneous Data",
-NeurIPS 2021, algorithm 1, with n replicas, and m_ji as it came in the step before:
+NeurIPS 2021, algorithm 1, with n replicas, and m_ki as received in the previous step:
 
     m_ij <- x_i + sum_{k != j} m_ki        1 ── 2 ── 3        m_23 = x_2 + m_12, and m_12 = x_1, a step older
     c_ij <- 1 + sum_{k != j} c_ki
     x_i  <- ((n - sum_j c_ji) x_i + sum_j m_ji) / n
 
-After as many steps as the tree is wide x_i is a mean over all, of weights that are as old as their way was long.
-Where there are several trees, as in their section 5, an equal part of the weights goes along each of them.
+After as many steps as the tree's diameter, x_i is a mean over all replicas, each delayed by its distance. With several
+trees (their section 5), each carries an equal part of the weights.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from pipeline.sync.config import SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.registry import DEFAULT_TREE
 
-RELAYED = "relayed_sums"  # in checkpoints, with the number of the neighbour behind it
+RELAYED = "relayed_sums"  # state key; the neighbour's number is appended
 
 
 class Relayed(NamedTuple):
-    """What came over one edge: the sum of the weights behind it, (weights of the tree,), and of how many replicas."""
+    """The message on one edge: the sum of the weights in the subtree behind it, and that subtree's size."""
 
     weights: Tensor
     replicas: int
 
 
 class RelaySum(Gossip):
-    """Keeps what came last over each of its edges."""
+    """Relays sums along trees; its state is the last message received on each edge."""
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "tree"})
     paper: ClassVar[str] = "RelaySGD"
@@ -47,31 +47,33 @@ class RelaySum(Gossip):
 
     def __init__(self, topology: Topology) -> None:
         super().__init__(topology)
-        self._came: Sequence[Mapping[Peer, Relayed]] = ()  # of each tree
-        self._sums: Sequence[Tensor] = ()  # as `known` gave them
+        self._received: Sequence[Mapping[Peer, Relayed]] = ()  # last messages, per tree
+        self._sums: Sequence[Tensor] = ()  # between `load_state` and `load_values`
 
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         trees = [replace(near, matrix=matrix) for matrix in self._matrices]
-        before = [{} for _ in trees] if near.first else self._came
+        before = [{} for _ in trees] if near.first else self._received
         chunks, parts = x.tensor_split(len(trees)), []
         relays = enumerate(zip(chunks, before, trees, strict=True))
-        came = yield from run_all([_relay(part, last, tree, f"tree {number}") for number, (part, last, tree) in relays])
-        for part, theirs in zip(chunks, came, strict=True):
+        received = yield from run_all(
+            [_relay(part, last, tree, f"tree {number}") for number, (part, last, tree) in relays]
+        )
+        for part, theirs in zip(chunks, received, strict=True):
             total, count = _sum(part, 1, theirs)
             n = len(near.group.members)
             parts.append(total.add_(part, alpha=n - count).div_(n))
-        self._came = came
+        self._received = received
         return torch.cat(parts)
 
     def state(self) -> dict[str, Tensor]:
         return {f"{RELAYED}-{number}": sums for number, sums in enumerate(self._vectors())} if self._knows else {}
 
     def _vectors(self) -> Sequence[Tensor]:
-        """What came from the first neighbour in each tree, from the second ..., (weights,) each; 0 where none is."""
-        of_trees = [[came[peer].weights for peer in sorted(came)] for came in self._came]
-        most = max(map(len, of_trees), default=0)
+        """Return one vector, (weights,), per neighbour number, joined across the trees; zeros where a tree has none."""
+        by_tree = [[received[peer].weights for peer in sorted(received)] for received in self._received]
+        most = max(map(len, by_tree), default=0)
         return [
-            torch.cat([sums[number] if number < len(sums) else torch.zeros_like(sums[0]) for sums in of_trees])
+            torch.cat([sums[number] if number < len(sums) else torch.zeros_like(sums[0]) for sums in by_tree])
             for number in range(most)
         ]
 
@@ -79,36 +81,38 @@ class RelaySum(Gossip):
         self._sums = [tensors[f"{RELAYED}-{number}"].clone() for number in range(len(tensors))]
 
     def numbers(self) -> Mapping[str, Any]:
-        return {"behind": [[(peer, came[peer].replicas) for peer in sorted(came)] for came in self._came]}
+        return {
+            "behind": [[(peer, received[peer].replicas) for peer in sorted(received)] for received in self._received]
+        }
 
     def load_values(self, values: Mapping[str, Any]) -> None:
         super().load_values(values)
         behind = values.get("behind", ())
         parts = [sums.tensor_split(len(behind)) for sums in self._sums] if behind else []
-        self._came = [
+        self._received = [
             {peer: Relayed(parts[number][tree], count) for number, (peer, count) in enumerate(neighbours)}
             for tree, neighbours in enumerate(behind)
         ]
-        self._sums = ()  # as large as the weights, for every neighbour
+        self._sums = ()  # frees one vector per neighbour
 
 
 def _relay(
     x: Tensor, last: Mapping[Peer, Relayed], tree: Neighbours, stream: str
 ) -> CommGenerator[Mapping[Peer, Relayed]]:
-    """Tells each neighbour of all but what came from there; what they tell."""
+    """Send each neighbour the sum without its own contribution, and return the neighbours' messages."""
     total, count = _sum(x, 1, last)
-    told = {peer: _without(total, count, last.get(peer)) for peer in tree.gives}
-    theirs = yield from tree.tell_each({peer: (m, torch.tensor(c)) for peer, (m, c) in told.items()}, stream)
+    outgoing = {peer: _without(total, count, last.get(peer)) for peer in tree.gives}
+    theirs = yield from tree.tell_each({peer: (m, torch.tensor(c)) for peer, (m, c) in outgoing.items()}, stream)
     return {peer: Relayed(m.to(x), int(c)) for peer, (m, c) in theirs.items()}
 
 
-def _without(total: Tensor, count: int, came: Relayed | None) -> Relayed:
-    return Relayed(total, count) if came is None else Relayed(total - came.weights, count - came.replicas)
+def _without(total: Tensor, count: int, received: Relayed | None) -> Relayed:
+    return Relayed(total, count) if received is None else Relayed(total - received.weights, count - received.replicas)
 
 
-def _sum(x: Tensor, count: int, came: Mapping[Peer, Relayed]) -> tuple[Tensor, int]:
+def _sum(x: Tensor, count: int, received: Mapping[Peer, Relayed]) -> tuple[Tensor, int]:
     total = x.clone()
-    for weights, others in came.values():
+    for weights, others in received.values():
         total.add_(weights)
         count += others
     return total, count

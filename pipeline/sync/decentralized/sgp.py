@@ -1,23 +1,23 @@
-"""SGP, stochastic gradient push: gossip over graphs in which nobody has to take as much as it gives.
+"""SGP, stochastic gradient push: push-sum gossip, which needs only a column-stochastic mixing matrix.
 
 Assran, Loizou, Ballas, Rabbat, "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019, algorithm 1:
 
-    x_i <- sum_j a_ij (x_j - lr d_j(z_j)) ;  w_i <- sum_j a_ij w_j ;  z_i <- x_i / w_i          at first w = 1
+    x_i <- sum_j a_ij (x_j - lr d_j(z_j)) ;  w_i <- sum_j a_ij w_j ;  z_i <- x_i / w_i          initially w = 1
 
-Columns of A sum to 1, so the sums of x and of w are kept, whatever the rows do:
+The columns of A sum to 1, so the sums of x and of w are preserved, whatever the row sums:
 
-    0 > 1 > 2 > 0, and 0 > 2      x_2 comes to a larger part of the sum than x_1, w_2 to the same part of n, and all
-                                  z to the mean
+    0 > 1 > 2 > 0, and 0 > 2      x_2 gets a larger share of the sum than x_1, and w_2 the same share of n,
+                                  so every z converges to the mean
 
-Replicas train and keep z. Where rows sum to 1 as well, as in all graphs of the table, w stays 1, and this is D-PSGD.
-Whoever begins afresh does so with x = z.
+Replicas train and store the de-biased z. If the rows sum to 1 too, as in all registered topologies, w stays 1 and this
+is D-PSGD. A restart sets x = z.
 
-OSGP, its overlapped form (algorithm 2), pushes beside the next tau updates, and adds what these did to what has come:
+OSGP (algorithm 2) overlaps the push with the next tau updates, and adds those updates to what it receives:
 
-    tau = 2    U1 U2 U3 U4 U5 U6      x_i <- sum_j a_ij x_j - lr (d_i of U3 + d_i of U4), and is pushed on
+    tau = 2    U1 U2 U3 U4 U5 U6      x_i <- sum_j a_ij x_j - lr (d_i of U3 + d_i of U4), which is pushed next
                   '-----'-----'
 
-There it is taken up as soon as it comes; here by all after the same update, so that a run can be repeated.
+The paper applies messages on arrival. Here all replicas apply them after the same update, so runs are reproducible.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ PUSHED = "pushed_weights"  # z
 
 
 class Sgp(Gossip):
-    """Pushes x and w to those who hear it.
+    """Pushes x and the push-sum weight w to its out-neighbours.
 
     Args:
-        overlap: tau, the updates that are made meanwhile; 0: they wait.
+        overlap: tau, the number of updates that overlap with a push; 0 blocks.
     """
 
     needs: ClassVar[frozenset[Trait]] = frozenset()
@@ -55,23 +55,23 @@ class Sgp(Gossip):
         super().__init__(topology)
         self.timing: Timing = "alongside" if overlap else "blocking"
         self.every = max(1, overlap)
-        self._weights: int | None = None  # among the numbers that are pushed
-        self._start_afresh()
+        self._weights: int | None = None  # how many leading pushed elements are weights
+        self._restart()
 
-    def _start_afresh(self) -> None:
+    def _restart(self) -> None:
         self._w = 1.0
-        self._z: Tensor | None = None  # (weights,), as the last gossip made them; None: w is 1, and x is z
+        self._z: Tensor | None = None  # (weights,), after the last round; None: w is 1 and x is z
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
         super().begin(x, parts, standing)
-        self._weights, self._count = self._count, None  # what goes with the weights is pushed too, and divided by w
+        self._weights, self._count = self._count, None  # the rest of x is pushed and de-biased too
 
     def notes(self) -> Mapping[str, float]:
         return {"push_weight": self._w}
 
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
-            self._start_afresh()
+            self._restart()
         pushed = self._pushed(x)
         theirs = yield from near.tell((pushed, torch.tensor(self._w, dtype=torch.float64)))
         w = near.own * self._w + sum(a * float(theirs[peer][1]) for peer, a in near.takes.items())
@@ -81,9 +81,9 @@ class Sgp(Gossip):
         return z
 
     def _pushed(self, z: Tensor) -> Tensor:
-        """x: w times what the last gossip made, and in full what updates have added since.
+        """Return x: w times the last round's z, plus the unscaled updates since.
 
-        What goes with the weights counts w times as it is: so a mean of squares stays one.
+        The entries after the weights are simply scaled by w, so that second moments stay non-negative.
         """
         if self._z is None:
             return z
@@ -92,7 +92,7 @@ class Sgp(Gossip):
         return x
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
-        """sum_i x_i / sum_i w_i."""
+        """Return sum_i x_i / sum_i w_i."""
         means = yield from super().settle(torch.cat([self._pushed(x), x.new_tensor([self._w])]), group)
         return means[:-1] / means[-1]
 
@@ -110,7 +110,7 @@ class Sgp(Gossip):
         if self._resumed:
             self._w = values["push_weight"]
         else:
-            self._start_afresh()
+            self._restart()
 
 
 def sgp(settings: SyncConfig) -> Sgp:

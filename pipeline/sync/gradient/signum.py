@@ -63,7 +63,8 @@ class Signum(GradientSynchroniser):
     def says(self, stages: int, pipelines: int) -> str:
         text = f"votes with a momentum of {self._beta:g}, and every weight moves by the learning rate"
         if self._optimizer_momentum:
-            text += f", {1 / (1 - self._optimizer_momentum):.3g} times as far with --momentum {self._optimizer_momentum:g}: give 0"
+            momentum = self._optimizer_momentum
+            text += f", {1 / (1 - momentum):.3g} times as far with --momentum {momentum:g}: give 0"
         return text
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:

@@ -69,7 +69,7 @@ class DiLoCo:
 
 
 class OuterOptimiser:
-    """Holds one stage's anchor and momentum, and applies `rule` to every mean. Without an anchor, the mean becomes it."""
+    """Holds one stage's anchor and momentum, and applies `rule` to every mean; a first mean becomes the anchor."""
 
     def __init__(self, rule: OuterRule) -> None:
         self._rule = rule

@@ -30,8 +30,11 @@ from pipeline.sync.compression.protocol import Compressor
 from pipeline.sync.protocol import ERROR, Part, Slice
 
 ALIGNED = 16  # elements; no word of a packed payload and no SIMD vector of a fused step spans two slices
-MOST_SLICE_BYTES, LEAST_SLICE_BYTES, SLICES = 4 << 20, 128 << 10, 16
-SMALLER, SMALLEST_BYTES = 8, 64 << 10  # the first slices are this much smaller; the floor for first and last slices
+MAX_SLICE_BYTES, MIN_SLICE_BYTES, SLICES_PER_SERVER = 4 << 20, 128 << 10, 16
+FIRST_SLICE_DIVISOR, SMALLEST_BYTES = (
+    8,
+    64 << 10,
+)  # the first slices are this much smaller; the floor for first and last slices
 
 
 class SliceHeading(NamedTuple):
@@ -67,14 +70,14 @@ def cut(
     >>> [each.stop - each.start for each in cut(400, (1,), 128, last=32)]
     [128, 128, 64, 32, 48]
     """
-    stretch, small, least = (
+    stripe, small, least = (
         max(ALIGNED, int(each / max(shares)) // ALIGNED * ALIGNED) for each in (most, first or most, last or most)
     )
     found: list[Slice] = []
     start = 0
     while start < count:
         left = count - start
-        length = min(small if start < stretch else stretch, left)
+        length = min(small if start < stripe else stripe, left)
         if last is not None and length > left // 2:
             length = left if left < 2 * least else max(least, left // 2 // ALIGNED * ALIGNED)
         ends = [
@@ -87,13 +90,13 @@ def cut(
     return tuple(found)
 
 
-def dealt(slices: Sequence[Slice], shares: Sequence[float]) -> tuple[Slice, ...]:
+def balance_slices(slices: Sequence[Slice], shares: Sequence[float]) -> tuple[Slice, ...]:
     """Reassign the slices, largest first, each to the server that is furthest below its share."""
-    lacks = [share * sum(each.stop - each.start for each in slices) for share in shares]
+    deficits = [share * sum(each.stop - each.start for each in slices) for share in shares]
     servers = dict[Slice, int]()
     for each in sorted(slices, key=lambda each: each.start - each.stop):
-        servers[each] = lacks.index(max(lacks))
-        lacks[servers[each]] -= each.stop - each.start
+        servers[each] = deficits.index(max(deficits))
+        deficits[servers[each]] -= each.stop - each.start
     return tuple(each._replace(server=servers[each]) for each in slices)
 
 
@@ -117,18 +120,18 @@ def fan_out(
 
     Reads go to all copies too: they carry which pipelines were lost, and what this pipeline has seen.
     """
-    told: list[tuple[Peer, Payload]] = []
+    requests: list[tuple[Peer, Payload]] = []
     first = []
-    for peer, question in questions:
+    for peer, request in questions:
         answering, *others = ring.keepers(peer - SERVERS)
-        first.append(len(told))
-        told += [(server(answering), question), *((server(other), _unanswered(question)) for other in others)]
-    return told, first
+        first.append(len(requests))
+        requests += [(server(answering), request), *((server(other), _without_reply(request)) for other in others)]
+    return requests, first
 
 
-def _unanswered(question: Payload) -> Payload:
-    heading = SliceHeading(*question[0].tolist())._replace(answered=0)
-    return (torch.tensor(heading), *question[1:])
+def _without_reply(request: Payload) -> Payload:
+    heading = SliceHeading(*request[0].tolist())._replace(answered=0)
+    return (torch.tensor(heading), *request[1:])
 
 
 class ParameterServerClient:
@@ -163,44 +166,44 @@ class ParameterServerClient:
         self._rules, self._whole = {**(rules or {}), "whole": whole}, whole
         self._parts: Sequence[Part] = ()
         self.slices: tuple[Slice, ...] = ()
-        self._cut_for: object = None
+        self._sliced_for: object = None
         self._number = 0
-        self._gone_from: float = inf  # the current gradient has been pushed from this element on
-        self._coders: dict[Slice, ErrorFeedbackCodec] = {}
+        self._pushed_from: float = inf  # the current gradient has been pushed from this element on
+        self._codecs: dict[Slice, ErrorFeedbackCodec] = {}
         self._error: Tensor | None = None  # the residual in pushed units, (n,), until the codecs exist
-        self._theirs: Mapping[str, Tensor] = {}  # the servers' optimiser state at the last `read`
+        self._server_state: Mapping[str, Tensor] = {}  # the servers' optimiser state at the last `read`
 
     def begin(self, parts: Sequence[Part]) -> None:
         """Set the parameter layout, and reset the compression state."""
-        self._parts, self._coders, self._error, self._cut_for = parts, {}, None, None
+        self._parts, self._codecs, self._error, self._sliced_for = parts, {}, None, None
 
     def start(self, x: Tensor) -> CommGenerator[Tensor]:
         """Initialise the servers with x unless they already have weights, and return their weights."""
-        known = [self._theirs.get(key, torch.zeros_like(x)) for key in self._keys] if self._theirs else []
+        known = [self._server_state.get(key, torch.zeros_like(x)) for key in self._keys] if self._server_state else []
         rules = {**self._rules, "parts": [[part.start, *part.shape] for part in self._parts]}
-        told = torch.frombuffer(bytearray(json.dumps(rules).encode()), dtype=torch.uint8)
-        answer = yield from self._asked("start", x, lambda each: (told, each.of(x), *map(each.of, known)))
+        config = torch.frombuffer(bytearray(json.dumps(rules).encode()), dtype=torch.uint8)
+        answer = yield from self._request_all("start", x, lambda each: (config, each.of(x), *map(each.of, known)))
         return answer[0]
 
     def read(self, like: Tensor) -> CommGenerator[Tensor]:
         """Return the servers' weights, and have the servers fence off the pipelines that were lost."""
-        lives = (yield from locate()).generations
-        known = torch.tensor([number for pair in lives.items() for number in pair], dtype=torch.int64)
-        weights, *theirs = yield from self._asked("read", like, lambda each: (known,))
-        self._theirs = dict(zip(self._keys, theirs, strict=False))
+        generations = (yield from locate()).generations
+        known = torch.tensor([number for pair in generations.items() for number in pair], dtype=torch.int64)
+        weights, *theirs = yield from self._request_all("read", like, lambda each: (known,))
+        self._server_state = dict(zip(self._keys, theirs, strict=False))
         return weights
 
     def note(self, like: Tensor, segment: int, wave: int) -> CommGenerator[None]:
         """Record that the servers have this pipeline's waves up to this one; `waves` reads it."""
         numbers = torch.tensor([segment, wave])
-        yield from self._asked("note", like, lambda each: (numbers,))
+        yield from self._request_all("note", like, lambda each: (numbers,))
 
     def waves(self, like: Tensor) -> CommGenerator[Mapping[int, tuple[int, int, int]]]:
         """Return each pipeline's (generation, segment, wave) that every slice is known to contain."""
-        (rows,) = yield from self._asked("waves", like, lambda each: ())
+        (rows,) = yield from self._request_all("waves", like, lambda each: ())
         noted: dict[int, list[tuple[int, int, int]]] = {}
-        for pipeline, life, segment, wave in rows.tolist():
-            noted.setdefault(pipeline, []).append((life, segment, wave))
+        for pipeline, generation, segment, wave in rows.tolist():
+            noted.setdefault(pipeline, []).append((generation, segment, wave))
         most = max(map(len, noted.values()), default=0)
         return {pipeline: min(of_slices) for pipeline, of_slices in noted.items() if len(of_slices) == most}
 
@@ -227,7 +230,7 @@ class ParameterServerClient:
 
         Returns the updated weights of that range, (m,). `start` is as for `offer`; `unused` parameters are skipped.
         """
-        left = yield from self._not_yet_there(gradient, start)
+        left = yield from self._take_unpushed(gradient, start)
         if not left:
             return gradient[:0]
         return (
@@ -251,29 +254,29 @@ class ParameterServerClient:
             start: the gradient is final from this element on; None: all of it is, and the next call starts a new one.
             unused: the parameters that have no gradient, for `unused_by_all`.
         """
-        left = yield from self._not_yet_there(gradient, start)
+        left = yield from self._take_unpushed(gradient, start)
         if left:
             yield from self._push(
                 "offer", gradient, left, factor=1.0, unit=unit, reply=False, update=update, unused=unused
             )
 
-    def _not_yet_there(self, gradient: Tensor, start: int | None) -> CommGenerator[list[Slice]]:
+    def _take_unpushed(self, gradient: Tensor, start: int | None) -> CommGenerator[list[Slice]]:
         """Return the unpushed slices from `start` on, and mark them as pushed."""
         slices = self._slices((yield from locate()), gradient)
-        left = [each for each in slices if (start or 0) <= each.start < self._gone_from]
-        self._gone_from = inf if start is None else min([self._gone_from, *(each.start for each in left)])
+        left = [each for each in slices if (start or 0) <= each.start < self._pushed_from]
+        self._pushed_from = inf if start is None else min([self._pushed_from, *(each.start for each in left)])
         return left
 
     def mean(self, group: Group, like: Tensor) -> CommGenerator[Tensor]:
         """Return the mean of the members' offers, summed in member order, so bit-identical on all."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
-        questions = yield from self._questions(like, lambda each: (members,))
+        questions = yield from self._requests(like, lambda each: (members,))
         return (yield from ask_for_vector(questions, "mean", like))
 
     def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> CommGenerator[list[Part]]:
         """Return those of this replica's `unused` parameters that no member of the group used; call it after `mean`."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
-        answers = yield from ask((yield from self._questions(like, lambda each: (members,))), "unused")
+        answers = yield from ask((yield from self._requests(like, lambda each: (members,))), "unused")
         starts = {start for (answer,) in answers for start in answer.tolist()}
         return [part for part in unused if part.start in starts]
 
@@ -292,26 +295,26 @@ class ParameterServerClient:
     ) -> CommGenerator[Tensor]:
         """Push these adjacent slices of x (default: all); return the servers' values there, or x without `reply`."""
         self._number += 1
-        standing = yield from locate()
-        slices = slices or self._slices(standing, x)
-        seed = draw(self._seed, standing.stage, standing.pipeline, update)
-        payloads = dict(zip(slices, self._made_small(x, slices, unit, seed), strict=True))
+        context = yield from locate()
+        slices = slices or self._slices(context, x)
+        seed = draw(self._seed, context.stage, context.pipeline, update)
+        payloads = dict(zip(slices, self._compress(x, slices, unit, seed), strict=True))
         scale = unit if self._compressor is not None else 1.0
         numbers = torch.tensor([factor * scale, rate], dtype=torch.float64)
 
-        def question(each: Slice) -> Payload:
-            """Return [factor, learning rate, offsets of the unused parameters in this slice], then the slice's payload."""
+        def request(each: Slice) -> Payload:
+            """Return [factor, learning rate, offsets of this slice's unused parameters], then its payload."""
             starts = [part.start for part in unused if each.overlaps(part)]
             return (torch.cat((numbers, numbers.new_tensor(starts))) if starts else numbers, *payloads[each])
 
-        questions = yield from self._questions(x, question, slices)
+        questions = yield from self._requests(x, request, slices)
         if reply:
             count = sum(each.stop - each.start for each in slices)
             return (yield from ask_for_vector(questions, stream, x[:count]))[:count]
         yield from ask(questions, stream)
         return x
 
-    def _made_small(self, x: Tensor, slices: Sequence[Slice], unit: float, seed: int) -> list[Payload]:
+    def _compress(self, x: Tensor, slices: Sequence[Slice], unit: float, seed: int) -> list[Payload]:
         compressor = self._compressor
         if compressor is None:
             return [(each.of(x),) for each in slices]
@@ -319,52 +322,54 @@ class ParameterServerClient:
             check_finite(x, self._parts)
         payloads = []
         for each in slices:
-            if each not in self._coders:
+            if each not in self._codecs:
                 error = None if self._error is None else each.of(self._error)
-                self._coders[each] = ErrorFeedbackCodec(
+                self._codecs[each] = ErrorFeedbackCodec(
                     compressor, each.of(x), error=error, seed=draw(seed, each.start)
                 )
-            coder = self._coders[each]
-            payloads += coder.cut(coder.encode(each.of(x) / unit))
+            codec = self._codecs[each]
+            payloads += codec.cut(codec.encode(each.of(x) / unit))
         return payloads
 
-    def _slices(self, standing: ReplicaContext, x: Tensor) -> tuple[Slice, ...]:
+    def _slices(self, context: ReplicaContext, x: Tensor) -> tuple[Slice, ...]:
         """Return the slices of x, which are cached.
 
         The first ones are small, so that replies start before pushes saturate the link that carries their
         acknowledgements. The last ones are small, since no push overlaps with their replies.
         """
-        if self._cut_for == (x.nbytes, standing.shares):
+        if self._sliced_for == (x.nbytes, context.shares):
             return self.slices
-        usual = min(MOST_SLICE_BYTES, max(LEAST_SLICE_BYTES, int(x.nbytes * max(standing.shares)) // SLICES))
-        most = self._slice_bytes or usual
-        first = most if most <= LEAST_SLICE_BYTES else max(SMALLEST_BYTES, most // SMALLER)
+        default = min(MAX_SLICE_BYTES, max(MIN_SLICE_BYTES, int(x.nbytes * max(context.shares)) // SLICES_PER_SERVER))
+        most = self._slice_bytes or default
+        first = most if most <= MIN_SLICE_BYTES else max(SMALLEST_BYTES, most // FIRST_SLICE_DIVISOR)
         last = min(most, SMALLEST_BYTES)
         lengths = {"first": first // x.itemsize, "last": last // x.itemsize}
-        shares = (1.0,) if self._whole else standing.shares
+        shares = (1.0,) if self._whole else context.shares
         slices = cut(x.numel(), shares, most // x.itemsize, **lengths)
         if self._whole:
-            slices = dealt(align_to_parameters(slices, self._parts, x.numel()), standing.shares)
-        self.slices, self._cut_for = slices, (x.nbytes, standing.shares)
+            slices = balance_slices(align_to_parameters(slices, self._parts, x.numel()), context.shares)
+        self.slices, self._sliced_for = slices, (x.nbytes, context.shares)
         return self.slices
 
-    def _asked(self, stream: str, like: Tensor, question: Callable[[Slice], Payload]) -> CommGenerator[list[Tensor]]:
+    def _request_all(
+        self, stream: str, like: Tensor, request: Callable[[Slice], Payload]
+    ) -> CommGenerator[list[Tensor]]:
         """Send a request for every slice; return the joined replies, (n,) each, or [like] if they are empty."""
-        answers = yield from ask((yield from self._questions(like, question)), stream)
+        answers = yield from ask((yield from self._requests(like, request)), stream)
         if not answers or not all(answers):
             return [like]
         return [torch.cat(column).to(like.device) for column in zip(*answers, strict=True)]
 
-    def _questions(
-        self, like: Tensor, question: Callable[[Slice], Payload], slices: Sequence[Slice] = ()
+    def _requests(
+        self, like: Tensor, request: Callable[[Slice], Payload], slices: Sequence[Slice] = ()
     ) -> CommGenerator[list[tuple[Peer, Payload]]]:
         """Build the addressed request for each of these slices (default: all)."""
-        standing = yield from locate()
-        life = standing.generations.get(standing.pipeline, 0)
-        slices = slices or self._slices(standing, like)
-        headings = torch.tensor([SliceHeading(standing.stage, each.start, life, self._number) for each in slices])
+        context = yield from locate()
+        generation = context.generations.get(context.pipeline, 0)
+        slices = slices or self._slices(context, like)
+        headings = torch.tensor([SliceHeading(context.stage, each.start, generation, self._number) for each in slices])
         pairs = zip(headings.unbind(), slices, strict=True)
-        return [(server(each.server), (heading, *question(each))) for heading, each in pairs]
+        return [(server(each.server), (heading, *request(each))) for heading, each in pairs]
 
     # --- state
 
@@ -375,13 +380,13 @@ class ParameterServerClient:
 
     def state(self) -> dict[str, Tensor]:
         """Return the state tensors, as `HasState.state`."""
-        errors = [coder.error() for _, coder in sorted(self._coders.items(), key=lambda item: item[0].start)]
+        errors = [codec.error() for _, codec in sorted(self._codecs.items(), key=lambda item: item[0].start)]
         known = [error for error in errors if error is not None]
         error = torch.cat(known) if known else self._error
-        return {**self._theirs, **({} if error is None else {ERROR: error})}
+        return {**self._server_state, **({} if error is None else {ERROR: error})}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         """Load the state; `start` passes the optimiser's part on to servers that have no weights yet."""
         known = {key: tensor.clone() for key, tensor in tensors.items()}
-        self._coders, self._error, self._gone_from = {}, known.pop(ERROR, None), inf
-        self._theirs = known
+        self._codecs, self._error, self._pushed_from = {}, known.pop(ERROR, None), inf
+        self._server_state = known

@@ -98,8 +98,8 @@ class HetPipe(ParameterServerSynchroniser):
         self.timing, self._checks = timing, checks
         self._stage = 0
         self.waves = self._waves_of(1)
-        self._lacked = 0.0  # the largest staleness of any forward, in micro-batches
-        self._rate = 0.0  # learning rate of the last push
+        self._max_staleness = 0.0  # the largest staleness of any forward, in micro-batches
+        self._learning_rate = 0.0  # learning rate of the last push
         self._pushed: Tensor | None = None  # the weights without unpushed updates; None before the first pull
         self._begin_segment(clock=None)
 
@@ -121,11 +121,11 @@ class HetPipe(ParameterServerSynchroniser):
 
     def _begin_segment(self, *, clock: int | None) -> None:
         """Reset the counters. `clock` is the wave clock, which the local weights contain, or None if it is unknown."""
-        self._base = self._clock = self._contains = self._coming = clock
+        self._base_clock = self._clock = self._contained_clock = self._incoming_clock = clock
         self._first: int | None = None  # the segment's first micro-batch
-        self._made: int | None = None
+        self._segment_start: int | None = None
         self._forwards = 0  # forwards in this segment
-        self._needs: float = -inf  # the clock that the last forward needs
+        self._needed_clock: float = -inf  # the clock that the last forward needs
         self._renewed = False  # the next forward starts once the pulled weights are adopted
         self._pushed_after = 0  # updates in this segment at the last push
 
@@ -135,43 +135,43 @@ class HetPipe(ParameterServerSynchroniser):
         if self._first is None:
             self._first = microbatch
         self._forwards = microbatch - self._first + 1
-        if self._base is None or self._contains is None:
+        if self._base_clock is None or self._contained_clock is None:
             return True
-        self._needs = self._base + self.waves.needed(self._forwards)
-        if self._contains < self._needs:
+        self._needed_clock = self._base_clock + self.waves.needed(self._forwards)
+        if self._contained_clock < self._needed_clock:
             return True
         self._forward_begins()
         return False
 
     def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
-        # `_contains` alone is None if the first pull of the segment was cut short by a fence
-        if self._base is None or self._clock is None or self._pushed is None or self._contains is None:
-            self._base = self._clock = yield from read_clock()
+        # `_contained_clock` alone is None if the first pull of the segment was cut short by a fence
+        if self._base_clock is None or self._clock is None or self._pushed is None or self._contained_clock is None:
+            self._base_clock = self._clock = yield from read_clock()
             weights = yield from self._served.start(x[: self._count])
-            yield from self._note(x, self._base, begun=step)
+            yield from self._record_wave(x, self._base_clock, segment_start=step)
             return self._pulled(x, weights, clock=self._clock)
-        begun = step if self._made is None else self._made
-        made = step - begun
-        if made // self.waves.length > self._pushed_after // self.waves.length:  # else it would wait for itself
-            yield from self._push(x, made, self._rate, reply=False)
-            yield from self._end_wave(x, self._base + made // self.waves.length, begun)
-        if (self._stage == 0 or self._checks) and self._needs > self._clock:
-            self._clock = yield from read_clock(int(self._needs))
-        self._clock = max(self._clock, int(self._needs))  # the first stage has already waited for it
-        yield from self._check(x, self._clock, begun)
+        segment_start = step if self._segment_start is None else self._segment_start
+        updates = step - segment_start
+        if updates // self.waves.length > self._pushed_after // self.waves.length:  # else it would wait for itself
+            yield from self._push(x, updates, self._learning_rate, reply=False)
+            yield from self._end_wave(x, self._base_clock + updates // self.waves.length, segment_start)
+        if (self._stage == 0 or self._checks) and self._needed_clock > self._clock:
+            self._clock = yield from read_clock(int(self._needed_clock))
+        self._clock = max(self._clock, int(self._needed_clock))  # the first stage has already waited for it
+        yield from self._check_waves(x, self._clock, segment_start)
         pulled = self._pulled(x, (yield from self._served.read(x[: self._count])), clock=self._clock)
         self._renewed = True
         return pulled
 
     def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
-        """Return x with the servers' weights, which contain the waves before `clock`, plus the updates not yet pushed."""
+        """Return x with the servers' weights (all waves before `clock`) plus the updates not yet pushed."""
         own = x[: self._count]
         pending = None if self._pushed is None else own - self._pushed
-        self._pushed, self._coming = weights, clock
+        self._pushed, self._incoming_clock = weights, clock
         return cat([weights if pending is None else weights + pending, x[self._count :]])
 
     def adopted(self) -> None:
-        self._contains = self._coming
+        self._contained_clock = self._incoming_clock
         if self._renewed:
             self._renewed = False
             self._forward_begins()
@@ -179,52 +179,60 @@ class HetPipe(ParameterServerSynchroniser):
     def notes(self) -> Mapping[str, float]:
         """Add the waves pushed by this stage, and those that its last forward needed and contained."""
         known = super().notes()
-        if self._base is None or self._contains is None:
+        if self._base_clock is None or self._contained_clock is None:
             return known
-        pushed = self._base + self._pushed_after // self.waves.length
-        checked = {"lacked": self._lacked, "allowed": self.waves.bound} if self._checks else {}
-        return {**known, "pushed": pushed, "needed": max(self._needs, 0), "contained": self._contains, **checked}
+        pushed = self._base_clock + self._pushed_after // self.waves.length
+        checked = {"lacked": self._max_staleness, "allowed": self.waves.bound} if self._checks else {}
+        return {
+            **known,
+            "pushed": pushed,
+            "needed": max(self._needed_clock, 0),
+            "contained": self._contained_clock,
+            **checked,
+        }
 
     # --- after updates
 
     def scope(self, step: int) -> str | None:
-        if self._made is None:
-            self._made = step - 1
-        return None if (step - self._made) % (self._push_every or self.waves.length) else ""
+        if self._segment_start is None:
+            self._segment_start = step - 1
+        return None if (step - self._segment_start) % (self._push_every or self.waves.length) else ""
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        assert self._made is not None
-        if self._base is None or self._clock is None or self._pushed is None:
+        assert self._segment_start is not None
+        if self._base_clock is None or self._clock is None or self._pushed is None:
             return x  # this pipeline was declared lost before it had the servers' weights
-        known, begun, made = self._clock, self._made, step - self._made
-        ends = made % self.waves.length == 0
-        next_wave = self._base + self.waves.needed(self._forwards + self.waves.length)
+        known, segment_start, updates = self._clock, self._segment_start, step - self._segment_start
+        ends = updates % self.waves.length == 0
+        next_wave = self._base_clock + self.waves.needed(self._forwards + self.waves.length)
         if ends and self._staleness > 0 and known < next_wave:  # avoids a second pull during the next wave
             known = yield from read_clock()  # it may have advanced
         if ends and self._staleness > 0:
-            yield from self._check(x, known, begun)
-        weights = yield from self._push(x, made, learning_rate, reply=ends and self._staleness > 0)
+            yield from self._check_waves(x, known, segment_start)
+        weights = yield from self._push(x, updates, learning_rate, reply=ends and self._staleness > 0)
         if not ends:
             return x
-        self._clock = max(known, (yield from self._end_wave(x, self._base + made // self.waves.length, begun)))
+        self._clock = max(
+            known, (yield from self._end_wave(x, self._base_clock + updates // self.waves.length, segment_start))
+        )
         return x if weights is None else self._pulled(x, weights, clock=known)
 
-    def _push(self, x: Tensor, made: int, rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
+    def _push(self, x: Tensor, updates: int, rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
         """Push this segment's unpushed updates; with `reply`, return the servers' weights."""
         own = x[: self._count]
         assert self._pushed is not None
         update, self._pushed = own - self._pushed, own.clone()
-        self._pushed_after, self._rate = made, rate
+        self._pushed_after, self._learning_rate = updates, rate
         factor = 1 / len((yield from locate()).live) if self._mean else 1.0
         unit = (rate or 1.0) / self._batch_size
-        step = (self._made or 0) + made
+        step = (self._segment_start or 0) + updates
         weights = yield from self._served.add(update, factor=factor, unit=unit, reply=reply, update=step)
         self._changes += 1
         return weights if reply else None
 
-    def _end_wave(self, x: Tensor, wave: int, begun: int) -> CommGenerator[int]:
+    def _end_wave(self, x: Tensor, wave: int, segment_start: int) -> CommGenerator[int]:
         """Report that the servers have this wave, and return the clock."""
-        yield from self._note(x, wave, begun=begun)
+        yield from self._record_wave(x, wave, segment_start=segment_start)
         return (yield from wave_done(wave))
 
     # --- staleness checks
@@ -235,19 +243,21 @@ class HetPipe(ParameterServerSynchroniser):
         Raises:
             RuntimeError: it exceeds the bound.
         """
-        if not self._checks or self._base is None or self._contains is None:
+        if not self._checks or self._base_clock is None or self._contained_clock is None:
             return
-        lacking = self._forwards - 1 - (self._contains - self._base) * self.waves.length
+        lacking = self._forwards - 1 - (self._contained_clock - self._base_clock) * self.waves.length
         if lacking > self.waves.bound:
-            raise RuntimeError(f"weights lack {lacking} micro-batches of others, and may lack {self.waves.bound:g}")
-        self._lacked = max(self._lacked, lacking)
+            raise RuntimeError(
+                f"weights lack {lacking} micro-batches of other pipelines; the bound is {self.waves.bound:g}"
+            )
+        self._max_staleness = max(self._max_staleness, lacking)
 
-    def _note(self, x: Tensor, wave: int, *, begun: int) -> CommGenerator[None]:
-        """Record this wave on the servers, for `_check`; `begun` is the step before the segment, equal on all replicas."""
+    def _record_wave(self, x: Tensor, wave: int, *, segment_start: int) -> CommGenerator[None]:
+        """Record this wave on the servers, for `_check_waves`; `segment_start` is the step before the segment."""
         if self._checks:
-            yield from self._served.note(x[: self._count], begun, wave)
+            yield from self._served.note(x[: self._count], segment_start, wave)
 
-    def _check(self, x: Tensor, clock: int, begun: int) -> CommGenerator[None]:
+    def _check_waves(self, x: Tensor, clock: int, segment_start: int) -> CommGenerator[None]:
         """Check that the servers have `clock` waves of every live pipeline that has work.
 
         Raises:
@@ -255,24 +265,26 @@ class HetPipe(ParameterServerSynchroniser):
         """
         if not self._checks or not self._count:
             return
-        noted, standing = (yield from self._served.waves(x[: self._count])), (yield from locate())
-        for pipeline in standing.live:
-            life, segment, wave = noted.get(pipeline, (0, -1, 0))
-            if segment != begun or life != standing.generations.get(pipeline, 0):
-                wave = clock if standing.generations.get(pipeline, 0) else 0  # a rejoined pipeline starts here
-            if pipeline != standing.pipeline and wave < clock:
-                raise RuntimeError(f"the clock says {clock}, and servers have {wave} waves of pipeline {pipeline}")
+        noted, context = (yield from self._served.waves(x[: self._count])), (yield from locate())
+        for pipeline in context.live:
+            generation, segment, wave = noted.get(pipeline, (0, -1, 0))
+            if segment != segment_start or generation != context.generations.get(pipeline, 0):
+                wave = clock if context.generations.get(pipeline, 0) else 0  # a rejoined pipeline starts here
+            if pipeline != context.pipeline and wave < clock:
+                raise RuntimeError(
+                    f"the wave clock is {clock}, but the servers have {wave} waves of pipeline {pipeline}"
+                )
 
     # --- sync points
 
     def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         """Push an unfinished wave, and record that this pipeline has no more work, even if it got no batch at all."""
-        made = 0 if self._made is None else step - self._made
-        if made > self._pushed_after and self._pushed is not None:
-            yield from self._push(x, made, learning_rate, reply=False)
+        updates = 0 if self._segment_start is None else step - self._segment_start
+        if updates > self._pushed_after and self._pushed is not None:
+            yield from self._push(x, updates, learning_rate, reply=False)
         if self._pushed is None:  # the replicas that got batches may be lost before they initialise the servers
             yield from self._served.start(x[: self._count])
-        yield from self._note(x, NO_MORE, begun=step - made)
+        yield from self._record_wave(x, NO_MORE, segment_start=step - updates)
         return x
 
     def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:

@@ -68,5 +68,5 @@ def test_all_restart_after_a_stop_even_those_who_sat_out_the_last_update() -> No
 
 
 def test_what_is_right_on_average_only_is_refused() -> None:
-    with pytest.raises(UserError, match=r"^--compressor qsgd:4: .* give one that only leaves out"):
+    with pytest.raises(UserError, match=r"^--compressor qsgd:4 is not contractive: .* give a contractive one"):
         make_synchroniser(Settings(sync="ef21", compressor="qsgd:4"))

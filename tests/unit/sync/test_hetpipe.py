@@ -202,7 +202,7 @@ def test_pipelines_of_one_speed_pull_once_a_wave(stages: int) -> None:
 
 def test_a_clock_that_is_ahead_of_the_servers_is_noticed() -> None:
     job = VirtualJob(sync=lambda: HetPipe(Forgetful(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
-    with pytest.raises(RuntimeError, match="the clock says 1, and servers have 0 waves of pipeline"):
+    with pytest.raises(RuntimeError, match="the wave clock is 1, but the servers have 0 waves of pipeline"):
         JobRun(job).run()
 
 

@@ -61,5 +61,5 @@ def test_weights_that_stay_are_averaged_exactly_after_as_many_steps_as_the_tree_
 
 
 def test_a_graph_with_a_way_round_is_refused() -> None:
-    with pytest.raises(UserError, match=r"RelaySGD needs .*a tree; of 8 replicas there are .*chain"):
+    with pytest.raises(UserError, match=r"RelaySGD needs .*a tree; for 8 replicas use .*chain"):
         make_synchroniser(Settings(sync="relaysum", topology="ring")).says(1, 8)

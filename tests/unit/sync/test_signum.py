@@ -82,7 +82,7 @@ def test_whoever_misses_a_vote_goes_by_its_own() -> None:
 def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
     sync = Signum()
     sync.begin(torch.zeros(6), (Part("conv.weight", Size((2, 2)), 0), Part("conv.bias", Size((2,)), 4)))
-    with pytest.raises(UserError, match=r"^1 of 2 numbers of conv.bias's gradient are not finite"):
+    with pytest.raises(UserError, match=r"^1 of 2 elements of conv.bias's gradient are not finite"):
         next(sync.combine(torch.tensor([1.0, 1.0, 1.0, 1.0, 1.0, float("nan")]), 1, Group(0, (0, 1))))
 
 

@@ -36,8 +36,8 @@ def test_step_sizes_with_which_replicas_never_agree_are_told(
     ("words", "expected"),
     [
         (["--topology", "rng"], "--topology rng: choose from "),
-        (["--topology", "base-k"], "--topology base-k: CHOCO-SGD needs a graph that stays the same"),
-        (["--compressor", "qsgd:4"], "--compressor qsgd:4: what neighbours know of a replica would run away from it"),
+        (["--topology", "base-k"], "--topology base-k: CHOCO-SGD needs a static graph"),
+        (["--compressor", "qsgd:4"], "--compressor qsgd:4 is not contractive"),
         (["--compressor", "sgn"], "--compressor sgn: choose from "),
         (["--stepsizes", "0.5,x"], "--stepsizes 0.5,x: expected numbers, as 0.5,0.2,0.1"),
         (["--stepsizes", "-1"], "--consensus-stepsize -1: expected a number above 0"),

@@ -1,10 +1,10 @@
-"""Codes of a few bits, side by side in bytes: no byte more goes over the wire than their bits fill.
+"""Pack codes of a few bits into bytes, without padding between them.
 
-2 bits    dcba hgfe ..ji                  the first code of a byte is in its lowest bits
-9 bits    a b c d e f g h i j             the lowest 8 bits of every code,
-          hgfedcba ......ji               and after those of all the highest one
+    2 bits    dcba hgfe ..ji                  the first code of a byte is in its lowest bits
+    9 bits    a b c d e f g h i j             the lowest 8 bits of every code,
+              hgfedcba ......ji               followed by the highest bit of every code
 
-On a CPU NumPy does by the byte what PyTorch is several times as slow at.
+On a CPU, NumPy does the byte-wise work, at which PyTorch is several times slower.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from torch.nn.functional import pad
 
 from pipeline.sync.compression.ops.chunking import PIECE, chunk_size, pieces
 
-_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes
+_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 
 
 def fields(bits: int) -> tuple[int, ...]:
-    """How codes of so many bits are cut, lowest first, so that some of each part fill a byte.
+    """Split a code's bits, lowest first, into fields whose widths divide 8.
 
     >>> fields(1), fields(7), fields(9), fields(16)
     ((1,), (4, 2, 1), (8, 1), (8, 8))
@@ -34,7 +34,7 @@ def fields(bits: int) -> tuple[int, ...]:
 
 
 def packed_bytes(count: int, bits: int) -> list[int]:
-    """What the fields of so many codes fill.
+    """Return the bytes that each field of `count` codes takes.
 
     >>> packed_bytes(10, 2), packed_bytes(10, 9)
     ([3], [10, 2])
@@ -43,12 +43,12 @@ def packed_bytes(count: int, bits: int) -> list[int]:
 
 
 def pack(codes: Iterable[Tensor], bits: int, x: Tensor) -> Tensor:
-    """Codes from 0 to 2^bits - 1, uint8 or int32, of one of x's `pieces` after another, as (m,) uint8."""
-    if bits in (1, 8) and x.numel() <= PIECE:  # as most parameters are: nothing has to be put together
+    """Pack codes from 0 to 2^bits - 1 into (m,) uint8; `codes` yields one uint8 or int32 tensor per chunk of x."""
+    if bits in (1, 8) and x.numel() <= PIECE:  # the common case: one chunk, one field
         (only,) = codes
         return squeezed(only, bits).to(torch.uint8)
     packed, widths = torch.empty(sum(packed_bytes(x.numel(), bits)), dtype=torch.uint8, device=x.device), fields(bits)
-    for each, places in zip(codes, _places(packed, bits, x), strict=True):
+    for each, places in zip(codes, _field_slices(packed, bits, x), strict=True):
         if len(widths) == 1:
             places[0].copy_(squeezed(each, bits))
             continue
@@ -58,10 +58,10 @@ def pack(codes: Iterable[Tensor], bits: int, x: Tensor) -> Tensor:
 
 
 def unpack(packed: Tensor, bits: int, x: Tensor) -> Iterator[Tensor]:
-    """The inverse: the codes of one of x's pieces after another, uint8, or int32 if they have more than 8 bits."""
+    """Invert `pack`: yield the codes of each chunk of x, as uint8, or as int32 if they have more than 8 bits."""
     widths, dtype = fields(bits), torch.uint8 if bits <= 8 else torch.int32
     tables = {width: _codes_of_bytes(width, x.device) for width in widths if width < 8}
-    for piece, places in zip(pieces(x), _places(packed.to(x.device), bits, x), strict=True):
+    for piece, places in zip(pieces(x), _field_slices(packed.to(x.device), bits, x), strict=True):
         parts = [
             place if width == 8 else spread(place, tables[width], torch.empty_like(piece, dtype=torch.uint8))
             for width, place in zip(widths, places, strict=True)
@@ -72,8 +72,8 @@ def unpack(packed: Tensor, bits: int, x: Tensor) -> Iterator[Tensor]:
         yield codes
 
 
-def _places(packed: Tensor, bits: int, x: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """Where the codes of x's pieces lie: of each piece, one place in every field."""
+def _field_slices(packed: Tensor, bits: int, x: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Yield, for each chunk of x, its slice of every field in `packed`."""
     widths, size = fields(bits), chunk_size(x)
     parts = torch.split(packed, packed_bytes(x.numel(), bits)) if len(widths) > 1 else (packed,)
     if x.numel() <= size:
@@ -82,10 +82,10 @@ def _places(packed: Tensor, bits: int, x: Tensor) -> Iterator[tuple[Tensor, ...]
 
 
 def squeezed(codes: Tensor, width: int) -> Tensor:
-    """Codes of 1, 2, 4 or 8 bits, (n,) uint8, as ceil(n width / 8) bytes, the lowest of each number.
+    """Pack codes of 1, 2, 4 or 8 bits, (n,) uint8, into ceil(n width / 8) integers, whose lowest bytes hold the result.
 
-    Those of a byte are one number, which is multiplied by a few powers of two: each code comes to its place in the
-    highest byte, and whatever else comes of it lies below, where no two things meet.
+    The codes of one output byte are read as one integer and multiplied by a sum of powers of two. That moves each code
+    to its place in the highest byte; the other partial products do not overlap, so nothing carries into it.
     """
     if width == 8:
         return codes
@@ -97,17 +97,17 @@ def squeezed(codes: Tensor, width: int) -> Tensor:
 
 
 def filled(x: Tensor, count: int) -> Tensor:
-    """x, (n,), with zeros behind it up to a multiple of `count`; x itself where none are missing."""
+    """Return x, (n,), zero-padded to a multiple of `count`; x itself if it needs no padding."""
     missing = -x.numel() % count
     return pad(x, (0, missing)) if missing else x
 
 
 def flags(compare: Callable[[Any, float], Any], x: Tensor, bound: float) -> Tensor:
-    """1 where this comparison (of `operator`) is true, else 0, as uint8."""
-    if x.device.type == "cpu" and x.dtype != torch.bfloat16 and x.numel():  # NumPy's strides of nothing are 0
+    """Return `compare(x, bound)` as uint8; `compare` is a function of `operator`."""
+    if x.device.type == "cpu" and x.dtype != torch.bfloat16 and x.numel():  # NumPy gives empty arrays stride 0
         return torch.from_numpy(compare(x.numpy(), bound)).view(torch.uint8)
-    found: Tensor = compare(x, bound)
-    return found.view(torch.uint8)
+    out: Tensor = compare(x, bound)
+    return out.view(torch.uint8)
 
 
 @cache
@@ -117,35 +117,36 @@ def _codes_of_bytes(width: int, device: torch.device) -> Tensor:
 
 
 def table(meanings: Tensor, places: Tensor) -> Tensor:
-    """What each byte stands for, (256, 8 / width): the meanings of its codes.
+    """Return the lookup table from a byte to the values of its codes, (256, 8 / width).
 
     Args:
-        meanings: (2^width,), of every code. places: (8 / width,), the bits at which the codes of a byte begin.
+        meanings: (2^width,), the value of each code.
+        places: (8 / width,), the bit offsets of a byte's codes.
     """
     codes = torch.arange(256, device=places.device)[:, None] >> places & len(meanings) - 1
     return meanings[codes]
 
 
-def spread(packed: Tensor, table: Tensor, found: Tensor) -> Tensor:
-    """found, (n,), filled with what the bytes stand for; the last one may stand for more than is left."""
+def spread(packed: Tensor, table: Tensor, out: Tensor) -> Tensor:
+    """Decode the bytes through `table` into `out`, (n,); the last byte may hold surplus codes."""
     count = table.shape[1]
-    whole = found.numel() // count
-    rows, rest = found[: whole * count].view(-1, count), found[whole * count :]
-    if found.device.type == "cpu":
-        raw = _WORDS[found.itemsize]  # NumPy has no bfloat16
+    whole = out.numel() // count
+    rows, rest = out[: whole * count].view(-1, count), out[whole * count :]
+    if out.device.type == "cpu":
+        raw = _WORDS[out.itemsize]  # NumPy has no bfloat16
         np.take(table.view(raw).numpy(), packed[:whole].numpy(), axis=0, out=rows.view(raw).numpy(), mode="clip")
     else:
         torch.index_select(table, 0, packed[:whole].to(torch.int32), out=rows)
     if rest.numel():
         rest.copy_(table[packed[whole:].long()].view(-1)[: rest.numel()])
-    return found
+    return out
 
 
 def looked_up(packed: Tensor, table: Tensor, like: Tensor) -> Tensor:
-    """What these bytes stand for, as a new vector, one of its `pieces` after another."""
-    found = torch.empty_like(like)
-    if found.numel() <= PIECE:
-        return spread(packed, table, found)
-    for piece, place in zip(pieces(found), torch.split(packed, chunk_size(found) // table.shape[1]), strict=True):
+    """Decode the bytes through `table` into a new vector like `like`, chunk by chunk."""
+    out = torch.empty_like(like)
+    if out.numel() <= PIECE:
+        return spread(packed, table, out)
+    for piece, place in zip(pieces(out), torch.split(packed, chunk_size(out) // table.shape[1]), strict=True):
         spread(place, table, piece)
-    return found
+    return out

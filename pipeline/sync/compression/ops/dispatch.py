@@ -1,7 +1,7 @@
-"""Which vectors go through compiled loops (`loops.py`) in place of one tensor operation after another.
+"""Decide which vectors go through the Numba kernels (`numba_kernels.py`) instead of tensor operations.
 
-Loading Numba and compiling a loop take a second or two, which jobs of small models and jobs on GPUs are spared. Who
-has paid that for a long vector has them for short ones too, where one call takes the place of a dozen.
+Loading Numba and compiling a kernel takes a second or two, which small models and GPU jobs are spared. Once a long
+vector has paid that cost, short ones use the kernels too, since one call replaces a dozen operations.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from types import ModuleType
 import torch
 from torch import Tensor
 
-LEAST = 1 << 16  # numbers
-LOOPS = "pipeline.sync.compression.ops.numba_kernels"
+LEAST = 1 << 16  # elements
+KERNEL_MODULE = "pipeline.sync.compression.ops.numba_kernels"
 
 
 def numba_kernels_for(x: Tensor) -> ModuleType | None:
-    """The module `loops`, if x, (n,), is worth it and lies as they need it."""
-    suits = x.is_cpu and x.dtype is torch.float32 and x.is_contiguous() and not x.requires_grad
-    worth = x.numel() >= (2 if LOOPS in sys.modules else LEAST)  # fewer than two may have any stride
-    return import_module(LOOPS) if suits and worth else None
+    """Return the kernel module if x, (n,), is a contiguous float32 CPU vector that is long enough, else None."""
+    supported = x.is_cpu and x.dtype is torch.float32 and x.is_contiguous() and not x.requires_grad
+    worth = x.numel() >= (2 if KERNEL_MODULE in sys.modules else LEAST)  # fewer than two may have any stride
+    return import_module(KERNEL_MODULE) if supported and worth else None

@@ -1,7 +1,7 @@
-"""The work of some compressors in one pass over memory, compiled by Numba, for long vectors on a CPU (`fused.py`).
+"""Single-pass Numba kernels for some compressors, for long vectors on a CPU (see `dispatch.py`).
 
-Arrays are (n,) and contiguous, numbers float32. Loops have no branches, so that they become vector instructions, and
-let other threads run. But for the sum, each comes to the same bits as the tensor operations that it stands for.
+Arrays are (n,), contiguous and float32. The loops are branch-free, so that they vectorise, and release the GIL. Except
+for the sum, each kernel is bit-identical to the tensor operations that it replaces.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ Array = NDArray[Any]
 Loop = TypeVar("Loop", bound=Callable[..., Any])
 
 _TINY = float(np.finfo(float32).tiny)
-_SUMMED = 1024  # numbers that are added up in float32
+_SUMMED = 1024  # elements per float32 partial sum
 
 
 def _compiled(**options: Any) -> Callable[[Loop], Loop]:
-    """At its first call."""
+    """Return a decorator that compiles a function at its first call."""
     return cast("Callable[[Loop], Loop]", numba.njit(nogil=True, error_model="numpy", **options))
 
 
 @_compiled(fastmath={"reassoc"})
 def sum_of_sizes(x: Array) -> float:
-    """|x|_1; inf where a thousand neighbours are too much for a float32."""
+    """Return |x|_1; inf if a partial sum overflows float32."""
     total = 0.0
     for start in range(0, x.size, _SUMMED):
         some, part = x[start : start + _SUMMED], float32(0)
@@ -40,8 +40,8 @@ def sum_of_sizes(x: Array) -> float:
 
 @_compiled()
 def nearest_levels(x: Array, block: int, most: int, levels: Array, units: Array) -> None:
-    """Writes the payload of `int8`."""
-    bits, unit_bits = x.view(int32), units.view(int32)  # sizes of floats are in the order of their bits
+    """Write the payload of `Int8`."""
+    bits, unit_bits = x.view(int32), units.view(int32)  # float magnitudes order like their bit patterns
     for at in range(units.size):
         start, stop, largest = at * block, (at + 1) * block, int32(0)
         some, sizes, place = x[start:stop], bits[start:stop], levels[start:stop]
@@ -56,7 +56,7 @@ def nearest_levels(x: Array, block: int, most: int, levels: Array, units: Array)
 
 @_compiled()
 def drawn_levels(x: Array, unit: float, most: int, drawn: Array, codes: Array) -> None:
-    """Writes the codes of `levels`; drawn: 32 random bits for each."""
+    """Write the codes of `encode_levels`; `drawn` has 32 random bits per element."""
     u, s = float32(unit), float32(most)
     for i in range(x.size):
         level = np.rint(x[i] / u + float32(drawn[i]) * float32(2.0**-32))
@@ -65,9 +65,9 @@ def drawn_levels(x: Array, unit: float, most: int, drawn: Array, codes: Array) -
 
 @_compiled()
 def two_bits_with_error(x: Array, error: Array, threshold: float, gather: int, left: Array, packed: Array) -> None:
-    """Writes the bytes of `two_bit` for x + error, and what they leave out; `gather` as it is there."""
+    """Write `TwoBit`'s bytes for x + error, and the new residual to `left`; `gather` is its packing multiplier."""
     t = float32(threshold)
-    codes = np.zeros(4096, uint8)  # which stay in the cache
+    codes = np.zeros(4096, uint8)  # small enough to stay in the cache
     fours = codes.view(np.uint32)
     for start in range(0, x.size, codes.size):
         some, before, after, place = x[start : start + codes.size], error[start:], left[start:], packed[start // 4 :]

@@ -1,8 +1,8 @@
-"""Random numbers for every element of a vector, from a state that is a tensor: the same ones on every device.
+"""A stateless per-element random generator that gives the same numbers on every device.
 
 SplitMix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators", OOPSLA 2014) as tensor operations:
 
-    state ── take(state, 3) ──► 3 numbers, and the state after them       nothing is kept here, and no GPU waited for
+    state ── take(state, 3) ──► 3 numbers, and the next state       the state is a tensor, so no GPU sync is needed
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from torch import Tensor
 
 from pipeline.sync.compression.ops.chunking import chunk_size, pieces
 
-DRAWN = 1 << 15  # numbers; a part of a piece
+DRAWN = 1 << 15  # elements; divides the chunk size
 
 
 def _signed(number: int) -> int:
-    """The signed number of the same 64 bits."""
+    """Return the signed integer with the same 64 bits."""
     return (number + (1 << 63)) % (1 << 64) - (1 << 63)
 
 
@@ -27,7 +27,7 @@ _MIXES = ((30, _signed(0xBF58476D1CE4E5B9)), (27, _signed(0x94D049BB133111EB)), 
 
 
 def take(state: Tensor, count: int) -> tuple[Tensor, Tensor]:
-    """The next numbers, (count,) int64 of 64 random bits; and the state after them, () int64."""
+    """Return the next `count` random integers, (count,) int64, and the next state, () int64."""
     z = torch.arange(1, count + 1, device=state.device).mul_(_GAMMA).add_(state)
     for shift, factor in _MIXES:
         z.bitwise_xor_((z >> shift).bitwise_and_((1 << 64 - shift) - 1)).mul_(factor)
@@ -35,10 +35,10 @@ def take(state: Tensor, count: int) -> tuple[Tensor, Tensor]:
 
 
 def noise(state: Tensor, x: Tensor) -> tuple[Iterator[Tensor], Tensor]:
-    """32 random bits for every number of x, int32, one of its `pieces` after another; and the state after them.
+    """Return 32 random bits per element of x, as one int32 tensor per chunk, and the next state.
 
-    Those of the first DRAWN numbers are drawn, and one more for every DRAWN, which is added to them. So any two are
-    independent, which is all that means and variances of sums ask for.
+    Only DRAWN values are generated, plus one offset for each run of DRAWN elements. That makes the values pairwise
+    independent, which suffices for the means and variances of sums.
     """
     rows = max(1, -(-x.numel() // DRAWN))
     drawn, after = take(state, rows + (min(x.numel(), DRAWN) + 1) // 2)
@@ -48,5 +48,5 @@ def noise(state: Tensor, x: Tensor) -> tuple[Iterator[Tensor], Tensor]:
 
 
 def rounded(x: Tensor, bits: Tensor) -> Tensor:
-    """x, (n,) float32, up or down to a whole number by 32 random bits each, so that its mean stays x; in place."""
+    """Round x, (n,) float32, stochastically and in place, using 32 random bits per element."""
     return x.add_(bits.to(x.dtype), alpha=2**-32).round_()
