@@ -271,7 +271,7 @@ def test_another_edition_is_an_error_at_the_start_and_a_warning_when_a_pipeline_
         for incarnation, answer in ((0, None), (1, {"type": "stop"})):
             agent = channel.connect(f"127.0.0.1:{launcher.port}", KEY, timeout_s=20)
             if incarnation:
-                launcher.order("stop")
+                launcher.broadcast_stop("stop")
             agent.send({**hello("w1", "another"), "ranks": [0, 2], "incarnation": incarnation})
             assert agent.receive() == answer
             agent.close()
