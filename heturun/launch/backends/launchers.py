@@ -280,7 +280,7 @@ class LaunchEnded(NamedTuple):
 class LaunchedProcess:
     """A running launch command and the tail of its output. `signalled`: the launcher asked it to end."""
 
-    starter: LaunchCommand
+    launch: LaunchCommand
     process: subprocess.Popen[bytes]
     output: deque[str] = field(default_factory=lambda: deque(maxlen=TAIL_LINES))
     signalled: bool = False

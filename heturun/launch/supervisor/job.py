@@ -151,8 +151,8 @@ class Job:
         Call it on the main thread before any other thread exists, as `die_with_parent` requires.
         """
         helpers = [helper for helper in self.plan.helpers if not helper.role.on_demand]
-        for starter in [*self.launch_commands.first(), *map(self._register_helper, helpers)]:
-            self._spawn(starter, starter.argv, die_with_parent)
+        for launch in [*self.launch_commands.first(), *map(self._register_helper, helpers)]:
+            self._spawn(launch, launch.argv, die_with_parent)
 
     def _register_helper(self, helper: Helper) -> LaunchCommand:
         self.started_helpers.add(helper.rank)
@@ -161,23 +161,21 @@ class Job:
 
     def _start_more(self, *more: LaunchCommand) -> None:
         """Start launch commands once the launcher has threads. Call it on the main thread, to which they are tied."""
-        for starter in more:
-            running = self._spawn(starter, tied(starter.argv), None)
+        for launch in more:
+            running = self._spawn(launch, tied(launch.argv), None)
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
 
-    def _spawn(
-        self, starter: LaunchCommand, argv: Sequence[str], preexec: Callable[[], None] | None
-    ) -> LaunchedProcess:
+    def _spawn(self, launch: LaunchCommand, argv: Sequence[str], preexec: Callable[[], None] | None) -> LaunchedProcess:
         process = subprocess.Popen(
             argv,
             env=environment(os.environ, self.key.hex()),
-            stdin=subprocess.PIPE if starter.key_on_stdin else subprocess.DEVNULL,
+            stdin=subprocess.PIPE if launch.key_on_stdin else subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             start_new_session=True,  # so that Ctrl-C reaches the launcher alone
             preexec_fn=preexec,
         )
-        running = LaunchedProcess(starter, process)
+        running = LaunchedProcess(launch, process)
         self.running.append(running)
         if process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):  # its exit status will show the failure
@@ -292,8 +290,8 @@ class Job:
         Until then, events may be unread, for example because the launcher was suspended.
         """
         for event in list(self.ended):
-            starter = event.running.starter
-            if not any((rank, starter.incarnation) in self.connected for rank in starter.ranks):
+            launch = event.running.launch
+            if not any((rank, launch.incarnation) in self.connected for rank in launch.ranks):
                 self.ended.remove(event)
                 self.job_state = self.job_state.after(self._launch_failure(event), time.monotonic())
 
@@ -316,9 +314,9 @@ class Job:
                 f"pipeline {number} is lost: {self._describe(action.verdict)}; {_pipelines_left(action.left)}"
             )
             self.control.abandon(ranks, action.incarnation)
-            self._terminate(lambda starter: bool(self.job_state.unstarted(starter.ranks, starter.incarnation)), ranks)
+            self._terminate(lambda launch: bool(self.job_state.unstarted(launch.ranks, launch.incarnation)), ranks)
         elif isinstance(action, CleanUpPipeline):
-            self._terminate(lambda starter: not self.job_state.open(starter.ranks, starter.incarnation), ranks)
+            self._terminate(lambda launch: not self.job_state.open(launch.ranks, launch.incarnation), ranks)
         else:
             allowed = self.rules.max_restarts
             self.console.note(f"pipeline {number} starts again ({action.incarnation} of {allowed} restarts)")
@@ -333,7 +331,7 @@ class Job:
     def _terminate(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
         """Terminate launch commands of `ranks` that meet `condition`; they may be stuck on a dead host."""
         for running in self._alive():
-            if set(running.starter.ranks) & set(ranks) and condition(running.starter):
+            if set(running.launch.ranks) & set(ranks) and condition(running.launch):
                 running.signal(signal.SIGTERM)
 
     def _describe(self, verdict: RootCause) -> str:
@@ -355,19 +353,19 @@ class Job:
         If a signal from elsewhere killed it, it is the cause for all its ranks, even those that their agents then
         stopped.
         """
-        starter, lines = ended.running.starter, ssh_errors_last(ended.running.output)
+        launch, lines = ended.running.launch, ssh_errors_last(ended.running.output)
         status = _shell_status(ended.status)
         killed = ended.status < 0 and not ended.running.signalled
-        ranks = starter.ranks if killed else self.job_state.open(starter.ranks, starter.incarnation)
-        unstarted = self.job_state.unstarted(ranks, starter.incarnation)
+        ranks = launch.ranks if killed else self.job_state.open(launch.ranks, launch.incarnation)
+        unstarted = self.job_state.unstarted(ranks, launch.incarnation)
         when = "before its processes had started" if unstarted else "before its processes"
-        first = f"{starter.name} {_describe_exit(status)} {when}"
+        first = f"{launch.name} {_describe_exit(status)} {when}"
         if lines and unstarted and not killed:
             lines[-1] = self._with_remedy(lines[-1], ranks)
         if lines and self.job_state.elastic is not None:  # one line suffices, since the job continues
             first, lines = f"{first}: {lines[-1]}", []
         text = "\n".join([f"{first}:", *lines] if lines else [first])
-        return Lost(ranks, text, starter.incarnation, status if killed else None)
+        return Lost(ranks, text, launch.incarnation, status if killed else None)
 
     def _with_remedy(self, message: str, ranks: Sequence[int]) -> str:
         """Append the remedy, if one is known, to an error about a host of `ranks`; the job then exits with status 2."""
@@ -385,8 +383,8 @@ class Job:
         first = (
             f"not started within {self.rules.start_s:g} s: {named}; check those hosts, or give more time with --timeout"
         )
-        late = [running for running in self.running if set(running.starter.ranks) & set(self.job_state.missing)]
-        lines = [f"{running.starter.name}: {line}" for running in late for line in ssh_errors_last(running.output)]
+        late = [running for running in self.running if set(running.launch.ranks) & set(self.job_state.missing)]
+        lines = [f"{running.launch.name}: {line}" for running in late for line in ssh_errors_last(running.output)]
         return RootCause(self.job_state.missing[0], None, "\n".join([*lines, first]))
 
     def _alive(self) -> list[LaunchedProcess]:
@@ -397,7 +395,7 @@ class Job:
         self.stopping = True
         self.control.broadcast_stop("stop")
         for running in self._alive():
-            if self.job_state.unstarted(running.starter.ranks, running.starter.incarnation):
+            if self.job_state.unstarted(running.launch.ranks, running.launch.incarnation):
                 running.signal(signal.SIGTERM)  # it may still be connecting
         if self._until(lambda: self.job_state.closed and not self.control.has_agents(), STOP_S):
             self._until(self._ended, LEAVE_S)
@@ -416,7 +414,7 @@ class Job:
 
     def _is_lost(self, running: LaunchedProcess) -> bool:
         """Return whether a launch command belongs to a lost pipeline; its host may be down, so it is not waited for."""
-        return self.job_state.has_lost(running.starter.ranks, running.starter.incarnation)
+        return self.job_state.has_lost(running.launch.ranks, running.launch.incarnation)
 
     def _ended(self) -> bool:
         """Return whether nothing runs on any host; an agent disconnects once all its processes have exited."""
