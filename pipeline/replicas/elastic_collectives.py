@@ -195,7 +195,7 @@ class ElasticCollectives:
             what = f"stage {world.stage}" if kind == "local" else "every stage"
             logger.warning(
                 f"--server-balance {kind} needs {sharding.REQUIREMENTS[kind]}: all servers keep as much of {what}",
-                flush=True,
+                extra=STDOUT,
             )
         self.elastic_group.shares, self.elastic_group.copies = (
             given or sharding.even(len(found)),
@@ -260,7 +260,7 @@ class ElasticCollectives:
         mine = [self.world.rank, self.world.incarnation]
         with suppress(*DEFERRED_ERRORS):
             if self.elastic_group.client.first("tcp fallback", mine).result() == mine:
-                print(f"--replica-transport nccl: falling back to TCP, because {reason}", extra=STDOUT)
+                logger.warning(f"--replica-transport nccl: falling back to TCP, because {reason}", extra=STDOUT)
 
     # --- who writes for all
 

@@ -12,7 +12,7 @@ from pipeline.core.actions import Op
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key
 from pipeline.hetero.emulator.model import EmulatedBlock, EmulatedCriterion, emulated_model, samples
-from pipeline.hetero.emulator.precise_sleep import SleepClock, Waiting
+from pipeline.hetero.emulator.precise_sleep import DeadlineClock, SleepClock
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
@@ -49,7 +49,7 @@ class NumberedSamples:
     size: int
 
 
-def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Waiting | None = None) -> Task:
+def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: DeadlineClock | None = None) -> Task:
     """The task of a run with --emulate: an epoch is as many updates as --max-steps says, or 100.
 
     stages: of the layout, each a worker.

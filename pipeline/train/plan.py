@@ -20,7 +20,7 @@ from pipeline.data.loader import Samples
 from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
 from pipeline.data.sampler import EpochOrder, TrainSampler
 from pipeline.errors import UserError
-from pipeline.hetero.emulator.precise_sleep import Waiting
+from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
@@ -62,7 +62,7 @@ class EmulatedTiming:
     """How long forwards and backwards last at least, in seconds, by whose clock: an emulation."""
 
     seconds: Mapping[Op, float]
-    clock: Waiting
+    clock: DeadlineClock
 
 
 @dataclass(frozen=True, kw_only=True)

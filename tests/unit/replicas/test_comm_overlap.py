@@ -246,7 +246,9 @@ def test_a_forward_begins_when_the_first_slices_of_the_mean_gradient_are_there()
     with contacts_to(store) as (comm_context, beside):
         sync = sync_with(stage, "dist_sync")
         mixer = NoMixer()
-        reducer = SynchroniserReducer(stage.weights, StageVector(stage), sync, comm_context, mixer, beside=beside)
+        reducer = SynchroniserReducer(
+            stage.weights, StageVector(stage), sync, comm_context, mixer, background_runner=beside
+        )
         for number in range(3):
             step(stage, number)
             store.ask()

@@ -109,7 +109,7 @@ def test_synchronous_adpsgd_in_pairs_of_two_replicas_is_model_averaging() -> Non
 
 
 @pytest.mark.parametrize(
-    ("calendar", "picture"),
+    ("step_schedule", "picture"),
     [
         (LocalSteps(local_steps=4), "...A...A...A"),
         (LocalSteps(local_steps=4, initial_steps=3), "..LA...A...A"),
