@@ -19,8 +19,8 @@ from pipeline.core.registry import as_markdown
 from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.datasets.registry import DATASETS, datasets_as_markdown
 from pipeline.models.registry import MODELS
-from pipeline.sync.compression.registry import compressors_as_markdown
-from pipeline.sync.registry import synchronisers_as_markdown
+from pipeline.sync.compression.registry import COMPRESSORS
+from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.checkpointing.resume import table_as_markdown
 
 
@@ -52,13 +52,13 @@ def topologies_as_markdown() -> str:
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "chocosgd": networks_as_markdown,
-    "compressors": compressors_as_markdown,
+    "compressors": lambda: as_markdown("| `--compressor` | what is sent |", COMPRESSORS.items()),
     "datasets": datasets_as_markdown,
     "models": models_as_markdown,
     "options": lambda: flags_as_markdown({"resnet": DATASETS["images"], "bert": DATASETS["tokens"]}),
     "profiles": profiles_as_markdown,
     "resume": table_as_markdown,
-    "synchronisers": synchronisers_as_markdown,
+    "synchronisers": lambda: as_markdown("| `--sync` | algorithm |", SYNCHRONISERS.items()),
     "topologies": topologies_as_markdown,
 }
 PLACE = re.compile(r"(<!-- table (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

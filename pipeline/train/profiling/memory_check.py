@@ -29,7 +29,7 @@ from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.stage.optim.state import STEP, state_keys
-from pipeline.stage.optim.unwrapped_step import bare_optimizer
+from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
@@ -172,7 +172,7 @@ def num_moments(settings: SyncConfig) -> int:
     """How many values the optimiser keeps for every weight."""
     if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)
-    optimizer, _ = bare_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))])
+    optimizer = build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))])
     known = state_keys(optimizer)
     return 1 if known is None else len(known - {STEP})
 

@@ -133,7 +133,7 @@ def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
     parts = (Part("conv.weight", Size((2, 2)), 0), Part("conv.bias", Size((2,)), 4))
     coder = PerParameterCodec(named("sign"), torch.zeros(6), parts)
     for bad in float("nan"), float("inf"):
-        with pytest.raises(UserError, match=r"^1 of 2 numbers of conv.bias's gradient are not finite"):
+        with pytest.raises(UserError, match=r"^1 of 2 elements of conv.bias's gradient are not finite"):
             coder.encode(torch.tensor([1.0, 1.0, 1.0, 1.0, 1.0, bad]))
     assert coder.encode(torch.full((6,), 3e38)), "large numbers are finite, whatever their sum"
 
@@ -150,8 +150,8 @@ def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
         ({"sync": "ef_sgd", "compressor": "sign:3"}, "--compressor sign:3: sign has no number; give sign"),
         ({"sync": "ef_sgd", "compressor": "top-k:x"}, "--compressor top-k:x: 'x' is not a number; give one as in"),
         ({"sync": "ef_sgd", "compressor": "top-k:"}, "--compressor top-k:: '' is not a number; give one as in"),
-        ({"sync": "ef_sgd", "compressor": "top-k:2"}, "--compressor top-k:2: expected the part that is sent, above 0"),
-        ({"sync": "ef_sgd", "compressor": "top-k:nan"}, "--compressor top-k:nan: expected the part that is sent"),
+        ({"sync": "ef_sgd", "compressor": "top-k:2"}, "--compressor top-k:2: expected the fraction to send, above 0"),
+        ({"sync": "ef_sgd", "compressor": "top-k:nan"}, "--compressor top-k:nan: expected the fraction to send"),
     ],
 )
 def test_a_mistake_is_one_line(options: dict[str, str], words: str) -> None:

@@ -263,7 +263,7 @@ def test_how_fast_replicas_agree_is_said() -> None:
         (
             "parallel_choco",
             "one-peer-exponential",
-            "CHOCO-SGD needs a graph that stays the same and a graph whose edges go both ways; of 8 replicas there are "
+            "CHOCO-SGD needs a static graph and an undirected graph; for 8 replicas use "
             "complete, ring, torus, star, chain, hypercube, random-regular",
         ),
         ("d_psgd", "torus:2", "torus has no number; give torus"),

@@ -79,7 +79,7 @@ def test_what_is_said_at_the_start_is_of_teams() -> None:
 
 def test_where_mates_may_be_apart_there_are_no_teams() -> None:
     for name in ("preduce", "adpsgd", "dist_sync"):
-        with pytest.raises(UserError, match=f"--team 2 with --sync {name}: mates have to make the same steps; choose"):
+        with pytest.raises(UserError, match=f"--team 2 with --sync {name}: teams need an algorithm in which all rep"):
             make_synchroniser(Settings(sync=name, team=2))
 
 
