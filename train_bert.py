@@ -74,6 +74,7 @@ def main() -> None:
     settings = parse_bert(sys.argv[1:], data_sets=datasets.DATASETS["tokens"])
     with report_failures():
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=Path(__file__).parent)
+        world.select_device(settings.device)
         use_threads(world)
         if settings.emulate:
             task = make_emulated(settings, stages=world.num_stages, pipelines=world.num_pipelines)

@@ -33,6 +33,7 @@ def main() -> None:
     settings = parse_resnet(sys.argv[1:], data_sets=datasets.DATASETS["images"])
     with report_failures():
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=Path(__file__).parent)
+        world.select_device(settings.device)
         use_threads(world)
         if settings.emulate:
             task = make_emulated(settings, stages=world.num_stages, pipelines=world.num_pipelines)

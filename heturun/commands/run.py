@@ -124,6 +124,7 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
 def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
+    from heturun.launch.devices import with_predicted_devices
 
     cluster, directory = _cluster(options), working_directory()
     here = local_hosts(cluster)
@@ -144,6 +145,7 @@ def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
         launching_host=next(iter(here), hosts.LOCAL),
     )
     process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
+    process_plan = with_predicted_devices(process_plan, local_hosts=() if options.print else here)
     _check_pipelines(options, len(process_plan.pipelines()))
     return _as_threads(process_plan) if options.launcher == "threads" else process_plan
 
@@ -164,7 +166,9 @@ def resolve_layout(
     names = partial(plan.on_cluster, local_names=hosts.local_names(), here=here)
     layout = names(layout, cluster)
     fallback = plan.fallback_layout(command, layout, cluster, gpus=hosts.num_gpus(os.environ))
-    return (layout, []) if fallback is None else (names(fallback, cluster), [plan.fallback_note(fallback, layout)])
+    if fallback is None:
+        return layout, []
+    return names(fallback, cluster), [plan.fallback_note(fallback, layout, device=plan.value_of(command, "--device"))]
 
 
 def local_hosts(cluster: Cluster) -> list[str]:

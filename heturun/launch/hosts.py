@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from pipeline.cluster.addresses import Address, resolve
+from pipeline.cluster.nvidia import count_gpus
 from pipeline.errors import UserError
 
 LOCAL = "localhost"
@@ -63,9 +64,7 @@ def address_towards(host: str) -> str:
 
 def num_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
     """Count the NVIDIA GPUs visible to this process, without initialising CUDA."""
-    visible = environ.get("CUDA_VISIBLE_DEVICES")
-    here = sum(path.name.removeprefix("nvidia").isdigit() for path in devices.glob("nvidia*"))
-    return here if visible is None else min(here, len([name for name in visible.split(",") if name.strip()]))
+    return count_gpus(environ, devices)
 
 
 def common_subnet(own: str, others: Iterable[str]) -> str | None:

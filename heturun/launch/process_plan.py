@@ -132,7 +132,9 @@ class ProcessPlan:
         """The command with an explicit --placement, for processes that heturun does not start itself."""
         if self.placement is None or self.training_script is None or value_of(self.command, "--placement") is not None:
             return self.command
-        return (*self.command, "--placement", self.placement.name)
+        gpu_shape = self.placement.is_shape and self.placement.rows[0][0].kind == "gpu"  # a bare shape means CPUs
+        device = ("--device", "cuda") if gpu_shape and value_of(self.command, "--device") is None else ()
+        return (*self.command, "--placement", self.placement.name, *device)
 
     def worlds(self) -> tuple[tuple[Process, ...], ...]:
         """Return the MPI worlds: one per pipeline, with the stages as ranks; without a layout, one for all."""
@@ -167,7 +169,10 @@ def plan_job(
     if placement is None:
         processes = _without_layout(cluster)
     else:
-        check(placement, cluster.limits)
+        limits = cluster.limits
+        if value_of(command, "--device") == "cpu":  # the layout's GPUs need not exist
+            limits = {host: each._replace(gpus=None) for host, each in limits.items()}
+        check(placement, limits)
         processes = _with_layout(cluster, placement)
         notes += _idle_note(cluster, placement, processes)
     several = processes[-1].pipeline > 0 or served
@@ -230,12 +235,14 @@ def _shipped_default_rows() -> tuple[tuple[Device, ...], ...]:
     return tuple(tuple(rgpu(host, first + stage) for host in ("w0", "w1") for first in (0, 4)) for stage in range(4))
 
 
-def fallback_note(fallback: Placement, layout: Placement) -> str:
+def fallback_note(fallback: Placement, layout: Placement, *, device: str | None = None) -> str:
     """Return the note that explains which layout is used instead, and why."""
-    kind = {"cpu": "CPUs", "gpu": "GPUs"}[fallback.rows[0][0].kind]
+    on_gpus = fallback.rows[0][0].kind == "gpu"
+    where = "this machine" if device else f"this machine's {'GPUs' if on_gpus else 'CPUs'}"
+    flag = " --device cuda" if on_gpus and not device else ""
     return (
-        f"layout {layout.name} is for hosts {', '.join(layout.hosts)}; on this machine's {kind}: --placement "
-        f"{fallback.name} ({fallback.num_stages} stage(s) x {fallback.num_pipelines} pipeline(s)); "
+        f"layout {layout.name} is for hosts {', '.join(layout.hosts)}; on {where}: --placement "
+        f"{fallback.name} ({fallback.num_stages} stage(s) x {fallback.num_pipelines} pipeline(s)){flag}; "
         "to choose another, give --placement or edit my_device in device_list.py"
     )
 

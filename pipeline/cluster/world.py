@@ -26,6 +26,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.cpu_limits import available_cores, cgroup_cpu_quota
+from pipeline.cluster.devices import choose_device, cuda_device_count, layout_device
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
@@ -42,9 +43,9 @@ from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
 
-logger = get_logger(__name__)
-
 __all__ = ["World", "abort_mpi", "control_channel", "join_world", "report_failures"]
+
+logger = get_logger(__name__)
 
 _SHUTDOWN_S = 10.0  # how long rank 0 keeps the store open for the others at the end
 
@@ -74,8 +75,8 @@ def join_world(
 def _load_layout(me: RankInfo, spec: str | None, directory: Path) -> Placement:
     """Load the layout when heturun did not pass one; a single process needs none."""
     if spec is None and me.size == 1:
-        anything = gpu(0) if torch.cuda.is_available() else Device(LOCAL, "cpu", 0)
-        return Placement("single", ((anything,),))
+        anything = gpu(0) if cuda_device_count() else Device(LOCAL, "cpu", 0)
+        return Placement("1x1", ((anything,),))
     return load_placement(spec, directory=directory)
 
 
@@ -145,8 +146,10 @@ class World:
         self.pipeline, self.stage = divmod(me.rank, self.num_stages)
         self.address = os.environ.get("HETURUN_ADDRESS") or "127.0.0.1"
         self._workers = placement.workers()
-        self.device = _torch_device(self._workers[self.rank].device, warn=me.local_rank == 0)
-        self.shares_gpu = self.device.type == "cuda" and _is_shared(placement, self._workers[self.rank].device)
+        provisional = layout_device(placement, me.rank)  # until `select_device` has checked it
+        self.device, self.shares_gpu = provisional.device, provisional.shared
+        self.device_option: str | None = None  # the value of --device
+        self._device_selected = False
         self.oversubscribed = me.local_size > len(available_cores())  # if so, busy-waiting must be avoided
         self.uses_nccl = False  # whether replicas may all-reduce with NCCL; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
@@ -161,6 +164,26 @@ class World:
         self._pipeline_group: Any = None
         self._communicator: Any = None
         self._visits: Counter[str] = Counter()
+
+    def select_device(self, option: str | None, *, quiet: bool = False) -> None:
+        """Choose this rank's device as `--device option` asks, and log the choice unless `quiet`.
+
+        Only the first call counts; `connect` makes it, with None, if nobody has.
+
+        Raises:
+            UserError: a GPU is asked for that is missing or that torch cannot use.
+        """
+        if self._device_selected:
+            return
+        self._device_selected, self.device_option = True, option
+        if "HETURUN_ELSEWHERE" in os.environ and option != "cpu":  # a dry run for another host, with other GPUs
+            return
+        choice = choose_device(option, self.placement, self.identity)
+        self.device, self.shares_gpu = choice.device, choice.shared
+        if choice.warning and not quiet:
+            logger.warning(choice.warning)
+        if choice.info and not quiet:
+            logger.info(choice.info)
 
     @property
     def is_connected(self) -> bool:
@@ -205,6 +228,7 @@ class World:
         """
         if self._connected:
             return
+        self.select_device(None)
         self._connected = True
         if self.device.type == "cuda":
             torch.cuda.set_device(self.device)
@@ -414,25 +438,3 @@ class World:
                 self.store.wait(keys, timedelta(seconds=min(self.timeout_s, _SHUTDOWN_S)))
         except RuntimeError as error:
             logger.warning(f"warning: a rank did not shut down cleanly: {' '.join(str(error).split())}")
-
-
-def _is_shared(placement: Placement, device: Device) -> bool:
-    return sum(other == device for row in placement.stages for other in row) > 1
-
-
-def _torch_device(device: Device, *, warn: bool) -> torch.device:
-    """Return the torch device to compute on. Without CUDA a GPU falls back to the CPU, with one warning per host."""
-    if device.kind == "cpu":
-        return torch.device("cpu")
-    if not torch.cuda.is_available():
-        if warn:
-            logger.warning(
-                f"warning: no CUDA on {socket.gethostname()}: {device} and its other GPU workers run on the CPU"
-            )
-        return torch.device("cpu")
-    if device.index >= torch.cuda.device_count():
-        raise UserError(
-            f"{device} does not exist: {socket.gethostname()} has {torch.cuda.device_count()} GPUs; "
-            "choose a --placement for them, or let workers share one with shared=True"
-        )
-    return torch.device("cuda", device.index)

@@ -23,6 +23,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.cuda_timer import CudaTimer
 from pipeline.stage.flight_recorder import FlightRecorder
+from pipeline.stage.run_ahead import RunAheadLimit
 from pipeline.stage.stage import Stage
 from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of
 from pipeline.transport.protocol import Tensors, Transport
@@ -146,6 +147,7 @@ class Executor:
             may copy them. wrap: gives other handlers for training (a simulated straggler). look_ahead: how many actions
             a program is read ahead.
         clock: tells the time of a device that the host runs ahead of, and records in place of `hooks.record`.
+        run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
     """
 
     def __init__(
@@ -164,6 +166,7 @@ class Executor:
         wrap: Callable[[Handlers], Handlers] | None = None,
         look_ahead: int = LOOK_AHEAD,
         clock: CudaTimer | None = None,
+        run_ahead: RunAheadLimit | None = None,
     ) -> None:
         self.stage, self.transport, self.hooks = stage, transport, hooks
         self.position, self.workers = position, shape.workers
@@ -184,6 +187,8 @@ class Executor:
         self._evaluation = handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}
         training = handlers if wrap is None else wrap(handlers)
         self._training = training if clock is None else clock.timed(training)
+        if run_ahead is not None:
+            self._training, self._evaluation = run_ahead.wrap(self._training), run_ahead.wrap(self._evaluation)
 
     def _handlers(self) -> Handlers:
         return {

@@ -14,6 +14,7 @@ from pipeline.settings import Settings
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.checkpointing.manager import broadcast_resume_state
 from pipeline.train.data_check import check_same_data
+from pipeline.train.device_setup import set_up_device
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import resolve_partition
 from pipeline.train.plan import Task, plan_run, with_launch_order
@@ -37,6 +38,7 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     task = replace(task, model=with_all_ties(task.model))
     set_log_level(settings.log_level)
+    set_up_device(settings, world)
     with logging_rank(world.rank):
         _evaluate(settings, task, world)
 

@@ -41,6 +41,7 @@ from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.checkpointing.manager import broadcast_resume_state
 from pipeline.train.checkpointing.preflight import check_weights
 from pipeline.train.data_check import check_same_data
+from pipeline.train.device_setup import set_up_device
 from pipeline.train.evaluate import evaluate
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
@@ -74,6 +75,7 @@ def train(settings: Settings, task: Task, world: World) -> None:
         PeerLost: another rank went away.
     """
     set_log_level(settings.log_level)
+    set_up_device(settings, world)
     keep_freed_memory()
     atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
     check_layout(settings, world)

@@ -102,4 +102,6 @@ def _world_of(world: World, rank: int) -> World:
     me = dataclasses.replace(
         world.identity, rank=rank, size=placement.size, local_rank=rank, local_size=placement.size, mpi=False
     )
-    return World(me, placement, timeout_s=world.timeout_s, control=world.control)
+    thread_world = World(me, placement, timeout_s=world.timeout_s, control=world.control)
+    thread_world.select_device(world.device_option, quiet=True)
+    return thread_world

@@ -25,6 +25,7 @@ from pipeline.core.actions import Handlers
 from pipeline.core.trace import Recorder, shift
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.loader import InputSupply, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
+from pipeline.data.loader_tuning import LoadingMonitor
 from pipeline.data.sampler import ValidationSampler
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
@@ -40,9 +41,11 @@ from pipeline.schedules import program as schedules
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
+from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.build_replicas import make_sync_components, plan_segments
 from pipeline.train.checkpointing.manager import CheckpointManager
+from pipeline.train.loader_setup import input_ranks, loader_workers
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Task
@@ -198,7 +201,8 @@ class Trainer:
         train, span = self.task.train, (assignment.samples, assignment.begin, assignment.end)
         if self.world.stage == 0:
             feed = self._feed(train.inputs, *span, self._workers())
-            self.hooks.inputs = InputSupply(iter(feed))
+            warns = self.world.rank in input_ranks(self.world)[:1]  # one rank per host
+            self.hooks.inputs = InputSupply(self._loading.watch(iter(feed)) if warns else iter(feed))
         if self.world.is_last_stage:
             may_differ = self.task.criterion.uneven or self.collectives.is_elastic
             self.hooks.targets = TargetSupply(
@@ -210,10 +214,10 @@ class Trainer:
             )
 
     def _workers(self) -> int:
-        """Return the number of loader processes: --workers, else two if images have to be decoded."""
-        if self.settings.workers is not None:
-            return self.settings.workers
-        return 2 if self.task.photos else 0
+        """Return the number of processes that read inputs."""
+        return loader_workers(
+            self.settings.workers, self.plan, self.task, self.world, elastic=self.collectives.is_elastic
+        )
 
     def _feed(
         self, samples: Samples, sampler: MicrobatchSampler, start: int, stop: int | None, workers: int
@@ -225,6 +229,7 @@ class Trainer:
             stop_microbatch=stop,
             workers=workers,
             pin_memory=self.world.device.type == "cuda",
+            device=self.world.device,
             timeout_s=self.world.timeout_s,
         )
 
@@ -310,6 +315,7 @@ class Trainer:
             record=self.recorder.record if self.cuda_timer is None else None,
         )
         self.executor = self._make_executor(slowdowns)
+        self._loading = LoadingMonitor(workers=self._workers(), busy_s=lambda: self.executor.busy_s)
         self.progress = LiveProgress(world.control)
         self.log: TrainingLog | NullTrainingLog = self._make_log() if world.is_last_stage else NullTrainingLog()
         self.pulse = LiveStats(self._busy_and_blocked_s, now=perf_counter)
@@ -390,6 +396,7 @@ class Trainer:
             wrap=partial(_slowed_down, device=device, straggler=straggler),
             look_ahead=look_ahead_for(self.world.num_stages),
             clock=self.cuda_timer,
+            run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
         )
 
     def _make_log(self) -> TrainingLog:
