@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.ops.bit_packing import flags, looked_up, pack, table
+from pipeline.sync.compression.ops.bit_packing import decode_bytes, flags, pack, table
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.protocol import StatelessCompressor
 
@@ -35,4 +35,4 @@ class OneBit(StatelessCompressor):
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         bits, means = (tensor.to(like.device) for tensor in payload)
-        return looked_up(bits, table(means.to(like.dtype), torch.arange(8, device=like.device)), like)
+        return decode_bytes(bits, table(means.to(like.dtype), torch.arange(8, device=like.device)), like)

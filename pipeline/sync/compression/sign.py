@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.ops.bit_packing import flags, looked_up, pack, table
-from pipeline.sync.compression.ops.chunking import pieces, sum_of_sizes
+from pipeline.sync.compression.ops.bit_packing import decode_bytes, flags, pack, table
+from pipeline.sync.compression.ops.chunking import l1_norm, pieces
 from pipeline.sync.compression.protocol import StatelessCompressor
 
 
@@ -23,12 +23,12 @@ class ScaledSign(StatelessCompressor):
     """Payload: the bits, 8 per byte and lowest first, and the mean magnitude as a float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        scale = sum_of_sizes(x) / max(1, x.numel())
+        scale = l1_norm(x) / max(1, x.numel())
         return (signs(x), scale.to(torch.float32)), memory
 
     def decode(self, payload: Payload, like: Tensor) -> Tensor:
         bits, scale = (tensor.to(like.device) for tensor in payload)
-        return looked_up(bits, _signs_of_bytes(like.dtype, like.device) * scale.to(like.dtype), like)
+        return decode_bytes(bits, _signs_of_bytes(like.dtype, like.device) * scale.to(like.dtype), like)
 
 
 @cache

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.ops.chunking import pieces, sum_of_sizes
+from pipeline.sync.compression.ops.chunking import l1_norm, pieces
 from pipeline.sync.compression.protocol import StatelessCompressor
 from pipeline.sync.compression.two_bit import decode_signs, encode_signs
 
@@ -22,7 +22,7 @@ class Ternary(StatelessCompressor):
     """Payload: the words of `TwoBit`, and a as a float32."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
-        threshold = 0.7 * float(sum_of_sizes(x)) / max(1, x.numel())
+        threshold = 0.7 * float(l1_norm(x)) / max(1, x.numel())
         total = count = torch.zeros((), dtype=torch.float64, device=x.device)
         for piece in pieces(x):
             magnitudes = piece.abs()

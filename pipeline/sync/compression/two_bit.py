@@ -16,7 +16,7 @@ from torch import Tensor
 
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.compression.ops.bit_packing import filled, flags, looked_up, table
+from pipeline.sync.compression.ops.bit_packing import decode_bytes, filled, flags, table
 from pipeline.sync.compression.ops.chunking import chunk_size, pieces
 from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.protocol import StatelessCompressor
@@ -71,4 +71,4 @@ def decode_signs(words: Tensor, scale: Tensor, like: Tensor) -> Tensor:
     """Decode those words to plus or minus `scale`, (), and 0."""
     scale = scale.to(like)
     each = table(torch.stack([0 * scale, 0 * scale, -scale, scale]), torch.arange(6, -1, -2, device=like.device))
-    return looked_up(words.to(like.device).view(torch.uint8), each, like)
+    return decode_bytes(words.to(like.device).view(torch.uint8), each, like)

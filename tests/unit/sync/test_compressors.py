@@ -15,7 +15,7 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.error_feedback import Ef21Feedback, ErrorFeedback
 from pipeline.sync.compression.ops.bit_packing import fields, pack, packed_bytes, unpack
-from pipeline.sync.compression.ops.chunking import PIECE, pieces, sum_of_sizes
+from pipeline.sync.compression.ops.chunking import PIECE, l1_norm, pieces
 from pipeline.sync.compression.ops.dispatch import numba_kernels_for
 from pipeline.sync.compression.ops.rng import take
 from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
@@ -405,4 +405,4 @@ def test_compiled_loops_send_and_keep_the_bits_of_tensor_operations(
 @pytest.mark.parametrize("scale", [1.0, 1e-42, 1e37])
 def test_sizes_of_a_long_vector_add_up_beyond_the_range_of_its_numbers(scale: float) -> None:
     x = vector(LONG) * scale
-    assert float(sum_of_sizes(x)) == pytest.approx(float(x.double().abs().sum()), rel=1e-6, abs=0)
+    assert float(l1_norm(x)) == pytest.approx(float(x.double().abs().sum()), rel=1e-6, abs=0)

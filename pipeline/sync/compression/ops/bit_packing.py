@@ -142,7 +142,7 @@ def spread(packed: Tensor, table: Tensor, out: Tensor) -> Tensor:
     return out
 
 
-def looked_up(packed: Tensor, table: Tensor, like: Tensor) -> Tensor:
+def decode_bytes(packed: Tensor, table: Tensor, like: Tensor) -> Tensor:
     """Decode the bytes through `table` into a new vector like `like`, chunk by chunk."""
     out = torch.empty_like(like)
     if out.numel() <= PIECE:

@@ -24,11 +24,11 @@ def pieces(x: Tensor) -> tuple[Tensor, ...]:
     return (x,) if x.numel() <= size else torch.split(x, size)  # skips a slow split for the many small parameters
 
 
-def sum_of_sizes(x: Tensor) -> Tensor:
+def l1_norm(x: Tensor) -> Tensor:
     """Return |x|_1, () float64."""
     if x.is_cpu and x.dtype is torch.float32 and x.numel() < LEAST:  # the same bits with or without Numba
         return torch.scalar_tensor(abs(x.detach().numpy()).sum(dtype="float64"), dtype=torch.float64)
-    if (kernels := numba_kernels_for(x)) and isfinite(total := kernels.sum_of_sizes(x.numpy())):
+    if (kernels := numba_kernels_for(x)) and isfinite(total := kernels.l1_norm(x.numpy())):
         return torch.scalar_tensor(total, dtype=torch.float64)
     return _reduce_chunks(x, lambda piece, dtype: piece.abs().sum(dtype=dtype)).sum()
 

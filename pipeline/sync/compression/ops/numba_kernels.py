@@ -27,7 +27,7 @@ def _compiled(**options: Any) -> Callable[[Loop], Loop]:
 
 
 @_compiled(fastmath={"reassoc"})
-def sum_of_sizes(x: Array) -> float:
+def l1_norm(x: Array) -> float:
     """Return |x|_1; inf if a partial sum overflows float32."""
     total = 0.0
     for start in range(0, x.size, _SUMMED):
