@@ -42,7 +42,7 @@ class VersionChecker:
         self._launcher = launcher
         self._first: ControlMessage | None = None
 
-    def complaint(self, hello: ControlMessage) -> str | None:
+    def mismatch(self, hello: ControlMessage) -> str | None:
         """Return a line that names both hosts and their versions, or None if the versions match."""
         if hello["type"] == "agent":
             known = self._launcher

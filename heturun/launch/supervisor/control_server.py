@@ -214,7 +214,7 @@ class ControlServer:
         incarnation = int(hello.get("incarnation", 0))
         ranks = tuple(int(rank) for rank in (hello["ranks"] if hello["type"] == "agent" else [hello["rank"]]))
         with self._lock:
-            mismatch = self._versions.complaint(hello)
+            mismatch = self._versions.mismatch(hello)
         if mismatch is not None and incarnation == 0:
             self._deliver(Failed(ranks[0], mismatch, secondary=False, status=USER_ERROR_STATUS))
             self._deliver(Lost(ranks, mismatch))

@@ -237,13 +237,13 @@ def hello(host: str, edition: str | None, kind: str = "agent") -> channel.Contro
 
 def test_agents_have_what_the_launcher_has_and_processes_what_the_first_one_has() -> None:
     known = VersionChecker(hello("w0", "0.1.0 (sources a)"))
-    assert known.complaint(hello("w1", "0.1.0 (sources a)")) is None
-    other = known.complaint(hello("w1", "0.1.0 (sources b)"))
+    assert known.mismatch(hello("w1", "0.1.0 (sources a)")) is None
+    other = known.mismatch(hello("w1", "0.1.0 (sources b)"))
     assert other == "w1 has heturun 0.1.0 (sources b), w0 has 0.1.0 (sources a); install the same on every host"
-    assert "w2 has heturun without a version" in (known.complaint({"type": "agent", "host": "w2"}) or "")
-    assert known.complaint(hello("w1", "mine", "process")) is None
-    assert known.complaint(hello("w2", "mine", "process")) is None
-    assert "w3 has heturun yours, w1 has mine" in (known.complaint(hello("w3", "yours", "process")) or "")
+    assert "w2 has heturun without a version" in (known.mismatch({"type": "agent", "host": "w2"}) or "")
+    assert known.mismatch(hello("w1", "mine", "process")) is None
+    assert known.mismatch(hello("w2", "mine", "process")) is None
+    assert "w3 has heturun yours, w1 has mine" in (known.mismatch(hello("w3", "yours", "process")) or "")
 
 
 def test_an_edition_tells_of_every_change_in_the_sources(tmp_path: Path) -> None:
