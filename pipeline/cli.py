@@ -1,9 +1,9 @@
-"""The command lines of train_resnet.py and train_bert.py: options and help as `Settings` declares them.
+"""Command lines of train_resnet.py and train_bert.py, generated from the flags of `Settings`.
 
     >>> parse_resnet(["--epochs", "3", "--pipeline", "1f1b"]).num_microbatches
     4
 
-Nothing here imports torch.
+This module does not import torch.
 """
 
 from __future__ import annotations
@@ -39,15 +39,16 @@ _RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLU
 
 
 def parse_resnet(argv: Sequence[str], *, data_sets: Collection[str] = ()) -> Settings:
-    """Settings of train_resnet.py; a mistake prints one line and exits with status 2.
+    """Parse the arguments of train_resnet.py; on a usage error, print one line and exit with status 2.
 
-    `data_sets`: the names that --help shows for --dataset.
+    Args:
+        data_sets: the names that --help lists for --dataset.
     """
     return _parse(argv, make_parser("resnet", data_sets=data_sets), task="resnet")
 
 
 def parse_bert(argv: Sequence[str], *, data_sets: Collection[str] = ()) -> Settings:
-    """Settings of train_bert.py, likewise."""
+    """Parse the arguments of train_bert.py, as `parse_resnet` does for its script."""
     return _parse(argv, make_parser("bert", data_sets=data_sets), task="bert")
 
 
@@ -75,14 +76,15 @@ def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
 
 
 def flags_as_markdown(data_sets: Mapping[str, Collection[str]] = MappingProxyType({})) -> str:
-    """Every option in Markdown, a table for each of `GROUPS`: option, default (ResNet's / BERT's), meaning.
+    """Return one Markdown table per group of options: option, default (ResNet / BERT), description.
 
-    `data_sets`: the names of each task's.
+    Args:
+        data_sets: task -> the names of its data sets.
     """
     return "\n\n".join(
         "\n".join(
             [
-                f"### {title.capitalize()}\n\n| option | default | meaning |\n|---|---|---|",
+                f"### {title.capitalize()}\n\n| option | default | description |\n|---|---|---|",
                 *(row for flag in flags for row in _rows(flag, data_sets)),
             ]
         )
@@ -91,25 +93,25 @@ def flags_as_markdown(data_sets: Mapping[str, Collection[str]] = MappingProxyTyp
 
 
 def _rows(flag: Flag, data_sets: Mapping[str, Collection[str]]) -> Iterator[str]:
-    """One, or where tasks differ in more than the default one for each."""
-    whose: dict[str, list[str]] = {}  # what is said -> of which tasks
+    """Yield the table row of a flag, or one row per task if the descriptions differ."""
+    tasks_by_text: dict[str, list[str]] = {}  # description -> tasks
     for task in filter(flag.applies_to, TASKS):
-        whose.setdefault(_meaning(flag, _names(flag, task, data_sets.get(task, ()))), []).append(task)
-    for text, tasks in whose.items():
-        defaults = [_shown(getattr(default_settings(task), flag.field)) for task in tasks]
+        tasks_by_text.setdefault(_description(flag, _names(flag, task, data_sets.get(task, ()))), []).append(task)
+    for text, tasks in tasks_by_text.items():
+        defaults = [_format_default(getattr(default_settings(task), flag.field)) for task in tasks]
         value = " / ".join(dict.fromkeys(word for word in defaults if word))
         only = "" if len(tasks) == len(TASKS) else f" ({', '.join(tasks)})"
-        also = f", `{option(flag.alias)}`" if flag.alias else ""
-        yield f"| `{option(flag.field)}`{also}{only} | {value} | {text} |"
+        alias = f", `{option(flag.alias)}`" if flag.alias else ""
+        yield f"| `{option(flag.field)}`{alias}{only} | {value} | {text} |"
 
 
 def _names(flag: Flag, task: str, data_sets: Collection[str]) -> Collection[str]:
-    """What may be given, if it is one of some names; only the scripts know the data sets."""
+    """Return the valid names of a flag; those of --dataset come from the script."""
     return data_sets if flag.field == "dataset" else flag.choices_for(task)
 
 
-def _meaning(flag: Flag, names: Collection[str]) -> str:
-    """A flag's help with the names that may be given: where it asks for them, else behind it."""
+def _description(flag: Flag, names: Collection[str]) -> str:
+    """Return a flag's help with its valid names, in place of `NAMES` or else at the end."""
     listed = ", ".join(names) + (f" or {PLUGIN_SYNTAX}" if flag.plugin else "")
     if NAMES in flag.help:
         return flag.help.replace(NAMES, listed.removeprefix(" or "))
@@ -117,7 +119,7 @@ def _meaning(flag: Flag, names: Collection[str]) -> str:
 
 
 class OneLineParser(Parser):
-    """A training script's: where heturun has started it, that says once what all ranks find."""
+    """Parser of a training script. Under heturun it reports errors to the launcher, which prints each only once."""
 
     def error(self, message: str) -> NoReturn:
         line = self.format_error(message)
@@ -140,8 +142,12 @@ def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings
 
 
 def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any]:
-    shown = _shown(default)
-    text = _meaning(flag, names) if NAMES in flag.help else flag.help + (f", or {PLUGIN_SYNTAX}" if flag.plugin else "")
+    shown = _format_default(default)
+    text = (
+        _description(flag, names)
+        if NAMES in flag.help
+        else flag.help + (f", or {PLUGIN_SYNTAX}" if flag.plugin else "")
+    )
     text = (text + (f" (default: {shown})" if shown else "")).replace("%", "%%")
     if flag.convert is None:
         return {"action": "store_true", "default": default, "help": text}
@@ -151,7 +157,7 @@ def _argument(flag: Flag, names: Collection[str], default: Any) -> dict[str, Any
 
 
 def _converter(convert: Convert) -> Convert:
-    """argparse hides the text of a ValueError but shows that of an ArgumentTypeError."""
+    """Wrap `convert` to raise ArgumentTypeError, whose message argparse shows, unlike that of a ValueError."""
 
     def converted(text: str) -> Any:
         try:
@@ -165,9 +171,9 @@ def _converter(convert: Convert) -> Convert:
     return converted
 
 
-def _shown(default: Any) -> str:
+def _format_default(default: Any) -> str:
     if default is None or isinstance(default, bool) or default == "":
         return ""
     if isinstance(default, tuple):
-        return ",".join(map(_shown, default))
+        return ",".join(map(_format_default, default))
     return f"{default:g}" if isinstance(default, float) else str(default)

@@ -1,4 +1,4 @@
-"""The kinds of failure that are told apart: the user's mistake, a peer that went away, and what replicas survive."""
+"""Exception types that callers tell apart: user errors, lost peers, and the faults that replicas recover from."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MAX_WORD_LENGTH, MAX_LINE_LENGTH = 300, 1200  # characters, in an error message
 
 
 def shorten(text: str, limit: int = 60) -> str:
-    """Cut the middle out of a text that is too long for an error message.
+    """Return `text` with its middle replaced by "..." if it is longer than `limit`.
 
     >>> shorten("abcdefghijklmnopqrstuvwxyz", 12)
     'abcdef...xyz'
@@ -23,7 +23,7 @@ def shorten(text: str, limit: int = 60) -> str:
 
 
 def shorten_message(message: str) -> str:
-    """Shorten the words and lines of a message that repeats a huge value."""
+    """Shorten the overlong words and lines of an error message that quotes a huge value."""
     lines = (
         re.sub(rf"(?<!\S)\S{{{MAX_WORD_LENGTH},}}", lambda word: shorten(word[0]), line) for line in message.split("\n")
     )
@@ -31,14 +31,17 @@ def shorten_message(message: str) -> str:
 
 
 class UserError(ValueError):
-    """The user's mistake: printed as one line (given, expected, remedy), exit status 2."""
+    """Invalid input from the user: printed as one line (given, expected, remedy), with exit status 2."""
 
     def __str__(self) -> str:
         return shorten_message(super().__str__())
 
 
 def attempt(act: Callable[[], T]) -> T | UserError:
-    """What `act` returns, or the UserError that it raises: one who decides for all must not leave them waiting."""
+    """Return the result of `act`, or the `UserError` that it raises.
+
+    A rank that decides for all can then broadcast the error instead of leaving the others waiting.
+    """
     try:
         return act()
     except UserError as error:
@@ -46,31 +49,31 @@ def attempt(act: Callable[[], T]) -> T | UserError:
 
 
 class PeerLost(RuntimeError):
-    """A peer did not answer before the deadline, or its connection broke: this process fails because another did."""
+    """A peer timed out or its connection broke; this process fails only because another one did."""
 
 
 class PeerOverdue(PeerLost):
-    """A peer did not answer before the deadline: where everybody stands may tell why."""
+    """A peer did not answer before the deadline; the status of the other workers may explain why."""
 
 
 class PeerTimeout(PeerOverdue, TimeoutError):
-    """The others kept this process waiting for longer than --timeout; its words name whom it waited for."""
+    """This process waited for longer than --timeout; the message names the peers that it waited for."""
 
 
 class CoordinatorLost(PeerLost):
-    """The coordinator went away: nobody can form groups or hand out work any more."""
+    """The coordinator is gone, so no more groups can be formed and no more batches assigned."""
 
 
 class UntrustedMessage(RuntimeError):
-    """What came over the network cannot be from a process of this job: refused in one line, and nothing of it runs."""
+    """Data from the network cannot have come from a process of this job; it is rejected, and nothing in it runs."""
 
 
 class Fenced(RuntimeError):
-    """This pipeline was declared lost while it was silent: it copies a live replica's state and joins again."""
+    """This pipeline was declared lost after missing heartbeats; it must copy a live replica's state and rejoin."""
 
 
 class GroupBroken(RuntimeError):
-    """A member of a group was lost while the group averaged: the others keep their own weights."""
+    """A member was lost while its group was averaging; the other members keep their own weights."""
 
     def __init__(self, pipeline: int) -> None:
         super().__init__(f"pipeline {pipeline} was lost while its group averaged")
@@ -78,8 +81,8 @@ class GroupBroken(RuntimeError):
 
 
 class TooFewReplicas(RuntimeError):
-    """Fewer pipelines are left than --min-replicas asks for."""
+    """Fewer pipelines are alive than --min-replicas requires."""
 
 
 class DeadlockError(RuntimeError):
-    """Programs that cannot finish; the message names the action at which each one stands."""
+    """The workers' programs cannot finish; the message names the action at which each one is blocked."""

@@ -1,4 +1,4 @@
-"""The vocabulary of a pipeline: what a worker does to a micro-batch, all that is known of it, and its text form.
+"""Actions of a pipeline schedule: the operations, their traits, and their text form.
 
 A program is a sequence of actions. `F3 SA3 RG0 B0 SG0 U0` reads: forward of micro-batch 3, send its activations,
 receive the gradient of micro-batch 0, backward, send the gradient on, update the weights. On a worker that holds
@@ -15,27 +15,32 @@ from typing import NamedTuple
 
 
 class Box(NamedTuple):
-    """How the timeline shows an action; colours are those that Okabe and Ito chose for all kinds of eyes (2008)."""
+    """Label and colour of an action in the timeline. The colours are the colour-blind-safe palette of Okabe and Ito."""
 
     label: str
     colour: str
 
 
 OTHER = Box("wait, send, receive", "#d8d8d8")
-_OF_REPLICAS = Box("reduce over replicas", "#cc79a7")
+_REDUCE_BOX = Box("reduce over replicas", "#cc79a7")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Traits:
-    """What is known of an operation, for whoever writes, carries out, imitates or draws programs.
+    """Properties of an operation, read by schedule passes, the executor, the simulator and the plots.
 
-    computes: its time is busy time. slowed: a simulated straggler makes it last longer. waits: it may have to wait for
-    somebody else. holds_device: a device does nothing else meanwhile, however quick its host.
-    begins_graph: makes activations, and the graph that leads back. makes_input_gradients: what the stage before waits
-    for. ends_graph: the gradients of the weights are complete, and an update may follow.
-    sends, receives: the channel of its message; hop: how many stages further on its other end is, 0 for that of a tie.
-    meets: the "replicas" of its worker, or all workers of its "pipeline", who do the same together.
-    launches_sends, launches_receives: it is an exchange, which launches the device transfers between two workers.
+    Attributes:
+        computes: its duration counts as busy time.
+        slowed: a simulated straggler prolongs it.
+        waits: it may block on another process.
+        holds_device: the device does nothing else meanwhile, however fast its host is.
+        begins_graph: it produces activations and their autograd graph.
+        makes_input_gradients: it produces the gradients that the previous stage waits for.
+        ends_graph: the weight gradients are complete afterwards, so an update may follow.
+        sends, receives: the channel of its message.
+        hop: the offset of the stage at the other end of the message; 0 for tied parameters.
+        meets: who takes part if it is a collective: the worker's "replicas", or the workers of its "pipeline".
+        launches_sends, launches_receives: it is an exchange, which launches device transfers between two workers.
     """
 
     computes: bool = False
@@ -55,7 +60,7 @@ class Traits:
 
     @property
     def needs_others(self) -> bool:
-        """Whether it lasts until others have done their part; mixing with replicas, too, waits for the last of them."""
+        """Whether it cannot finish before other processes have done their part, which includes mixing with replicas."""
         return self.waits or self.holds_device
 
     @property
@@ -68,15 +73,15 @@ class Traits:
         return bool(self.sends or self.receives) and not self.hop
 
 
-_PLAIN = Traits()
+_NO_TRAITS = Traits()
 
 
 class Op(str, Enum):
-    """What is done: the letters of the text form, and the traits. The one table that everybody reads them from."""
+    """The operations of a program; each has its letters in the text form as its value, and `traits`."""
 
     traits: Traits
 
-    def __new__(cls, letters: str, traits: Traits = _PLAIN) -> Op:
+    def __new__(cls, letters: str, traits: Traits = _NO_TRAITS) -> Op:
         op = str.__new__(cls, letters)
         op._value_, op.traits = letters, traits
         return op
@@ -87,16 +92,16 @@ class Op(str, Enum):
         Traits(computes=True, slowed=True, makes_input_gradients=True, ends_graph=True, box=Box("backward", "#e69f00")),
     )
     UPDATE = "U", Traits(computes=True, box=Box("update", "#000000"))
-    # from here on, a bucket of gradients leaves for the replicas as soon as it is final
+    # from here on, each gradient bucket is all-reduced as soon as it is complete
     OPEN_REDUCE = "RO"
     # wait for the mean of the gradients over the replicas
-    REDUCE = "R", Traits(meets="replicas", waits=True, box=_OF_REPLICAS)
-    # agree with the other workers of this pipeline on the norm of the whole gradient
-    NORM = "N", Traits(meets="pipeline", waits=True, box=_OF_REPLICAS)
-    # wait until this micro-batch may begin, which others may have to catch up with, and take the weights that it needs
+    REDUCE = "R", Traits(meets="replicas", waits=True, box=_REDUCE_BOX)
+    # compute the global gradient norm with the other workers of this pipeline
+    NORM = "N", Traits(meets="pipeline", waits=True, box=_REDUCE_BOX)
+    # wait until the staleness bound lets this micro-batch start, and load the weights that it needs
     PACE = "C", Traits(waits=True, box=Box("wait for the clock", "#f0e442"))
-    JOIN = "J"  # ask for a group of replicas to mix weights with, whose answer is needed after the update
-    MIX = "X", Traits(holds_device=True, box=Box("mix with replicas", "#009e73"))  # the newest weights with the group's
+    JOIN = "J"  # request an averaging group; the reply is needed after the update
+    MIX = "X", Traits(holds_device=True, box=Box("mix with replicas", "#009e73"))  # average weights with the group
     WAIT = "W", Traits(waits=True, box=Box("wait for a group", "#f0e442"))
     # take the micro-batch from the data feed: inputs on the first stage, targets on the last
     LOAD = "L", Traits(box=Box("load data", "#56b4e9"))
@@ -117,11 +122,12 @@ class Op(str, Enum):
 
 
 class Action(NamedTuple):
-    """One step of a program; `str(Action(Op.FORWARD, 3)) == "F3"`.
+    """One operation on one micro-batch; `str(Action(Op.FORWARD, 3)) == "F3"`.
 
-    stage: that it concerns; None where it concerns all that the worker holds, which is one stage as a rule.
-        The transfer of tied parameters has the number of its link here, and None for link 0.
-        An exchange has its peer here, and as `microbatch` the number of exchanges that the two have made before.
+    Attributes:
+        stage: the stage that it applies to; None for all stages of the worker, which usually has one. A transfer of
+            tied parameters stores its link index here (None for link 0). An exchange stores its peer here, and in
+            `microbatch` the number of earlier exchanges with that peer.
     """
 
     op: Op
@@ -133,34 +139,34 @@ class Action(NamedTuple):
 
     @property
     def link(self) -> int:
-        """Of a transfer of tied parameters: its place in `PipelineSpec.links`."""
+        """The index in `PipelineSpec.links`, for a transfer of tied parameters."""
         return self.stage or 0
 
     @property
     def peer(self) -> int:
-        """Of an exchange: the other worker."""
+        """The other worker, for an exchange."""
         assert self.stage is not None
         return self.stage
 
     def stage_on(self, worker: int) -> int:
-        """The stage that it concerns when `worker` does it: the only one of a worker is called like the worker."""
+        """Return the stage that the action applies to on `worker`; a worker's only stage has the worker's index."""
         return worker if self.stage is None else self.stage
 
 
-Handlers = dict[Op, Callable[[Action], object]]  # how each kind of action is carried out
+Handlers = dict[Op, Callable[[Action], object]]  # the function that executes each operation
 
 
 _ACTION = re.compile(r"(\d*)([A-Z]+)(\d+)")
 
 
 def parse(text: str) -> list[Action]:
-    """The actions written in `text`, separated by blanks.
+    """Parse space-separated actions.
 
     >>> parse("F0 5SA0") == [Action(Op.FORWARD, 0), Action(Op.SEND_ACTIVATION, 0, stage=5)]
     True
 
     Raises:
-        ValueError: a word that is no action.
+        ValueError: a token is not an action.
     """
     actions = []
     for word in text.split():
@@ -172,5 +178,5 @@ def parse(text: str) -> list[Action]:
 
 
 def render(actions: Iterable[Action]) -> str:
-    """The text form of `actions`: the inverse of `parse`."""
+    """Return the text form of `actions`; the inverse of `parse`."""
     return " ".join(map(str, actions))

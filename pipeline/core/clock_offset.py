@@ -1,7 +1,7 @@
-"""How far the clocks of two hosts are apart, from a question and its answer (Cristian, 1989).
+"""Estimate the offset between the clocks of two hosts from one request and its reply (Cristian, 1989).
 
-here    asked ─╮                 ╭─► heard      the answer was given somewhere between the two; in the middle,
-there          ╰─► told that it is ─╯           wrong by half of the round trip at most
+local    sent ─╮            ╭─► received      the remote clock was read between the two; assuming the
+remote         ╰─► read at ─╯                 midpoint is wrong by at most half the round trip
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from typing import NamedTuple
 
 
 class HostClock(NamedTuple):
-    """What has to be added to a host's time of day for the launcher's, wrong by `within_s` at most.
+    """Offset of a host's clock: add `behind_s` to get the launcher's time, with an error of at most `within_s`.
 
-    As it stands, a clock that was never compared.
+    The defaults describe a clock that was never compared.
     """
 
     behind_s: float = 0.0
     within_s: float = math.inf
 
 
-def estimate_offset(asked_s: float, told_s: float, heard_s: float) -> HostClock:
-    """The clock here, by what it showed before and after the question, and what the other one was told to show.
+def estimate_offset(sent_s: float, remote_s: float, received_s: float) -> HostClock:
+    """Return the offset of the local clock, from its times before and after a request and the remote time in the reply.
 
     >>> compared(10.0, 13.5, 11.0)
     HostClock(behind_s=3.0, within_s=0.5)
     """
-    return HostClock(told_s - (asked_s + heard_s) / 2, (heard_s - asked_s) / 2)
+    return HostClock(remote_s - (sent_s + received_s) / 2, (received_s - sent_s) / 2)

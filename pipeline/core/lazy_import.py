@@ -1,6 +1,6 @@
-"""What a package offers from its modules without importing them: they are imported when somebody asks.
+"""Lazy re-exports for packages (PEP 562): a module is imported when one of its names is first used.
 
-__getattr__ = exports(__name__, {"make": "pipeline.sync.made"})          # PEP 562
+__getattr__ = exports(__name__, {"OUTER_RULES": "pipeline.sync.factory"})
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from importlib import import_module
 from typing import Any
 
 
-def exports(package: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
-    """The `__getattr__` of a package: names, and the modules that define them."""
+def exports(package: str, modules: Mapping[str, str]) -> Callable[[str], Any]:
+    """Return a `__getattr__` for a package, given a mapping from each name to the module that defines it."""
 
     def find(name: str) -> Any:
-        if name not in homes:
+        if name not in modules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(import_module(homes[name]), name)
+        return getattr(import_module(modules[name]), name)
 
     return find

@@ -1,4 +1,4 @@
-"""Limits on what users give, far above real use; docs/limits.md lists them. Data and weights have none."""
+"""Upper limits on user input, far above real use; the manual lists them. Data and weights have no limit."""
 
 from __future__ import annotations
 

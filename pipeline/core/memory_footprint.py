@@ -1,7 +1,7 @@
-"""The memory of a synchroniser, in vectors as large as the weights of its stage, at three moments of a run.
+"""Memory use of a synchroniser at three moments of a step, in multiples of the size of its stage's weights.
 
-activations     ▂▅█▅▂   ▂▅█▅▂             they are never largest together, so that their sum would say too much
-synchroniser    ▃▃▃▃▃ ▆ ▃▃▃▃▃ ▆ █
+activations     ▂▅█▅▂   ▂▅█▅▂             the two never peak together, so adding their peaks
+synchroniser    ▃▃▃▃▃ ▆ ▃▃▃▃▃ ▆ █         would overestimate
                 kept  exchange  stop
 """
 
@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 
 class Footprint(NamedTuple):
-    """Copies of a stage's weights.
+    """Memory in copies of a stage's weights.
 
-    kept: during forwards and backwards: what it remembers, and its buffers. exchange: at an update, beside the
-    gradients. stop: when nothing is in flight, and all replicas agree on their mean.
+    Attributes:
+        kept: state and buffers held during forwards and backwards.
+        exchange: at an update, in addition to the gradients.
+        stop: at a sync point, when the pipeline is drained and all replicas average their weights.
     """
 
     kept: float = 0.0
@@ -25,4 +27,4 @@ class Footprint(NamedTuple):
         return Footprint(*(mine + times * more for mine, more in zip(self, other, strict=True)))
 
 
-NO_FOOTPRINT = Footprint()  # of a pipeline without replicas
+NO_FOOTPRINT = Footprint()  # for a pipeline without replicas

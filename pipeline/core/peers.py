@@ -1,12 +1,10 @@
-"""Whom a replica talks to: the other replicas of its stage, and servers that belong to no pipeline.
+"""Peer IDs and averaging groups. A peer is another replica of the same stage, or a parameter server.
 
-    0  1  2 ...                 the replica of that pipeline
-    SERVERS + 0  SERVERS + 1    a server: it never asks, it answers
-    RETURNING + 0 ...           the same, when it was lost and is there again, but does not count yet
+    0  1  2 ...                 the replica in that pipeline
+    SERVERS + 0  SERVERS + 1    a server, which only replies to requests
+    RETURNING + 0 ...           a server that restarted after being lost, and whose shards are not yet restored
 
-A peer is a number, because it travels in every frame.
-
-Who averages with whom: the coordinator answers with it, and dialogues hold it in their hands.
+A peer ID is an integer because it is part of every message header.
 """
 
 from __future__ import annotations
@@ -20,12 +18,12 @@ RETURNING = SERVERS + (1 << 30)
 
 
 def server(number: int) -> Peer:
-    """The server of that number, from 0."""
+    """Return the peer ID of server `number`, counted from 0."""
     return SERVERS + number
 
 
 def returning_server(number: int) -> Peer:
-    """That server, after it was lost."""
+    """Return the peer ID that server `number` has between a restart and the restoration of its shards."""
     return RETURNING + number
 
 
@@ -34,8 +32,9 @@ def is_server(peer: Peer) -> bool:
 
 
 def peer_name(peer: Peer) -> str:
-    """
-    >>> named(3), named(server(0)), named(returning(0))
+    """Return the name of a peer for messages.
+
+    >>> peer_name(3), peer_name(server(0)), peer_name(returning_server(0))
     ('pipeline 3', 'server 0', 'server 0, which was lost')
     """
     if peer >= RETURNING:
@@ -47,10 +46,13 @@ COUNTS = "counts"  # the scope of a group that counts the labels of an update, b
 
 
 class Group(NamedTuple):
-    """Replicas of one stage that average together: pipelines in ascending order, a number used once in the job.
+    """Replicas of one stage that average together, as assigned by the coordinator.
 
-    `round` is -1 for a pipeline that is not whole and stays alone. `generations`, if known: how often each member had
-    been lost when the group was formed; who has been lost since will not come.
+    Attributes:
+        round: an ID that is unique in the job; -1 for a pipeline that has lost a stage and stays alone.
+        members: the pipelines, in ascending order.
+        generations: if known, each member's generation when the group was formed. A member that was lost since then
+            will not take part.
     """
 
     round: int

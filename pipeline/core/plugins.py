@@ -1,8 +1,9 @@
-"""Python files of the user's own: where a name may stand on a command line, FILE.py:NAME may stand too.
+"""Load plugins: wherever an option takes a registered name, it also takes FILE.py:NAME.
 
-    --sync ring.py:Ring       ring.py lies in the working directory, else beside the script; Ring is what it defines
+    --sync ring.py:Ring       Ring from ring.py, in the working directory or else beside the script
 
-Every mistake is one line: no such file or name, an error in its Python with its line, something of another kind.
+Every failure is a one-line `UserError`: a missing file or name, an exception in the file, or an object of the wrong
+kind.
 """
 
 from __future__ import annotations
@@ -23,44 +24,47 @@ from pipeline.errors import UserError
 
 T = TypeVar("T")
 PLUGIN_SYNTAX = "FILE.py:NAME"
-_ONE_AT_A_TIME = threading.RLock()  # a file that runs changes sys.path for its while, and a worker may be a thread
+_RUN_LOCK = threading.RLock()  # running a file changes sys.path, and workers may be threads
 
 
 def is_plugin(given: str) -> bool:
-    """Whether this is FILE.py:NAME, and no name of a table."""
+    """Return whether a value has the form FILE.py:NAME."""
     return re.fullmatch(r".+\.py:\w+", given) is not None
 
 
 def load_object(given: str, *, option: str) -> Any:
-    """What a file of the user's own has under a name.
+    """Run a plugin's file and return the object that it names.
 
     Args:
-        given: FILE.py:NAME. option: where it was given, as "--sync".
+        given: FILE.py:NAME.
+        option: the option that gave it, such as "--sync", for error messages.
 
     Raises:
-        UserError: no such file, no such name in it, or an error in its Python.
+        UserError: the file or the name does not exist, or the file raises an exception.
     """
     file, _, name = given.rpartition(":")
     path = find(file, search_directories(), given=f"{option} {given}", option=option)
     defined = run(path)
     if name not in defined:
-        own = [key for key, value in defined.items() if getattr(value, "__module__", None) == defined["__name__"]]
-        raise UserError(f"{option} {given}: {path} has no {name}; it has {', '.join(own) or 'nothing of its own'}")
+        available = [key for key, value in defined.items() if getattr(value, "__module__", None) == defined["__name__"]]
+        raise UserError(
+            f"{option} {given}: {path} has no {name}; it has {', '.join(available) or 'nothing of its available'}"
+        )
     return defined[name]
 
 
 def search_directories(script: Path | None = None) -> tuple[Path, ...]:
-    """Where a file is looked for: in the working directory, then beside the script (None: the one that runs)."""
+    """Return where to look for plugins: the working directory, then that of `script` (default: the running one)."""
     return Path(), (Path(sys.argv[0]) if script is None else script).parent
 
 
 def search(file: str, folders: Sequence[Path]) -> Path | None:
-    """The file in the first of these folders that has it."""
+    """Return the path of `file` in the first directory that has it, or None."""
     return next((folder / file for folder in folders if (folder / file).is_file()), None)
 
 
 def find(file: str, folders: Sequence[Path], *, given: str, option: str) -> Path:
-    """The same; it is a mistake if none has it, and `given` begins the complaint."""
+    """Like `search`, but raise a `UserError` that starts with `given` if the file is not found."""
     path = search(file, folders)
     if path is None:
         raise UserError(f"{given}: there is no file {folders[-1] / file}; give {option} {PLUGIN_SYNTAX}")
@@ -68,9 +72,9 @@ def find(file: str, folders: Sequence[Path], *, given: str, option: str) -> Path
 
 
 def run(path: Path) -> dict[str, Any]:
-    """The names that a Python file defines; an error in it is a `UserError` with its line."""
+    """Run a Python file and return its globals; an exception becomes a `UserError` with the line number."""
     try:
-        with _ONE_AT_A_TIME, _importing_from(path.parent):
+        with _RUN_LOCK, _importing_from(path.parent):
             return runpy.run_path(str(path))
     except UserError as error:
         raise UserError(f"{path}: {error}") from error
@@ -82,7 +86,7 @@ def run(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def _importing_from(directory: Path) -> Iterator[None]:
-    """A file may import its neighbours."""
+    """Put `directory` on `sys.path` temporarily, so that a plugin can import the files beside it."""
     before = list(sys.path)
     sys.path.insert(0, str(directory))
     try:
@@ -92,7 +96,7 @@ def _importing_from(directory: Path) -> Iterator[None]:
 
 
 def _line_in(path: Path, error: Exception) -> str:
-    """ ", line 7", if the error arose in that file."""
+    """Return ", line N" if the error arose in the file `path`, else ""."""
     if isinstance(error, SyntaxError):
         return f", line {error.lineno}"
     lines, step = [], error.__traceback__
@@ -104,13 +108,15 @@ def _line_in(path: Path, error: Exception) -> str:
 
 
 def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Callable[[], Any]:
-    """A function, or class, of a file of the user's own, with those values that it asks for by name.
+    """Load a plugin's function or class, and bind those of the `offered` values that it has parameters for.
 
     Args:
-        given: FILE.py:NAME. option: where it was given, as "--model". offered: the values, by name.
+        given: FILE.py:NAME.
+        option: the option that gave it, such as "--model", for error messages.
+        offered: the available arguments, by name.
 
     Raises:
-        UserError: as `load_object`; or it is no function, or asks for what is not offered.
+        UserError: as for `load_object`; or the object is not callable, or requires an argument that is not offered.
     """
     function = load_object(given, option=option)
     if not callable(function):
@@ -118,24 +124,26 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
     parameters = inspect.signature(function).parameters.values()
     if any(each.kind is each.VAR_KEYWORD for each in parameters):
         return partial(function, **offered)
-    asked = [each for each in parameters if each.kind is not each.VAR_POSITIONAL]
-    for each in asked:
+    named = [each for each in parameters if each.kind is not each.VAR_POSITIONAL]
+    for each in named:
         if each.default is each.empty and each.name not in offered:
-            raise UserError(f"{option} {given} asks for {each.name}; it can have {', '.join(offered)}")
-    return partial(function, **{each.name: offered[each.name] for each in asked if each.name in offered})
+            raise UserError(f"{option} {given} asks for {each.name}; the available arguments are {', '.join(offered)}")
+    return partial(function, **{each.name: offered[each.name] for each in named if each.name in offered})
 
 
 def read_constant(given: str, attribute: str, otherwise: T, *, folders: Sequence[Path]) -> T:
-    """What the file of FILE.py:NAME says of an attribute of NAME; the file is read, and not run.
+    """Return a constant attribute of a plugin, or `otherwise`, by parsing its file without running it.
 
-    class Ring:                     def ring(settings): ...
-        elastic = False             ring.elastic = False
+    Both of these forms are recognised:
+
+        class Ring:                     def ring(settings): ...
+            elastic = False             ring.elastic = False
     """
     file, _, name = given.rpartition(":")
     path = search(file, folders)
     try:
         body = [] if path is None else ast.parse(path.read_bytes()).body
-    except (OSError, SyntaxError, ValueError):  # whoever runs it will say so
+    except (OSError, SyntaxError, ValueError):  # reported when the file is run
         return otherwise
     for node in body:
         if isinstance(node, ast.ClassDef) and node.name == name:

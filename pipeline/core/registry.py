@@ -1,8 +1,7 @@
-"""Tables of things by name, which say where each lives and what others must know of it without importing it.
+"""Registries: dicts from a name to an entry that describes an implementation without importing it.
 
-    SCHEDULES, SYNCHRONISERS, MODELS, DATASETS: name -> entry      plain dicts, one beside each kind of thing
-
-Settings, command lines, the tables of docs/ and the launcher read them; `load` imports the thing itself.
+`SCHEDULES`, `SYNCHRONISERS`, `MODELS`, `DATASETS` and others are each beside the code that they list. The settings, the
+command lines, the launcher and the manual's tables read them; `load` imports an implementation.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any, Generic, TypeVar
 
 @dataclass(frozen=True, kw_only=True)
 class RegistryEntry:
-    """Where something lives, "module:object", and what it is in a few words, for a table."""
+    """An implementation's entry point, `home` ("module:object"), and a short description, `help`."""
 
     home: str
     help: str
@@ -25,17 +24,17 @@ E = TypeVar("E")
 
 
 class FilteredNames(Collection[str], Generic[E]):
-    """Those names of a table whose entries are fit, whenever it is looked at: tables may grow.
+    """Live view of the names in a registry whose entries satisfy a predicate; it sees entries that are added later.
 
     >>> list(Chosen({"one": 1, "two": 2}, lambda number: number > 1))
     ['two']
     """
 
-    def __init__(self, table: Mapping[str, E], fit: Callable[[E], bool]) -> None:
-        self._table, self._fit = table, fit
+    def __init__(self, table: Mapping[str, E], predicate: Callable[[E], bool]) -> None:
+        self._table, self._predicate = table, predicate
 
     def __iter__(self) -> Iterator[str]:
-        return (name for name, entry in self._table.items() if self._fit(entry))
+        return (name for name, entry in self._table.items() if self._predicate(entry))
 
     def __contains__(self, name: object) -> bool:
         return any(name == each for each in self)
@@ -45,30 +44,30 @@ class FilteredNames(Collection[str], Generic[E]):
 
 
 def load(entry: RegistryEntry) -> Any:
-    """The thing itself; its module is imported now."""
+    """Import and return the object that an entry points to."""
     module, name = entry.home.split(":")
     return getattr(import_module(module), name)
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:
-    """The known word that somebody may have meant.
+    """Return the known name that is closest to a misspelt one, or None.
 
     >>> nearest("resnet5", ["resnet18", "resnet50"])
     'resnet50'
     """
-    import difflib  # a moment to import, and only mistakes need it
+    import difflib  # slow to import, and needed only for errors
 
     return next(iter(difflib.get_close_matches(word, list(known), n=1, cutoff=0.75)), None)
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """The end of a complaint about an unknown word: "; did you mean resnet50?", or nothing."""
+    """Return a suffix for an error message, such as "; did you mean resnet50?", or "" if no name is close."""
     near = nearest(word, known)
     return f"; did you mean {near}?" if near else ""
 
 
 def as_markdown(heading: str, entries: Iterable[tuple[str, RegistryEntry]]) -> str:
-    """A table of names and what they are; those of which the same is said share a row."""
+    """Return a Markdown table of names and descriptions; names with the same description share a row."""
     rows: dict[str, list[str]] = {}
     for name, entry in entries:
         names = rows.setdefault(entry.help, [])

@@ -1,9 +1,9 @@
-"""Which servers keep what: each slice lies on its own server and on those after it, round the ring.
+"""Placement of replicated parameter shards: each server's shard is also stored on the next servers in a ring.
 
 3 servers, 2 copies      server 0   1   2
-slices of server 0              x   x           every change is made on all copies that count;
-slices of server 1                  x   x       the first of them answers
-slices of server 2              x       x
+shard of server 0               x   x           every write goes to all live copies;
+shard of server 1                   x   x       the first of them replies
+shard of server 2               x       x
 """
 
 from __future__ import annotations
@@ -14,40 +14,40 @@ from pipeline.errors import UserError
 
 
 class ServerRing(NamedTuple):
-    """So many servers, with so many copies of everything; those that are `lost` do not count."""
+    """A ring of `servers` servers with `copies` copies of each shard, of which those in `lost` are unavailable."""
 
     servers: int
     copies: int = 1
     lost: frozenset[int] = frozenset()
 
-    def places(self, own: int) -> tuple[int, ...]:
-        """Where the slices of server `own` lie, on itself first."""
-        return tuple((own + number) % self.servers for number in range(self.copies))
+    def places(self, primary: int) -> tuple[int, ...]:
+        """Return the servers that store the shard of server `primary`, starting with itself."""
+        return tuple((primary + number) % self.servers for number in range(self.copies))
 
-    def keepers(self, own: int) -> tuple[int, ...]:
-        """Who has the slices of server `own` and counts, the one that answers first.
+    def keepers(self, primary: int) -> tuple[int, ...]:
+        """Return the live servers that store the shard of server `primary`; the first one replies to requests.
 
         >>> ServerRing(3, copies=2).keepers(2), ServerRing(3, copies=2, lost=frozenset({2})).keepers(2)
         ((2, 0), (0,))
         """
-        return tuple(place for place in self.places(own) if place not in self.lost)
+        return tuple(place for place in self.places(primary) if place not in self.lost)
 
     @property
     def whole(self) -> bool:
-        """Whether everything has a copy that counts."""
+        """Whether every shard has a live copy."""
         return all(map(self.keepers, range(self.servers)))
 
     def without(self, number: int) -> ServerRing:
-        """The same when this server is lost, too."""
+        """Return the ring with this server marked as lost."""
         return self._replace(lost=self.lost | {number})
 
     def with_restored(self, number: int) -> ServerRing:
-        """The same when this server counts again."""
+        """Return the ring with this server available again."""
         return self._replace(lost=self.lost - {number})
 
 
 def check_server_replicas(copies: int, servers: int) -> None:
-    """Raises `UserError` where there are more copies than servers."""
+    """Raise `UserError` if there are more copies than servers."""
     if copies > servers:
         there = f"{servers} server{'' if servers == 1 else 's'}"
         raise UserError(

@@ -1,4 +1,4 @@
-"""Numbers that look random and depend on nothing but their arguments: the lowest floors draw their chance from here."""
+"""Counter-based pseudo-random numbers: each result depends only on the arguments, with no global state."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _GAMMA = 0x9E3779B97F4A7C15
 
 
 def draw(*numbers: int) -> int:
-    """A whole number of 63 bits that is a function of `numbers` (SplitMix64; Steele et al., OOPSLA 2014)."""
+    """Return a pseudo-random 63-bit integer determined by `numbers` (SplitMix64; Steele et al., OOPSLA 2014)."""
     state = 0
     for number in numbers:
         state = (state + number + _GAMMA) & _MASK
@@ -22,7 +22,7 @@ def draw(*numbers: int) -> int:
 
 
 def shuffled(items: Iterable[T], *seed: int) -> list[T]:
-    """The items in an order that depends on `seed` and on their number only (Fisher and Yates)."""
+    """Return the items in a pseudo-random order that depends only on `seed` and their count (Fisher-Yates)."""
     result = list(items)
     for last in range(len(result) - 1, 0, -1):
         other = draw(*seed, last) % (last + 1)

@@ -1,10 +1,10 @@
-"""Spans of time: what each stage did and when; how busy it was; a file that Chrome and Perfetto open.
+"""Timed spans of each worker's actions: recording, busy and bubble fractions, and export as a Chrome trace.
 
-    stage 1  |  wait  | F0 | F1 | wait | B0 | U0 |     busy = F + B + U over the whole; bubble = 1 - busy
+    stage 1  |  wait  | F0 | F1 | wait | B0 | U0 |     busy = (F + B + U) / total; bubble = 1 - busy
              first start                         last end
 
-Seconds throughout, of any clock: `perf_counter` of a process, or the simulator's. An action is anything whose text is
-that of an action: `F3` or `SA0`, and `5F3` where a worker holds several stages.
+Times are seconds on any clock, such as `perf_counter` or the simulator's. An action may be any object whose `str` is
+the text form of an action: `F3` or `SA0`, or `5F3` if a worker holds several stages.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class Span(NamedTuple):
 
 
 class Recorder:
-    """Keeps the spans of the last `steps` steps of one rank; `record` costs well under a microsecond.
+    """Ring buffer of the spans of one rank's last `steps` steps; `record` costs well under a microsecond.
 
-    actions: keep the steps before, too, as long as they have no more actions than that together with the last ones.
+    Earlier steps are kept too, as long as the buffer holds at most `actions` spans.
 
     >>> recorder = Recorder(pipeline=0, stage=1, steps=2)
     >>> recorder.record("F0", 0.0, 1.5)
@@ -55,11 +55,11 @@ class Recorder:
         self._current: list[tuple[Any, float, float]] = []
 
     def record(self, action: Any, start: float, end: float) -> None:
-        """Add one action of the step that is under way."""
+        """Add an action to the current step."""
         self._current.append((action, start, end))
 
     def end_step(self) -> None:
-        """Close the step that is under way; the oldest steps fall out when the ring is full."""
+        """Close the current step, and drop the oldest steps if the buffer is full."""
         if self._current:
             self._done.append(self._current)
             self._kept += len(self._current)
@@ -68,37 +68,37 @@ class Recorder:
                 self._kept -= len(self._done.popleft())
 
     def spans(self, *, steps: int | None = None) -> list[Span]:
-        """The spans of the last `steps` steps, or of all that are kept, oldest first.
+        """Return the spans of the last `steps` steps (default: all that are kept), oldest first.
 
-        Of the unfinished step if no step was closed yet.
+        Before the first step is closed, return those of the current step.
         """
         kept = list(self._done) or [self._current]
         return [Span(*self._rank, *timed) for timed in chain.from_iterable(kept if steps is None else kept[-steps:])]
 
 
 def kind(action: Any) -> str:
-    """The letters of an action: "SA" of `SA3` and of `5SA3`."""
+    """Return the letters of an action: "SA" for `SA3` and `5SA3`."""
     return _parts(action)[1]
 
 
 def number(action: Any) -> str:
-    """The digits behind them, its micro-batch: "3"."""
+    """Return the micro-batch of an action, as text: "3" for `SA3`."""
     return _parts(action)[2]
 
 
 def stage_of(action: Any) -> int | None:
-    """The digits before them, its stage: 5 of `5SA3`; None where a worker holds one."""
+    """Return the stage of an action: 5 for `5SA3`, None for `SA3`."""
     return int(stage) if (stage := _parts(action)[0]) else None
 
 
 def _parts(action: Any) -> tuple[str, str, str]:
     found = _TEXT.match(str(action))
-    assert found is not None, "it fits anything"
+    assert found is not None, "the pattern matches any text"
     return found[1], found[2], found[3]
 
 
 def stages_held(spans: Iterable[Span]) -> dict[tuple[int, int], list[int]]:
-    """(pipeline, worker) -> the stages that it holds, as its actions tell.
+    """Return (pipeline, worker) -> the stages that the worker holds, inferred from its actions.
 
     >>> stages_held([Span(0, 1, "1F0", 0, 1), Span(0, 1, "3F0", 1, 2), Span(0, 0, "F0", 0, 1)])
     {(0, 0): [0], (0, 1): [1, 3]}
@@ -111,12 +111,12 @@ def stages_held(spans: Iterable[Span]) -> dict[tuple[int, int], list[int]]:
 
 
 def format_stages(stages: Sequence[int]) -> str:
-    """ "stage 1", or "stages 1, 3"."""
+    """Return a label such as "stage 1" or "stages 1, 3"."""
     return f"stage{'s' if len(stages) > 1 else ''} {', '.join(map(str, stages))}"
 
 
 def busy_fraction(spans: Sequence[Span]) -> float:
-    """The share of time spent computing (F, B, U), from the first start to the last end of all `spans`.
+    """Return the fraction of time spent computing (F, B, U), from the first start to the last end.
 
     Spans of several ranks share one window, and the mean over the ranks is returned; no spans give 0.
     """
@@ -129,12 +129,12 @@ def busy_fraction(spans: Sequence[Span]) -> float:
 
 
 def bubble_fraction(spans: Sequence[Span]) -> float:
-    """The share of time not spent computing: 1 - `busy_fraction`; no spans give 0."""
+    """Return the fraction of time not spent computing, 1 - `busy_fraction`; 0 without spans."""
     return 1.0 - busy_fraction(spans) if spans else 0.0
 
 
 def shift(spans: Iterable[Span], by_s: float) -> list[Span]:
-    """The spans on another clock: `by_s` seconds are added to each start and end."""
+    """Return the spans with `by_s` seconds added to each start and end."""
     return [span._replace(start=span.start + by_s, end=span.end + by_s) for span in spans]
 
 
@@ -142,7 +142,7 @@ CHROME_TRACE_FORMAT = 1  # viewers take keys that they do not know as metadata
 
 
 def chrome_trace(spans: Sequence[Span]) -> dict[str, Any]:
-    """The spans as Chrome's trace events: a process per pipeline, a thread per worker, microseconds."""
+    """Convert spans to Chrome trace events: one process per pipeline, one thread per worker, times in microseconds."""
     first = min((span.start for span in spans), default=0.0)
     held = stages_held(spans)
     names = [_name("process_name", pipeline, 0, f"pipeline {pipeline}") for pipeline in sorted({p for p, _ in held})]
@@ -157,7 +157,7 @@ def write_chrome_trace(path: str | Path, spans: Sequence[Span]) -> None:
 
 
 def spans_to_values(spans: Iterable[Span]) -> list[list[Any]]:
-    """The spans as JSON-able rows; actions become text."""
+    """Convert spans to JSON rows; actions become text."""
     return [[span.pipeline, span.stage, str(span.action), span.start, span.end] for span in spans]
 
 

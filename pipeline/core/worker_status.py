@@ -1,14 +1,14 @@
-"""Where a worker stands: what it does, for how long, whom it waits for, and what it did before."""
+"""Status of a worker, as shown in hang reports."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-RECENT_ACTIONS = 10  # actions that are told
+RECENT_ACTIONS = 10  # number of earlier actions in a status
 
 
 class WorkerStatus(NamedTuple):
-    """One worker; `before`: its last actions, the newest last."""
+    """A worker's current action, its duration so far, whom it waits for, and its recent actions (newest last)."""
 
     doing: str
     seconds: float

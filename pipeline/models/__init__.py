@@ -1,6 +1,6 @@
-"""Models as lists of blocks, by name: `make_model("resnet50", num_classes=10, stem="cifar")`.
+"""Models as lists of blocks, built by name: `make_model("resnet50", num_classes=10, stem="cifar")`.
 
-Their names stand in `catalogue.py`. torch, torchvision and transformers are imported only when they are needed.
+`registry.py` lists the names. torch, torchvision and transformers are imported only when they are needed.
 """
 
 from __future__ import annotations
@@ -51,20 +51,22 @@ __getattr__ = exports(__name__, dict.fromkeys(__all__, "pipeline.models.layered"
 
 
 def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0, **options: Any) -> LayeredModel:
-    """The model of this name with its maker's options, or what a file of the user's own has (FILE.py:NAME).
+    """Build a registered model, or a user's model given as FILE.py:NAME.
 
-    `example`: the inputs of one sample, for models that do not know what they will be given.
-    `init_seed`: the seed of the run, which spares a user's function a second call.
+    Args:
+        example: the inputs of one sample, for a user's model, whose input shapes are otherwise unknown.
+        init_seed: the seed of the run; passing it saves a second call of a user's function.
+        options: keyword arguments of the model's factory function.
 
     Raises:
-        UserError: there is none of that name.
+        UserError: the name is unknown.
     """
     if is_plugin(name):
         from pipeline.models.user_model import load_user_model
 
         return load_user_model(name, example=example, options=options, seed=init_seed)
-    known = find_model(name)
-    if known is None:
+    entry = find_model(name)
+    if entry is None:
         raise UserError(f"unknown model {name!r}; choose from {sorted(MODELS)}{did_you_mean(name, MODELS)}")
-    model: LayeredModel = load(known)(name, **options)
+    model: LayeredModel = load(entry)(name, **options)
     return model

@@ -5,7 +5,7 @@
     head                  (hidden, mask) -> (prediction scores, next-sentence scores)
 
     input_ids, segment_ids, input_mask (batch, seq) integers      hidden (batch, seq, width)
-    mask (batch, seq) bool, True where a token may be looked at: one byte per token travels between stages
+    mask (batch, seq) bool, True for tokens to attend to; it costs one byte per token between stages
 
 Names are transformers': the gathered weights load `strict=True` into BertForPreTraining, and back.
 """
@@ -26,25 +26,27 @@ from pipeline.errors import UserError
 from pipeline.models.bert_config import BertShape, read_shape
 from pipeline.models.layered import Block, LayeredModel, Tensors, as_tuple
 
-theirs: Any = modeling_bert  # typed in part only, and differently from version to version
+hf_bert: Any = modeling_bert  # only partly typed, and differently in each version
 
 TIES = {"cls.predictions.decoder.weight": "bert.embeddings.word_embeddings.weight"}
 ATTENTION = ("sdpa", "eager")
-FREE = ("hidden_dropout_prob", "attention_probs_dropout_prob", "initializer_range", "pad_token_id")  # of given weights
+# may differ from the config of loaded weights
+TUNABLE_FIELDS = ("hidden_dropout_prob", "attention_probs_dropout_prob", "initializer_range", "pad_token_id")
 
 
 def configured(name: str, *, config: str | None = None, **options: Any) -> LayeredModel:
-    """BERT of the shape that `config` tells, a name, a JSON file or JSON, else of that which `name` has."""
+    """Build BERT from `config` (a name, a JSON file or JSON text), or from `name` if there is none."""
     return bert(name, read_shape(config or name), **options)
 
 
 def bert(
     name: str, shape: BertShape, *, seq_length: int = 128, tied: bool = True, attention: str = "sdpa"
 ) -> LayeredModel:
-    """BERT of this shape for sequences of at most seq_length tokens.
+    """Build BERT of this shape for sequences of at most `seq_length` tokens.
 
-    tied: the decoder borrows the word embeddings, as in the paper and in BertForPreTraining's default.
-    attention: "sdpa" (torch's fused kernels) or "eager" (plain matrix products).
+    Args:
+        tied: tie the decoder to the word embeddings, as the paper and BertForPreTraining do.
+        attention: "sdpa" (torch's fused kernels) or "eager" (plain matrix products).
     """
     if seq_length > shape.max_position_embeddings:
         raise UserError(
@@ -64,18 +66,21 @@ def bert(
         sample=partial(_sample, shape, seq_length),
         reference_cut=reference_cut(shape.num_hidden_layers),
         ties=TIES if tied else {},
-        config={"model_type": "bert"} | {name: value for name, value in asdict(shape).items() if name not in FREE},
+        config={"model_type": "bert"}
+        | {name: value for name, value in asdict(shape).items() if name not in TUNABLE_FIELDS},
     )
 
 
 def transformers_config(shape: BertShape, *, tied: bool = True, attention: str = "sdpa") -> Any:
-    """The same shape as transformers' BertConfig, to build BertForPreTraining from."""
+    """Convert a shape to transformers' BertConfig."""
     options: dict[str, Any] = asdict(shape) | {"tie_word_embeddings": tied, "attn_implementation": attention}
     return BertConfig(**options)
 
 
 def reference_cut(num_layers: int) -> tuple[int, ...] | None:
-    """2/4/4/2 of 12 layers, and the like where they divide by six: the end stages also hold the vocabulary.
+    """Return SDPipe's partition into four stages: 2/4/4/2 for 12 layers; None unless the depth divides by six.
+
+    The first and last stage get fewer layers because they also hold the vocabulary.
 
     >>> reference_cut(24)
     (4, 8, 8, 4)
@@ -93,7 +98,7 @@ def _blocks(config: Any) -> tuple[Block, ...]:
     return (embeddings, *layers, Block("head", "", partial(_build, Head, config)))
 
 
-class Embeddings(theirs.BertEmbeddings):  # type: ignore[misc]
+class Embeddings(hf_bert.BertEmbeddings):  # type: ignore[misc]
     """Word + position + segment embeddings, and the mask that the layers need."""
 
     def forward(self, input_ids: Tensor, segment_ids: Tensor, input_mask: Tensor) -> Tensors:
@@ -101,15 +106,15 @@ class Embeddings(theirs.BertEmbeddings):  # type: ignore[misc]
         return hidden, input_mask.bool()
 
 
-class Layer(theirs.BertLayer):  # type: ignore[misc]
-    """One transformer layer, which hands the mask on to the next."""
+class Layer(hf_bert.BertLayer):  # type: ignore[misc]
+    """One transformer layer, which passes the attention mask on to the next."""
 
     def __init__(self, config: Any) -> None:
         super().__init__(config)
-        self.spread = SPREAD[config._attn_implementation]
+        self.expand_mask = MASK_EXPANDERS[config._attn_implementation]
 
     def forward(self, hidden: Tensor, mask: Tensor) -> Tensors:
-        result = super().forward(hidden, attention_mask=self.spread(mask, hidden.dtype))
+        result = super().forward(hidden, attention_mask=self.expand_mask(mask, hidden.dtype))
         return as_tuple(result)[0], mask  # a tuple in transformers 4, a tensor in 5
 
 
@@ -119,12 +124,12 @@ def _boolean_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def _additive_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:
-    """(batch, seq) -> (batch, 1, 1, seq): 0 where a token may be looked at, else the most negative number."""
+    """(batch, seq) -> (batch, 1, 1, seq): 0 for tokens to attend to, else the most negative value."""
     zero = torch.zeros((), dtype=dtype, device=mask.device)
     return torch.where(mask, zero, torch.finfo(dtype).min)[:, None, None, :]
 
 
-SPREAD = {"sdpa": _boolean_mask, "eager": _additive_mask}
+MASK_EXPANDERS = {"sdpa": _boolean_mask, "eager": _additive_mask}
 
 
 class Pooled(nn.Module):
@@ -132,7 +137,7 @@ class Pooled(nn.Module):
 
     def __init__(self, config: Any) -> None:
         super().__init__()
-        self.pooler = theirs.BertPooler(config)
+        self.pooler = hf_bert.BertPooler(config)
 
 
 class Head(nn.Module):
@@ -141,7 +146,7 @@ class Head(nn.Module):
     def __init__(self, config: Any) -> None:
         super().__init__()
         self.bert = Pooled(config)
-        self.cls = theirs.BertPreTrainingHeads(config)
+        self.cls = hf_bert.BertPreTrainingHeads(config)
         # One bias under transformers' two names for it; predictions.bias itself takes no part in its forward.
         self.cls.predictions.bias = self.cls.predictions.decoder.bias
 
@@ -155,7 +160,7 @@ def _build(kind: type[nn.Module], config: Any) -> nn.Module:
 
 
 def initialise(module: nn.Module, *, std: float) -> nn.Module:
-    """BERT's initialisation: normal weights and embeddings (padding 0), zero biases, norms 1 and 0."""
+    """Apply BERT's initialisation: normal weights and embeddings (padding 0), zero biases, norms 1 and 0."""
     for part in module.modules():
         if isinstance(part, nn.Linear):
             nn.init.normal_(part.weight, std=std)

@@ -19,7 +19,7 @@ MAX_SIZE = 10**7  # of the vocabulary, a layer's width, the positions, and so on
 
 @dataclass(frozen=True, kw_only=True)
 class BertShape:
-    """What transformers' BertConfig calls by the same names; the defaults are bert-base-uncased."""
+    """Hyperparameters of BERT, named as in transformers' BertConfig; the defaults are those of bert-base-uncased."""
 
     vocab_size: int = 30522
     hidden_size: int = 768
@@ -113,7 +113,7 @@ FIXED: dict[str, Any] = {
 
 
 def read_shape(spec: str) -> BertShape:
-    """bert-base, bert-large, a path of a JSON file, or JSON itself; UserError in one line for anything else.
+    """Parse "bert-base", "bert-large", the path of a JSON file, or JSON text; raise `UserError` for anything else.
 
     >>> read_shape('{"num_hidden_layers": 4}').num_hidden_layers
     4
@@ -143,7 +143,7 @@ def _read(path: str) -> str:
 
 
 def shape_of(model: str, config: str | None) -> BertShape:
-    """What `--bert-config` says, else the shape of that `--model`; beside one that is no BERT, bert-base's."""
+    """Return the shape from --bert-config, else that of --model; bert-base's if the model is not a BERT."""
     return read_shape(config or (model if model in NAMED else "bert-base"))
 
 
@@ -169,7 +169,7 @@ def _shape_of(config: Mapping[str, Any], where: str) -> BertShape:
 
 
 def _checked(key: str, value: Any, kind: str, where: str) -> Any:
-    """The value, if it is of this kind; whole numbers pass as floats, but true and false never as numbers."""
+    """Return `value` if it has the type `kind`; an int is accepted as a float, but a bool never as a number."""
     if isinstance(value, bool) or not isinstance(value, KINDS[kind]):
         raise UserError(f"{where}: {key} is {shorten(json.dumps(value))}; it must be of type {kind}")
     if kind == "float" and isinstance(value, int | float) and not abs(value) <= sys.float_info.max:

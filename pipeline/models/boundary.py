@@ -1,7 +1,7 @@
-"""What goes from one block to the next: how it is passed as arguments, and how it crosses a cut as flat tensors.
+"""Values between blocks: how they are passed as arguments, and how they are flattened to cross a stage boundary.
 
-A tensor, or a flat tuple of tensors, crosses as it is. Any other nest of tuples, lists and dicts is followed by one
-more tensor, the bytes of a JSON description of the nest:
+A tensor, or a flat tuple of tensors, crosses unchanged. Any other nesting of tuples, lists and dicts is followed by one
+more tensor, which holds a JSON description of the structure:
 
     (out, (h, c))   ->   out, h, c, b'heturun:["tuple", [["tensor"], ["tuple", [["tensor"], ["tensor"]]]]]'
 """
@@ -22,12 +22,12 @@ from torch import Tensor, nn
 from pipeline.errors import UserError
 
 Tensors = tuple[Tensor, ...]
-Call = Callable[[Any], Any]  # what the block before returned -> what this one returns
+Call = Callable[[Any], Any]  # the previous block's result -> this block's result
 _MARK = b"heturun:"
 
 
 def caller(module: nn.Module, *, sequential: bool = False, function: Callable[..., Any] | None = None) -> Call:
-    """Calls a block with the result of the block before it.
+    """Return a function that calls a block with the result of the previous block.
 
     A tuple is spread over the arguments if the block's forward takes that many; otherwise it is one argument, as in
     `nn.Sequential`.
@@ -50,7 +50,7 @@ def caller(module: nn.Module, *, sequential: bool = False, function: Callable[..
 
 
 def _signature(module: nn.Module) -> tuple[float, bool]:
-    """The most positional arguments that the forward takes, and whether the first is annotated as a Tensor."""
+    """Return how many positional arguments `forward` takes, and whether the first is annotated as a Tensor."""
     try:
         parameters = list(inspect.signature(module.forward).parameters.values())
     except ValueError:  # TorchScript
@@ -63,20 +63,20 @@ def _signature(module: nn.Module) -> tuple[float, bool]:
 
 
 def from_inputs(tensors: Tensors) -> Any:
-    """The value that the first block is called with."""
+    """Convert a batch's input tensors to the argument of the first block."""
     return tensors[0] if len(tensors) == 1 else tensors
 
 
 def to_outputs(value: Any) -> Tensors:
-    """What the last block returned, as the criterion gets it."""
+    """Convert the last block's result to the tuple that the criterion takes."""
     return value if isinstance(value, tuple) else (value,)
 
 
 def pack(value: Any, block: str) -> Tensors:
-    """The tensors in which the result of `block` crosses a cut.
+    """Flatten the result of `block` into tensors that can be sent to another stage.
 
     Raises:
-        UserError: it holds an object that cannot cross one.
+        UserError: the result contains an object that cannot be sent.
     """
     if isinstance(value, Tensor):
         return (value,)
@@ -148,5 +148,5 @@ class _Writable(torch.autograd.Function):
 
 
 def writable(tensor: Tensor) -> Tensor:
-    """The same memory as a non-leaf, since autograd forbids in-place operations on a leaf that needs a gradient."""
+    """Return a non-leaf alias of `tensor`, since autograd forbids in-place operations on a leaf that requires grad."""
     return _Writable.apply(tensor) if tensor.requires_grad else tensor

@@ -1,4 +1,4 @@
-"""Losses taken in parts: summed over the micro-batches of a batch they are the loss of the whole batch.
+"""Loss functions whose micro-batch losses add up to the loss of the whole batch.
 
     counts = criterion.count(targets of the whole batch)
     loss(batch) = sum over micro-batches of criterion(outputs, targets, counts)[0]
@@ -21,21 +21,21 @@ from pipeline.models.labels import IGNORE_INDEX, as_targets
 from pipeline.models.layered import Tensors
 
 TensorSums = dict[str, Tensor]
-EVAL = "{epoch} EVAL  loss {loss:.4f} acc {acc:.4f}"  # the reference's line after a validation
+EVAL = "{epoch} EVAL  loss {loss:.4f} acc {acc:.4f}"  # SDPipe's line after a validation
 
 
 class LogFormat(NamedTuple):
-    """The log lines of a task, as templates of its means: at the end of an epoch, after a validation, of a window.
+    """Format strings for a task's log lines, filled with its metrics; an empty one suppresses the line.
 
-    Of an empty one there is no line.
+    `train` is printed after an epoch, `validation` after a validation, and `window` is part of each progress line.
     """
 
     train: str  # also {epoch}, {lr}, {seconds}
     validation: str  # also {epoch}
-    window: str  # what stands after the speed
+    window: str  # follows the throughput
 
 
-CLASSIFICATION_FORMAT = LogFormat(  # the reference's, and MXNet's Speedometer's
+CLASSIFICATION_FORMAT = LogFormat(  # as in SDPipe, and MXNet's Speedometer
     "{epoch} TRAIN loss {loss:.4f} acc {acc:.4f} lr {lr:.2e}, time {seconds:.4f}", EVAL, "accuracy={acc:f}"
 )
 
@@ -45,13 +45,16 @@ LANGUAGE_MODEL_FORMAT = LogFormat(
     "perplexity={ppl:f}",
 )
 
-NO_LOG_LINES = LogFormat("", "", "")  # where somebody else says the same
+NO_LOG_LINES = LogFormat("", "", "")  # for scripts that print their own
 
 
 class Criterion(Protocol):
-    """A loss over a batch in parts, the sums from which the metrics of an epoch follow, and what is said of them.
+    """A loss that is computed per micro-batch, with the sums that the metrics are derived from.
 
-    names: of the sums, "samples" among them. uneven: whether batches of equally many samples may have different counts.
+    Attributes:
+        names: the keys of the sums, including "samples".
+        uneven: whether two batches of the same size may have different normalisers.
+        wording: the format of the log lines.
     """
 
     @property
@@ -62,13 +65,13 @@ class Criterion(Protocol):
     def wording(self) -> LogFormat: ...
 
     def count(self, targets: Tensors) -> Tensors:
-        """The normalisers of a WHOLE batch, as 0-dimensional float tensors on the targets' device."""
+        """Return the normalisers of a WHOLE batch, as 0-dimensional float tensors on the targets' device."""
 
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
-        """This micro-batch's share of the batch's loss (float32), and detached sums to be added up by key."""
+        """Return this micro-batch's share of the batch's loss (float32), and detached sums to accumulate by key."""
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
-        """Metrics of everything added up: 'loss' and what else is logged; of no samples they are not a number."""
+        """Compute "loss" and the other logged metrics from accumulated sums; they are NaN without samples."""
 
 
 class Classification:
@@ -103,9 +106,9 @@ class Classification:
         self.wording = wording
 
     def count(self, targets: Tensors) -> Tensors:
-        """(class numbers that are not ignored,) and, if the labels could be probabilities, their distributions.
+        """Return (number of labels that are not ignored,), plus the number of distributions if labels may be soft.
 
-        Only the scores tell which of the two a label of several dimensions is.
+        Only the shape of the scores tells whether a multi-dimensional label holds class indices or probabilities.
         """
         labels = targets[0]
         classes = self._counted(labels.long())
@@ -116,7 +119,7 @@ class Classification:
 
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
         (scores, *_), (labels, *_) = outputs, targets  # the loss stays in float32 whatever autocast made of the scores
-        check_values = labels.is_cpu or self.ignore_index is not None  # a GPU is not held up for the built-in data
+        check_values = labels.is_cpu or self.ignore_index is not None  # avoids a GPU sync for built-in data
         labels = as_targets(labels, scores, ignore_index=self.ignore_index, check_values=check_values)
         soft = labels.is_floating_point()
         ignored = IGNORE_INDEX if soft or self.ignore_index is None else self.ignore_index
@@ -155,7 +158,7 @@ class BertPretraining:
         self.ignore = ignore
         self.names = ("samples", "lm", "masked", "correct", "ns", "ns_correct")
         self.uneven = True
-        self.wording = LogFormat(  # the reference's; the two blanks after the loss are its own
+        self.wording = LogFormat(  # as in SDPipe, including the two spaces after the loss
             "{epoch} TRAIN loss {loss:.4f}  lm {lm:.4e} ns {ns:.4e} lr {lr:.4e}, time {seconds:.4f}",
             EVAL,
             "loss={loss:f}",
@@ -188,7 +191,7 @@ class BertPretraining:
 
     def means(self, sums: Mapping[str, float]) -> dict[str, float]:
         samples = sums.get("samples", 0.0)
-        masked = max(sums.get("masked", 0.0), 1.0) if samples else 0.0  # where nothing was masked, it costs nothing
+        masked = max(sums.get("masked", 0.0), 1.0) if samples else 0.0  # the loss is 0 if nothing was masked
         lm, ns = mean_of(sums, "lm", masked), mean_of(sums, "ns", samples)
         hits = {"acc": mean_of(sums, "correct", masked), "ns_acc": mean_of(sums, "ns_correct", samples)}
         return {"loss": lm + ns, "lm": lm, "ns": ns, **hits}
@@ -197,9 +200,11 @@ class BertPretraining:
 class NextWord:
     """Softmax cross entropy of the next word, averaged over the words of the batch.
 
-    outputs: (scores (batch, time, vocabulary),); targets: (words (batch, time or more), `ignore` where there is none,).
-    Its perplexity is ChocoSGD's: exp(loss) of each micro-batch, and then their mean by the words in them, which is more
-    than exp of the mean loss. sums: loss and ppl (over words), words, correct, and samples (places of the text).
+    outputs: (scores (batch, time, vocabulary),); targets: (words (batch, time or more), padded with `ignore`,).
+    sums: loss and ppl (over words), words, correct, and samples (text streams).
+
+    Perplexity is computed as in ChocoSGD: the word-weighted mean of exp(loss) per micro-batch, which is larger than exp
+    of the mean loss.
     """
 
     def __init__(self, *, ignore: int = -1) -> None:
@@ -209,7 +214,7 @@ class NextWord:
         self.wording = LANGUAGE_MODEL_FORMAT
 
     def count(self, targets: Tensors) -> Tensors:
-        """(words, at least 1,)"""
+        """Return (number of words, at least 1,)."""
         return (self._words(targets[0]).clamp(min=1),)
 
     def _words(self, labels: Tensor) -> Tensor:
@@ -240,12 +245,12 @@ class NextWord:
 
 
 def mean_of(sums: Mapping[str, float], name: str, count: float) -> float:
-    """A sum over a count; of nothing it is not a number."""
+    """Return `sums[name] / count`, or NaN if the count is 0."""
     return sums[name] / count if count else math.nan
 
 
 def _divided(total: Tensor, count: Tensor) -> Tensor:
-    """A summed loss over its count; 0 where nothing counts. A mean over replicas may be a count between 0 and 1."""
+    """Divide a summed loss by its count; 0 if the count is 0. A count averaged over replicas may be below 1."""
     return total / torch.where(count > 0, count, 1.0)
 
 

@@ -1,4 +1,4 @@
-"""What a block's forward may do that the engine has to prepare for, read from the names in its bytecode.
+"""Detect behaviour of a block's forward that the stage must prepare for, from the names in its bytecode.
 
 The answers err on the safe side: a wrong "yes" costs some memory or overlap, never correctness.
 """
@@ -49,7 +49,7 @@ def _names(block: nn.Module) -> set[str]:
 
 @lru_cache(maxsize=1024)
 def _names_of_class(kind: type) -> frozenset[str]:
-    """The names in `forward` and `train`, and in the methods that these mention."""
+    """Return the names used in `forward` and `train`, and in the methods that these refer to."""
     found, pending = set[str](), ["forward", "train"]
     while pending:
         method = pending.pop()
@@ -61,7 +61,7 @@ def _names_of_class(kind: type) -> frozenset[str]:
 
 
 def _names_of_function(function: Callable[..., Any] | None, *, follow: bool = True) -> Iterator[str]:
-    """Its names, and those of the global functions that it calls, under their own names too."""
+    """Yield the names used in a function and in the global functions that it calls, including their `__name__`."""
     function = inspect.unwrap(function) if inspect.isroutine(function) else None
     code = getattr(function, "__code__", None)
     if code is None or str(function.__module__).partition(".")[0] in LIBRARIES:
@@ -75,7 +75,7 @@ def _names_of_function(function: Callable[..., Any] | None, *, follow: bool = Tr
 
 
 def _names_in(code: CodeType) -> Iterator[str]:
-    """Attributes, globals and keywords, those of nested functions included; "name=" where an attribute is set."""
+    """Yield the attributes, globals and keywords in `code` and its nested functions; "name=" for an attribute store."""
     yield from code.co_names
     yield from (f"{each.argval}=" for each in dis.get_instructions(code) if each.opname == "STORE_ATTR")
     for constant in code.co_consts:

@@ -17,13 +17,13 @@ NO_REGRESSION = "the loss is cross entropy, which cannot fit a regression"
 
 
 def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, check_values: bool = True) -> Tensor:
-    """Class indices or probabilities for these scores; the dtype of the result tells which.
+    """Convert labels to class indices (int64) or probabilities (float32) that fit these scores.
 
     Args:
-        check_values: also look at the labels' values, which waits for the device that they are on.
+        check_values: also validate the labels' values, which synchronises with their device.
 
     Raises:
-        UserError: the model has one output, or the labels are neither.
+        UserError: the model has only one output, or the labels are neither class indices nor probabilities.
     """
     if scores.dim() < 2 or scores.shape[1] < 2:
         raise UserError(
@@ -45,7 +45,7 @@ def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, chec
 
 
 def _has_no_values(tensor: Tensor) -> bool:
-    """Whether it stands for a shape alone, as when memory is predicted."""
+    """Return whether this is a meta or fake tensor, as used when memory is estimated."""
     return tensor.is_meta or (type(tensor) is not Tensor and is_fake(tensor))
 
 

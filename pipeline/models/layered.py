@@ -1,10 +1,10 @@
-"""A model is a list of blocks, so that a pipeline can cut it anywhere between two of them.
+"""A model as a list of blocks, which a pipeline can partition between any two blocks.
 
     stem | body body body ... | head          blocks; each maps a tuple of tensors to the next tuple
-    '----- stage 0 -----' '-- stage 1 --'     a stage is a run of neighbouring blocks
+    '----- stage 0 -----' '-- stage 1 --'     a stage is a run of consecutive blocks
 
-A block's full state-dict names are its prefix + its local names. Together they are the names of the unsplit
-model, so weights move to and from torchvision and transformers with `strict=True`, however the model was cut.
+A block's full state-dict names are its prefix + its local names. Together they are the names of the unsplit model, so
+weights move to and from torchvision and transformers with `strict=True`, whatever the partition.
 """
 
 from __future__ import annotations
@@ -48,16 +48,17 @@ class _Outline(NamedTuple):
 
 @dataclass(frozen=True)
 class LayeredModel:
-    """A named list of blocks, of which `stem` at the front and `head` at the back surround the body.
+    """A named list of blocks: `stem` blocks at the front, `head` blocks at the back, and the body between them.
 
-    reference_cut: counts of body blocks for four stages, as the reference system cuts this model, or None.
-    ties: full name of a borrowed parameter -> full name of its owner. The borrower is built with a parameter
-        of its own of the same shape; whoever holds both ends replaces it (`tie`), or keeps the two equal. Blocks
-        that hold the same Parameter object need no entry.
-    sample: batch size -> inputs of the first block, on the CPU, the same at every call.
-    config: what a config.json of transformers says of the same model.
-    instance: seed -> a context in which the blocks are those of one new instance of the model, for a model whose
-        blocks are made together.
+    Attributes:
+        sample: batch size -> inputs of the first block, on the CPU, the same at every call.
+        reference_cut: body blocks per stage in SDPipe's partition of this model into four stages, or None.
+        ties: full name of a tied (borrowed) parameter -> full name of its owner. The borrower is built with its own
+            parameter of the same shape. A worker that holds both replaces it (`tie`); otherwise the two are kept equal.
+            Blocks that hold the same Parameter object need no entry.
+        config: the entries of a transformers config.json for the same model.
+        instance: for a model whose blocks are created together: seed -> a context in which all blocks come from one new
+            instance of the model.
     """
 
     name: str
@@ -80,12 +81,12 @@ class LayeredModel:
 
     @property
     def num_body(self) -> int:
-        """Blocks that are neither stem nor head."""
+        """The number of blocks that are neither stem nor head."""
         return len(self.blocks) - self.stem - self.head
 
     @property
     def skeletons(self) -> tuple[nn.Module, ...]:
-        """Every block with meta tensors, for its names and shapes; not to be run or changed."""
+        """Every block with meta tensors, to inspect names and shapes; do not run or modify them."""
         return self._outline.skeletons
 
     @cached_property
@@ -103,19 +104,19 @@ class LayeredModel:
 
 
 def _build_cheaply(block: Block) -> nn.Module:
-    """Builds on the meta device where that works, else for real."""
+    """Build a block on the meta device if that works, else on the CPU."""
     try:
         with torch.device("meta"), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of weights that are loaded into meta tensors
+            warnings.simplefilter("ignore")  # about loading weights into meta tensors
             return block.build()
-    except Exception:  # it reads numbers, most likely; a real error is raised again below
+    except Exception:  # most likely it reads tensor values; a real error is raised again below
         pass
     with torch.device("cpu"):
         return block.build()
 
 
 class Chain(nn.Module):
-    """Neighbouring blocks as one module; it returns what the last one returns."""
+    """Consecutive blocks as one module, which returns the result of the last one."""
 
     def __init__(self, modules: Iterable[nn.Module], *, sequential: bool = False) -> None:
         super().__init__()
@@ -130,20 +131,20 @@ class Chain(nn.Module):
 
 
 def as_tuple(tensors: Tensor | Tensors) -> Tensors:
-    """What a block returned, always as a tuple."""
+    """Return a block's result as a tuple."""
     return (tensors,) if isinstance(tensors, Tensor) else tuple(tensors)
 
 
 def block_seed(seed: int, index: int) -> int:
-    """The seed of block `index`, in [0, 2**63): a hash, so that neighbouring blocks share nothing."""
+    """Return the seed of block `index`, in [0, 2**63); it is a hash, so neighbouring blocks are uncorrelated."""
     digest = hashlib.blake2b(f"{seed}:{index}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
 
 def build_blocks(model: LayeredModel, start: int, stop: int, seed: int) -> list[nn.Module]:
-    """Blocks start..stop-1 on the CPU, each built from its own seed, so that no weight depends on the cut.
+    """Build blocks start..stop-1 on the CPU, each from its own seed, so that no weight depends on the partition.
 
-    The default generator is left as it was found.
+    The state of the default generator is preserved.
     """
     if not 0 <= start < stop <= len(model.blocks):
         raise ValueError(f"{model.name} has blocks 0..{len(model.blocks) - 1}; asked for {start}..{stop - 1}")
@@ -151,7 +152,7 @@ def build_blocks(model: LayeredModel, start: int, stop: int, seed: int) -> list[
 
 
 def build_selected(model: LayeredModel, indices: Iterable[int], seed: int) -> dict[int, nn.Module]:
-    """The blocks of these numbers, as `build_blocks` builds them, all of one instance of the model."""
+    """Build the blocks with these indices as `build_blocks` does, all from one instance of the model."""
     with nullcontext() if model.instance is None else model.instance(seed):
         return {index: _build_seeded(model, index, seed) for index in indices}
 
@@ -166,7 +167,7 @@ def _build_seeded(model: LayeredModel, index: int, seed: int) -> nn.Module:
 
 
 def scratch_blocks(model: LayeredModel) -> Iterator[nn.Module]:
-    """The blocks one by one, to be run for a measurement: nothing that is done to them reaches the training."""
+    """Yield throwaway copies of the blocks one by one, for measurements that must not affect training."""
     prebuilt = model._outline.prebuilt
 
     def blocks() -> Iterator[nn.Module]:
@@ -174,7 +175,7 @@ def scratch_blocks(model: LayeredModel) -> Iterator[nn.Module]:
             built = _build_seeded(model, index, 0)
             module = private_copy(built) if prebuilt else built
             del built
-            if module is None:  # it cannot be copied, so an instance of the model is used up
+            if module is None:  # it cannot be copied, so use a fresh instance of the model
                 yield from build_selected(model, range(index, len(model.blocks)), 0).values()
                 return
             yield module
@@ -183,7 +184,7 @@ def scratch_blocks(model: LayeredModel) -> Iterator[nn.Module]:
 
 
 def build_whole(model: LayeredModel, seed: int) -> Chain:
-    """The unsplit model, its ties made: the reference that every pipeline has to equal."""
+    """Build the unsplit model with its parameters tied; every pipeline must give the same results as it."""
     modules = build_blocks(model, 0, len(model.blocks), seed)
     tie(model, modules)
     return Chain(modules, sequential=model.blocks[0].sequential)
@@ -192,7 +193,7 @@ def build_whole(model: LayeredModel, seed: int) -> Chain:
 def named_parameters(
     model: LayeredModel, modules: Sequence[nn.Module], *, start: int = 0
 ) -> Iterator[tuple[str, nn.Parameter]]:
-    """(full name, parameter) of blocks start, start+1, ...; a parameter shared between names comes once."""
+    """Yield (full name, parameter) for blocks start, start+1, ...; a shared parameter is yielded once."""
     seen: set[nn.Parameter] = set()
     for block, module in zip(model.blocks[start:], modules, strict=False):
         for local, parameter in module.named_parameters():
@@ -202,7 +203,7 @@ def named_parameters(
 
 
 def full_state(model: LayeredModel, modules: Sequence[nn.Module], *, start: int = 0) -> dict[str, Tensor]:
-    """The state dict of blocks start, start+1, ... under the unsplit model's names."""
+    """Return the state dict of blocks start, start+1, ... under the unsplit model's names."""
     state: dict[str, Tensor] = {}
     for block, module in zip(model.blocks[start:], modules, strict=False):
         state.update({block.prefix + local: tensor for local, tensor in module.state_dict().items()})
@@ -227,7 +228,7 @@ def _present(block: Block, module: nn.Module, state: Mapping[str, Tensor]) -> li
 def locate(
     model: LayeredModel, modules: Sequence[nn.Module], name: str, *, start: int = 0
 ) -> tuple[nn.Module, str] | None:
-    """The submodule holding the parameter of this full name, and its attribute there; None if elsewhere."""
+    """Return the submodule and attribute of the parameter with this full name; None if it is not in `modules`."""
     for block, module in zip(model.blocks[start:], modules, strict=False):
         if name.startswith(block.prefix):
             path, _, attribute = name[len(block.prefix) :].rpartition(".")
@@ -238,10 +239,10 @@ def locate(
 
 
 def owner_of(model: LayeredModel, name: str) -> str:
-    """The name at the end of the chain of ties that begins with `name`.
+    """Follow the ties from `name` and return the name of the owning parameter.
 
     Raises:
-        UserError: the ties form a circle.
+        UserError: the ties form a cycle.
     """
     for _ in range(len(model.ties) + 1):
         if name not in model.ties:
@@ -251,7 +252,7 @@ def owner_of(model: LayeredModel, name: str) -> str:
 
 
 def tie(model: LayeredModel, modules: Sequence[nn.Module], *, start: int = 0) -> tuple[str, ...]:
-    """Replace each borrowed parameter by its owner where both are here; returns the borrowers replaced."""
+    """Replace each borrowed parameter by its owner if both are in `modules`; return the names that were replaced."""
     done = []
     for borrower in model.ties:
         here = locate(model, modules, borrower, start=start)

@@ -1,16 +1,16 @@
-"""A language model of LSTM layers (Zaremba et al. 2014, arXiv:1409.2329) that reads a text on from batch to batch.
+"""LSTM language model (Zaremba et al. 2014, arXiv:1409.2329), trained with truncated backpropagation through time.
 
     encoder               (tokens (batch, time), places (batch,)) -> (words (batch, time, width), places)
     layer.0 .. layer.n    (words, places) -> (words, places)
     decoder               (words, places) -> scores (batch, time, vocabulary)
 
-A text is read at many places at once, and a sample is the next piece of one of them. Each layer remembers, by the
-number of the place, in which state it left off, so that the state never travels: it stays with the layer's stage.
+The text is read as parallel streams. A sample is the next segment of one stream, and `places` holds its stream index.
+Each layer stores its hidden state per stream, so the state stays on the layer's stage and is never sent.
 
-    batch 1    place 0  "the cat sat"    place 1  "in may they"         state of 0 and 1: zero
-    batch 2    place 0  "on the mat"     place 1  "went to sea"         as batch 1 has left them, without its graph
+    batch 1    stream 0  "the cat sat"    stream 1  "in may they"       both states are zero
+    batch 2    stream 0  "on the mat"     stream 1  "went to sea"       the states after batch 1, detached
 
-Names are those of `nn.Embedding`, `nn.LSTM` and `nn.Linear` called encoder, rnn and decoder, whose weights load here.
+Parameter names match a model with `nn.Embedding`, `nn.LSTM` and `nn.Linear` modules called encoder, rnn and decoder.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.registry import numbers_of
 
 TIES = {"decoder.weight": "encoder.weight"}
-RANGE = 0.1  # of the first weights of encoder and decoder
+RANGE = 0.1  # encoder and decoder weights start uniform in [-RANGE, RANGE]
 
 
 class Encoder(nn.Embedding):
-    """Words as vectors, some of whose numbers are dropped."""
+    """Word embeddings with dropout."""
 
     def __init__(self, vocab_size: int, width: int, *, dropout: float) -> None:
         super().__init__(vocab_size, width)
@@ -41,9 +41,9 @@ class Encoder(nn.Embedding):
 
 
 class LstmLayer(nn.Module):
-    """Layer `number` of an `nn.LSTM`, and its states, of training and of evaluation, at `places` places of a text.
+    """Layer `number` of an `nn.LSTM`, with separate training and evaluation states for `places` text streams.
 
-    An evaluation begins with states of zero and leaves those of training alone.
+    An evaluation starts from zero states and does not change the training states.
     """
 
     training_states: Tensor  # (2: hidden and cell, places, width)
@@ -55,7 +55,7 @@ class LstmLayer(nn.Module):
         shapes = {"weight_ih": (4 * width, width), "weight_hh": (4 * width, width)}
         for name, shape in (shapes | {"bias_ih": (4 * width,), "bias_hh": (4 * width,)}).items():
             self.register_parameter(f"{name}_l{number}", nn.Parameter(torch.empty(shape).uniform_(-bound, bound)))
-        for name in ("training_states", "evaluation_states"):  # no part of the weights, nor of what replicas average
+        for name in ("training_states", "evaluation_states"):  # neither saved nor averaged between replicas
             self.register_buffer(name, torch.zeros(2, places, width), persistent=False)
         self.dropout = nn.Dropout(dropout)
 
@@ -65,11 +65,11 @@ class LstmLayer(nn.Module):
         return super().train(mode)
 
     def forward(self, words: Tensor, places: Tensor) -> Tensors:
-        if words.is_cpu and torch.is_autocast_enabled("cpu"):  # which would find no kernel for them
+        if words.is_cpu and torch.is_autocast_enabled("cpu"):  # CPU autocast has no LSTM kernel for mixed dtypes
             words = words.to(torch.get_autocast_dtype("cpu"))
         states = self.training_states if self.training else self.evaluation_states
         before = states[:, places].to(words.dtype).unsqueeze(1)  # (2, layers: 1, batch, width)
-        weights: list[Tensor] = [*self.parameters()]  # at every call: a stage puts other versions in their place
+        weights: list[Tensor] = [*self.parameters()]  # read at every call, since a stage swaps weight versions
         read, hidden, cell = torch.lstm(
             words,
             (before[0], before[1]),
@@ -87,7 +87,7 @@ class LstmLayer(nn.Module):
 
 
 class Decoder(nn.Linear):
-    """Scores of every word of the vocabulary to be the next one."""
+    """Linear layer that scores every word of the vocabulary as the next word."""
 
     def __init__(self, width: int, vocab_size: int) -> None:
         super().__init__(width, vocab_size)
@@ -108,11 +108,13 @@ def lstm(
     dropout: float = 0.0,
     config: None = None,
 ) -> LayeredModel:
-    """`lstm-2-200`: two layers, 200 wide.
+    """Build an LSTM language model; `lstm-2-200` has two layers of width 200.
 
     Args:
-        places: at which a text is read at once, over all pipelines. seq_length: of a piece.
-        tied: the decoder's weights are the encoder's. config: of BERT alone.
+        places: the number of parallel text streams, over all pipelines.
+        seq_length: tokens per segment (the BPTT length).
+        tied: tie the decoder's weights to the encoder's.
+        config: unused; only BERT has one.
     """
     layers, width = numbers_of(name)
     layer = partial(LstmLayer, width, places=places, dropout=dropout)

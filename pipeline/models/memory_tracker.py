@@ -1,13 +1,13 @@
-"""How many bytes of tensors a piece of code has made and still needs, on any device, "meta" among them.
+"""Measure the memory that a piece of code uses.
 
-with LiveBytes(x, *module.parameters()) as live:      what was there before does not count
-    y = module(x)                                     live.now: y, and what autograd keeps for the backward
-    y.sum().backward()                                live.most: at the worst moment since
+`LiveBytes` counts the tensors that it creates, on any device including "meta":
 
-The most bytes that a piece of code takes from a device's allocator, what kernels need inside themselves included.
+    with LiveBytes(x, *module.parameters()) as live:      existing tensors do not count
+        y = module(x)                                     live.now: y, and what autograd saves for the backward
+        y.sum().backward()                                live.most: the peak so far
 
-A convolution on a CPU lays its weights out anew, and one of cuDNN has a workspace; neither returns that as a tensor, so
-that `live_bytes.py` does not see it, and shapes do not tell it.
+`peak_allocated_bytes` asks the allocator instead, so it also sees the internal memory of kernels, such as a CPU
+convolution's reordered weights or cuDNN's workspace.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from torch.utils._pytree import tree_leaves
 
 
 class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Sees every tensor that torch returns, and counts the memory behind it once until it is freed.
+    """Dispatch mode that counts the storage of every tensor that torch returns, until it is freed.
 
     Attributes:
-        now: bytes that are alive. most: the most that were at one time.
+        now: bytes currently alive.
+        most: the peak of `now`.
     """
 
     def __init__(self, *before: Tensor) -> None:
@@ -63,15 +64,13 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self.now -= size
 
 
-NO_LOG_LINES = (
-    "6"  # a level of the profiler's log; else it tells of every start and stop, and of GPUs that are not there
-)
+_KINETO_SILENT = "6"  # at lower log levels the profiler reports every start and stop, and missing GPUs
 
 
 def peak_allocated_bytes(act: Callable[[], object], device: torch.device) -> int:
-    """Bytes at the worst moment of `act`, above what was there before; 0 where nobody can tell.
+    """Return the peak bytes that `act` allocates in addition to existing memory.
 
-    That is on a CPU outside the main thread: a process has one profiler, which complains of every other.
+    On a CPU outside the main thread the result is 0, because a process can run only one profiler.
     """
     if device.type == "cuda":
         return _on_gpu(act, device)
@@ -86,7 +85,7 @@ def _on_gpu(act: Callable[[], object], device: torch.device) -> int:
 
 
 def _on_cpu(act: Callable[[], object]) -> int:
-    os.environ.setdefault("KINETO_LOG_LEVEL", NO_LOG_LINES)
+    os.environ.setdefault("KINETO_LOG_LEVEL", _KINETO_SILENT)
     with torch.autograd.profiler.profile(profile_memory=True) as seen:
         act()
     changes = (event for event in seen.kineto_results.events() if event.name() == "[memory]")

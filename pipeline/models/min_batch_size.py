@@ -1,4 +1,4 @@
-"""The fewest samples that a model can be trained with at once: one, or two where a BatchNorm sees one value of each.
+"""Find the smallest batch that a model can train on: 1, or 2 if a BatchNorm would see one value per channel.
 
 (1, 64, 7, 7)   49 values per channel: one image will do        (1, 512, 1, 1)   1 value: no variance
 """
@@ -14,7 +14,7 @@ from pipeline.models.module_copies import private_copy
 
 
 def least_samples(model: LayeredModel) -> int:
-    """Found by a forward of one sample without numbers; 2 where that cannot be tried and there is a BatchNorm."""
+    """Try a forward of one sample on the meta device; return 2 if the model has a BatchNorm and that fails, else 1."""
     parts = (part for module in model.skeletons for part in module.modules())
     if not any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in parts):
         return 1
@@ -26,6 +26,6 @@ def least_samples(model: LayeredModel) -> int:
                 if module is None:
                     return 2
                 value = caller(module, sequential=block.sequential)(value)
-    except (ValueError, NotImplementedError, RuntimeError, TypeError):  # too few values, or a block that needs numbers
+    except (ValueError, NotImplementedError, RuntimeError, TypeError):  # too few values, or a block needs real data
         return 2
     return 1

@@ -22,7 +22,7 @@ class MlpLayer(nn.Module):
         self.activation = ACTIVATIONS[activation]()
         self.dropout = nn.Dropout(dropout) if dropout > 0 else nn.Identity()
 
-    def forward(self, x: Tensor) -> Tensor:  # (batch, inputs), or images of as many numbers -> (batch, outputs)
+    def forward(self, x: Tensor) -> Tensor:  # (batch, ...) is flattened to (batch, inputs)
         y: Tensor = self.dropout(self.activation(self.norm(self.linear(x.flatten(1)))))
         return y
 
@@ -50,7 +50,7 @@ def mlp(
     batchnorm: bool = False,
     dropout: float = 0.0,
 ) -> LayeredModel:
-    """`depth` linear layers: depth - 1 hidden ones of `width`, and the scores of `num_classes`.
+    """Build an MLP of `depth` linear layers: depth - 1 hidden layers of `width`, and one with `num_classes` outputs.
 
     >>> [block.name for block in mlp(depth=3).blocks]
     ['layer0', 'layer1', 'head']

@@ -19,23 +19,23 @@ Load = Callable[[], Callable[[], Any]]  # runs the user's file, and returns the 
 
 
 class ModelFunction:
-    """Keeps the result of one call until a worker takes its blocks; the blocks of other stages are then freed.
+    """Caches the result of a user's model function until a worker takes its blocks; the other blocks are then freed.
 
     Args:
-        load: runs the user's file, and returns the function.
-        blocks_of: the function's result -> its blocks.
-        seed: of the first call.
+        load: runs the user's file and returns the function.
+        blocks_of: converts the function's result to blocks.
+        seed: the seed of the first call.
     """
 
     def __init__(self, load: Load, blocks_of: Callable[[Any], Sequence[Block]], *, seed: int) -> None:
         self._load, self._blocks_of, self._seed = load, blocks_of, seed
         self._function: Callable[[], Any] | None = None
         self._blocks: Sequence[Block] | None = None
-        self._caches = False  # whether its builders keep what they have built
+        self._caches = False  # whether the user's builders cache their modules
         self._lock = RLock()  # workers may be threads
 
     def call(self) -> tuple[Any, Sequence[Block]]:
-        """The function's result, and its blocks."""
+        """Call the function, and return its result and the blocks in it."""
         with _real_tensors():
             if self._function is None:
                 with seeded(self._seed):
@@ -46,7 +46,7 @@ class ModelFunction:
         return made, self._blocks
 
     def build(self, index: int) -> nn.Module:
-        """Block `index` of the current result, seeded like torch's generator is."""
+        """Build block `index` of the current result, with the seed of torch's default generator."""
         with self._lock:
             if self._caches:
                 with _real_tensors():
@@ -54,7 +54,7 @@ class ModelFunction:
             module = self._build(index)
             if torch.get_default_device().type == "meta" or not any(each.is_meta for each in tensors_of(module)):
                 return module
-            # A cache of the user's has kept what was built on the meta device: running the file again empties it.
+            # The user's code has cached a module built on the meta device; running the file again clears the cache.
             self._function, self._blocks, self._caches = None, None, True
             return self.build(index)
 
@@ -62,7 +62,7 @@ class ModelFunction:
         blocks = self._blocks
         if blocks is None:
             _, blocks = self.call()
-            if self._caches:  # fill the cache with the same numbers, whichever block this worker begins with
+            if self._caches:  # fill the cache with the same weights, whichever block this worker builds first
                 with seeded(self._seed):
                     blocks[0].build()
         with seeded(torch.initial_seed()):
@@ -70,7 +70,7 @@ class ModelFunction:
 
     @contextmanager
     def instance(self, seed: int) -> Iterator[None]:
-        """Inside, `build` returns the blocks of a result for `seed` that nobody else has or will get."""
+        """Context in which `build` returns blocks of one result for `seed`, which is shared with no other caller."""
         with self._lock:
             if seed != self._seed or self._caches:
                 self._function, self._blocks, self._seed = None, None, seed

@@ -22,7 +22,7 @@ def tensors_of(module: nn.Module) -> Iterator[Tensor]:
 
 
 def without_data(module: nn.Module, twins: MutableMapping[Tensor, Tensor]) -> nn.Module:
-    """A copy of the module tree with meta tensors; other attributes are shared with the original.
+    """Return a copy of the module tree with meta tensors; other attributes are shared with the original.
 
     Args:
         twins: tensor -> its meta tensor. Copies made with the same mapping share what their originals share.
@@ -49,7 +49,7 @@ def without_data(module: nn.Module, twins: MutableMapping[Tensor, Tensor]) -> nn
 
 
 def private_copy(module: nn.Module) -> nn.Module | None:
-    """A deep copy that can be run without changing `module`; None if there is no such copy.
+    """Return a deep copy that can be run without changing `module`, or None if that is impossible.
 
     `copy.deepcopy` does not copy functions, so a lambda or a hook that closes over a module or a tensor would still
     use the original.

@@ -1,11 +1,11 @@
-"""Where to cut a list of blocks into stages: as given, as the reference system does, or balanced by measured cost.
+"""Partition a list of blocks into stages: as given, as SDPipe does, or balanced by measured cost.
 
-A pipeline runs at the pace of its slowest stage, so the balanced cut minimises, over all ways to cut,
+A pipeline's throughput is that of its slowest stage, so the balanced partition minimises
 
-    max over stages of  T(stage) = sum of forward + backward of its blocks + time of the tensors at its two ends,
+    max over stages of  T(stage) = sum of forward + backward of its blocks + transfer time at its two boundaries,
 
-where at each end an activation crosses forwards and its gradient, as large, backwards. PipeDream (Narayanan et al.,
-2019, section 3.1) finds it by dynamic programming over measured blocks; with tens of blocks that is exact and quick.
+where an activation and an equally large gradient cross each boundary. As in PipeDream (Narayanan et al., 2019, section
+3.1), dynamic programming finds the optimum; with tens of blocks that is quick.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ BALANCED, REFERENCE = "balanced", "reference"
 
 @dataclass(frozen=True)
 class StageCost:
-    """A stage of a cut: seconds of computing, and of moving the tensors at its two ends, per micro-batch."""
+    """Compute and transfer seconds per micro-batch of the stage from block `first` to block `last`."""
 
     first: str
     last: str
@@ -38,9 +38,9 @@ class StageCost:
 
 
 def balance(costs: Sequence[BlockCost], num_stages: int, *, bandwidth_bytes_per_s: float = math.inf) -> tuple[int, ...]:
-    """Blocks per stage, so that the slowest stage, its transfers included, is as fast as any cut can make it.
+    """Return the blocks per stage that minimise the time of the slowest stage, transfers included.
 
-    Among the cuts that are equally good in this, the most even one: the least sum of squared stage times.
+    Ties are broken in favour of the most even partition, which has the least sum of squared stage times.
 
     >>> unit = BlockCost("", 1.0, 2.0, 0, 0)
     >>> balance([unit] * 7, 3)
@@ -50,15 +50,15 @@ def balance(costs: Sequence[BlockCost], num_stages: int, *, bandwidth_bytes_per_
     if not bandwidth_bytes_per_s > 0:
         raise UserError(f"a bandwidth of {bandwidth_bytes_per_s} bytes/s moves nothing; give more than 0")
     time = _stage_time(costs, bandwidth_bytes_per_s)
-    slowest, _ = _best_cut(len(costs), num_stages, time, max)
-    _, counts = _best_cut(
+    slowest, _ = _best_partition(len(costs), num_stages, time, max)
+    _, counts = _best_partition(
         len(costs), num_stages, lambda i, j: time(i, j) ** 2 if time(i, j) <= slowest else math.inf, _plus
     )
     return counts
 
 
 def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: int = 1) -> None:
-    """UserError unless every stage can have a block."""
+    """Raise `UserError` unless every stage can have a block."""
     if num_stages < 1:
         raise UserError(f"a pipeline has at least one stage; got {num_stages}")
     if num_blocks < num_stages:
@@ -69,7 +69,7 @@ def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: 
 
 
 def _stage_time(costs: Sequence[BlockCost], bandwidth: float) -> Callable[[int, int], float]:
-    """(i, j) -> seconds of a stage of blocks i..j-1."""
+    """Return a function (i, j) -> seconds of a stage of blocks i..j-1."""
     compute = list(accumulate((c.forward_s + c.backward_s for c in costs), initial=0.0))
     edges = [0.0] + [2 * c.output_bytes / bandwidth for c in costs[:-1]] + [0.0]  # before block i
     return lambda i, j: compute[j] - compute[i] + edges[i] + edges[j]
@@ -79,13 +79,13 @@ def _plus(a: float, b: float) -> float:
     return a + b
 
 
-def _best_cut(
+def _best_partition(
     num_blocks: int,
     num_stages: int,
     cost: Callable[[int, int], float],
     join: Callable[[float, float], float],
 ) -> tuple[float, tuple[int, ...]]:
-    """The least join (max or sum) of stage costs over all cuts into non-empty stages, and the counts of one such cut.
+    """Minimise the `join` (max or sum) of stage costs over all partitions; return it and the blocks per stage.
 
     best[j] = min over i of join(best of one stage less at i, cost(i, j)), stage by stage.
     """
@@ -105,7 +105,7 @@ def _best_cut(
 def needs_profile(
     model: LayeredModel, spec: str | None, rows_per_stage: Sequence[int], *, stages_per_worker: int = 1
 ) -> bool:
-    """Whether `choose_partition` with the same arguments looks at the costs, so that they have to be measured."""
+    """Return whether `choose_partition` needs measured costs for these arguments."""
     rows_per_stage = _rows(rows_per_stage, stages_per_worker)
     if len(rows_per_stage) == 1:
         return False
@@ -121,21 +121,22 @@ def choose_partition(
     bandwidth_bytes_per_s: float = math.inf,
     stages_per_worker: int = 1,
 ) -> tuple[int, ...]:
-    """Blocks per stage, stem and head included.
+    """Return the number of blocks in each stage, stem and head included.
 
-    spec: None for the reference's cut of four rows, else balanced; "reference" or "balanced" to insist; or counts
-        "a,b,c,d", one per row of the layout or per merged stage, over the body (the stem then goes to the first
-        stage, the head to the last) or over all blocks.
-    rows_per_stage: rows of the layout that were merged into each stage.
-    costs: one per block; needed where `needs_profile` says so.
-    stages_per_worker: where it is more than one, there are so many stages, and counts, for each stage of the layout.
+    Args:
+        spec: the value of --partition. None means SDPipe's partition if it has one for this layout, else balanced;
+            "reference" or "balanced" requires that one. Counts "a,b,c,d" are per row of the layout or per merged stage,
+            and cover all blocks or only the body (the stem then goes to the first stage, the head to the last).
+        rows_per_stage: how many rows of the layout were merged into each stage.
+        costs: one per block; required if `needs_profile` is true.
+        stages_per_worker: virtual stages per stage of the layout; each needs a count of its own.
     """
     rows_per_stage = _rows(rows_per_stage, stages_per_worker)
     check_enough_blocks(len(model.blocks), len(rows_per_stage), stages_per_worker=stages_per_worker)
     reference = _reference(model, rows_per_stage)
     if spec == REFERENCE and reference is None:
         raise UserError(
-            f"the reference has no cut of {model.name} for {sum(rows_per_stage)} {_unit(stages_per_worker)}s; "
+            f"SDPipe has no reference partition of {model.name} for {sum(rows_per_stage)} {_unit(stages_per_worker)}s; "
             f"give --partition {BALANCED} or counts"
         )
     if spec not in (None, REFERENCE, BALANCED):
@@ -143,14 +144,14 @@ def choose_partition(
     if len(rows_per_stage) == 1:
         return (len(model.blocks),)
     if spec != BALANCED and reference is not None:
-        return _whole(model, _merged(reference, rows_per_stage))
+        return _with_stem_and_head(model, _merged(reference, rows_per_stage))
     if costs is None or len(costs) != len(model.blocks):
-        raise ValueError(f"{model.name} has {len(model.blocks)} blocks; a balanced cut needs the cost of each")
+        raise ValueError(f"{model.name} has {len(model.blocks)} blocks; a balanced partition needs the cost of each")
     return balance(costs, len(rows_per_stage), bandwidth_bytes_per_s=bandwidth_bytes_per_s)
 
 
 def stage_ranges(counts: Sequence[int]) -> tuple[tuple[int, int], ...]:
-    """(first block, one past the last) of each stage.
+    """Return (first block, one past the last) for each stage.
 
     >>> stage_ranges((2, 3))
     ((0, 2), (2, 5))
@@ -164,12 +165,12 @@ def _reference(model: LayeredModel, rows_per_stage: Sequence[int]) -> tuple[int,
 
 
 def _rows(rows_per_stage: Sequence[int], stages_per_worker: int) -> Sequence[int]:
-    """The same, but that of several stages on a worker each counts as a row."""
+    """Return the rows per stage; with several stages per worker, each counts as one row."""
     return rows_per_stage if stages_per_worker == 1 else (1,) * (len(rows_per_stage) * stages_per_worker)
 
 
 def _unit(stages_per_worker: int) -> str:
-    """What there is a count for."""
+    """Return what each count of --partition refers to, for messages."""
     return "row" if stages_per_worker == 1 else "stage"
 
 
@@ -184,7 +185,7 @@ def _explicit(model: LayeredModel, spec: str, rows_per_stage: Sequence[int], *, 
         extra = f", or {blocks} with its stem and head" if blocks != body else ""
         raise UserError(f"{given} adds up to {sum(counts)}; {model.name} has {body} blocks to divide{extra}")
     merged = counts if len(counts) == stages else _merged(counts, rows_per_stage)
-    result = merged if sum(counts) == blocks else _whole(model, merged)
+    result = merged if sum(counts) == blocks else _with_stem_and_head(model, merged)
     if 0 in result:
         raise UserError(f"{given} leaves stage {result.index(0)} without a block; give every stage at least one")
     return result
@@ -205,7 +206,7 @@ def _merged(counts: Sequence[int], rows_per_stage: Sequence[int]) -> tuple[int, 
     return tuple(sum(counts[start:stop]) for start, stop in stage_ranges(rows_per_stage))
 
 
-def _whole(model: LayeredModel, body: Sequence[int]) -> tuple[int, ...]:
+def _with_stem_and_head(model: LayeredModel, body: Sequence[int]) -> tuple[int, ...]:
     """Counts of body blocks -> counts of all blocks: the stem goes to the first stage, the head to the last."""
     counts = list(body)
     counts[0] += model.stem
@@ -216,7 +217,7 @@ def _whole(model: LayeredModel, body: Sequence[int]) -> tuple[int, ...]:
 def stage_costs(
     costs: Sequence[BlockCost], counts: Sequence[int], *, bandwidth_bytes_per_s: float = math.inf
 ) -> tuple[StageCost, ...]:
-    """What each stage of this cut takes."""
+    """Return the cost of each stage of a partition."""
     time, compute = _stage_time(costs, bandwidth_bytes_per_s), _stage_time(costs, math.inf)
     return tuple(
         StageCost(costs[i].name, costs[j - 1].name, compute(i, j), time(i, j) - compute(i, j))
@@ -225,14 +226,14 @@ def stage_costs(
 
 
 def block_table(costs: Sequence[BlockCost]) -> str:
-    """The measured blocks, as aligned plain text."""
+    """Format the measured blocks as a plain-text table."""
     return numeric_table(_block_rows(costs))
 
 
 def partition_table(
     costs: Sequence[BlockCost], counts: Sequence[int], *, bandwidth_bytes_per_s: float = math.inf
 ) -> str:
-    """The measured blocks and the stages made of them, as aligned plain text."""
+    """Format the measured blocks and the stages made of them as plain-text tables."""
     owner = ["stage", *(str(stage) for stage, count in enumerate(counts) for _ in range(count))]
     blocks = [(*row, stage) for row, stage in zip(_block_rows(costs), owner, strict=True)]
     stages = stage_costs(costs, counts, bandwidth_bytes_per_s=bandwidth_bytes_per_s)
@@ -260,7 +261,7 @@ def _block_rows(costs: Sequence[BlockCost]) -> list[tuple[str, ...]]:
 
 
 def imbalance(stages: Sequence[StageCost]) -> float:
-    """Slowest stage over the mean: 1 is perfect, 2 means that the others idle half the time."""
+    """Return the slowest stage's time divided by the mean: 1 is perfect, 2 means that stages idle half the time."""
     total = sum(stage.total_s for stage in stages)
     return max(stage.total_s for stage in stages) * len(stages) / total if total > 0 else 1.0
 

@@ -1,4 +1,4 @@
-"""The file of a profile: what each block of a model costs on each kind of device, and what messages take between hosts.
+"""Read and write profile files: the cost of each block on each kind of device, and message times between hosts.
 
     {"format": 2,
      "conditions": {"model": "resnet18", "batch": 32, "inputs": "3x32x32", "device": "cpu", "precision": "float32"},
@@ -34,17 +34,19 @@ from pipeline.errors import UserError
 FORMAT = 2
 MAX_SPREAD = 2
 MAX_SECONDS = 1e6  # of one block or one message
-MAX_SAMPLE_SIZE = 10**12  # numbers in one input of one sample
+MAX_SAMPLE_SIZE = 10**12  # elements in one input of one sample
 
 
 @dataclass(frozen=True)
 class BlockCost:
-    """One block, measured: seconds per micro-batch, and bytes of what it returns and of its parameters.
+    """Measured cost of one block: seconds per micro-batch, and sizes in bytes.
 
-    activation_bytes: what autograd keeps of one micro-batch between the block's forward and its backward, its outputs
-    included and its inputs not, so that those of neighbours add up. workspace_bytes: what else is needed for a moment,
-    gradients among it. None in files that do not say. largest_bytes: of one parameter. update_s: of the optimiser's
-    step with its parameters, once for all micro-batches of an update.
+    Attributes:
+        activation_bytes: what autograd saves for one micro-batch, including the block's outputs but not its inputs, so
+            that the values of consecutive blocks add up. None if the file does not have it.
+        workspace_bytes: further temporary memory, including gradients. None if the file does not have it.
+        largest_bytes: the size of the largest parameter.
+        update_s: the optimiser step for the block's parameters, once per update.
     """
 
     name: str
@@ -60,9 +62,11 @@ class BlockCost:
 
 @dataclass(frozen=True)
 class TiedSize:
-    """A parameter that is among the `parameter_bytes` of two blocks: the first that uses it, and another.
+    """A tied parameter, which counts in the `parameter_bytes` of both its first user (`owner`) and a `borrower`.
 
-    name: of the parameter, the same in the entries of all its borrowers. frozen: it is not trained, and not sent.
+    Attributes:
+        name: the parameter's name, the same in the entries of all its borrowers.
+        frozen: it is not trained, and so not sent.
     """
 
     owner: str
@@ -74,7 +78,7 @@ class TiedSize:
 
 @dataclass(frozen=True)
 class Conditions:
-    """What a profile was measured on; it says nothing about any other."""
+    """The conditions under which a profile was measured; it is valid only for these."""
 
     model: str
     batch: int
@@ -99,9 +103,11 @@ def shapes_of(inputs: str) -> tuple[tuple[int, ...], ...]:
 
 @dataclass(frozen=True)
 class ProfiledData:
-    """What the model was told about its data set, so that it can be built again without the data.
+    """Properties of the data set that are needed to rebuild the model without the data.
 
-    dtypes: of each input, as "float32". places: the parallel streams of a text that is read in order, else 0.
+    Attributes:
+        dtypes: the dtype of each input, such as "float32".
+        places: the number of parallel text streams for a stateful language model, else 0.
     """
 
     dtypes: tuple[str, ...]
@@ -112,10 +118,11 @@ class ProfiledData:
 
 @dataclass(frozen=True)
 class SharedCores:
-    """What workers lose that compute side by side on the cores of one host.
+    """Interference between workers that share the CPU cores of one host.
 
-    spread: the standard deviation of the time that they take for the same work at the same moment, as a share of it.
-    reduce_bytes_per_s: that each sends in an all-reduce of gradients, which its cores have to do beside the backward.
+    Attributes:
+        spread: the relative standard deviation of their times for the same work at the same moment.
+        reduce_bytes_per_s: each worker's all-reduce throughput; the reduction competes with the backward for cores.
     """
 
     spread: float
@@ -130,8 +137,10 @@ class SharedCores:
 class DeviceCosts:
     """The cost of every block, in order, on one device.
 
-    host: where that is, "" if nobody said. memory_bytes: of a card, or of the host whose cores these are.
-    cores: where several workers have measured on them.
+    Attributes:
+        host: the device's host; "" if unknown.
+        memory_bytes: the memory of the GPU, or of the host for a CPU.
+        cores: present if several workers were measured on the same cores.
     """
 
     conditions: Conditions
@@ -144,7 +153,7 @@ class DeviceCosts:
 
 @dataclass(frozen=True)
 class LinkCost:
-    """What messages from one host to another take: `seconds[i]` for one of `sizes[i]` bytes, sizes growing."""
+    """Transfer times from one host to another: `seconds[i]` for a message of `sizes[i]` bytes, in increasing size."""
 
     source: str
     target: str
@@ -161,9 +170,9 @@ class LinkCost:
             raise ValueError(f"a message takes more than 0 seconds; got {quoted(self.seconds)}")
 
     def time_s(self, num_bytes: float) -> float:
-        """Seconds of one message of any size: on straight lines between those measured.
+        """Return the seconds for a message of any size, by linear interpolation.
 
-        A smaller one takes what the smallest did, a larger one as long per byte as the largest.
+        Below the smallest measured size the time is constant; above the largest it is proportional to the size.
 
         >>> link = LinkCost("w0", "w1", (10, 1000), (1.0, 2.0))
         >>> link.time_s(1), link.time_s(505), link.time_s(3000)
@@ -179,9 +188,11 @@ class LinkCost:
 
 @dataclass(frozen=True)
 class Profile:
-    """The cost of every block of a model, in order, and under which conditions: those of the first device.
+    """A model's block costs and their conditions on the first device, and optionally on others.
 
-    devices: further ones, of another kind or on another host. links: from host to host, each direction for itself.
+    Attributes:
+        devices: further devices, of another kind or on another host.
+        links: transfer times between hosts, one entry per direction.
     """
 
     conditions: Conditions
@@ -195,18 +206,18 @@ class Profile:
 
     @property
     def all_devices(self) -> tuple[DeviceCosts, ...]:
-        """All devices, the first one first."""
+        """The first device, followed by `devices`."""
         first = DeviceCosts(self.conditions, self.costs, self.host, self.memory_bytes, self.cores, self.data)
         return (first, *self.devices)
 
     def link(self, source: str, target: str) -> LinkCost | None:
-        """What was measured from one host to the other, or at least the other way; None if neither was."""
-        ways = {(link.source, link.target): link for link in self.links}
-        return ways.get((source, target)) or ways.get((target, source))
+        """Return the link from `source` to `target`, else the reverse one; None if neither was measured."""
+        by_hosts = {(link.source, link.target): link for link in self.links}
+        return by_hosts.get((source, target)) or by_hosts.get((target, source))
 
 
 def profile_of(devices: Sequence[DeviceCosts], links: Sequence[LinkCost] = ()) -> Profile:
-    """These devices, of which there is at least one, as one profile."""
+    """Combine one or more devices and their links into a profile."""
     first, *others = devices
     return Profile(
         first.conditions,
@@ -221,7 +232,7 @@ def profile_of(devices: Sequence[DeviceCosts], links: Sequence[LinkCost] = ()) -
 
 
 def save_profile(path: Path, profile: Profile) -> None:
-    """Write the profile as JSON, whole or not at all.
+    """Write the profile as JSON, atomically.
 
     Raises:
         UserError: the file cannot be written.
@@ -232,15 +243,15 @@ def save_profile(path: Path, profile: Profile) -> None:
         partial.replace(path)
     except OSError as error:
         raise UserError(
-            f"cannot write profile {path}: {error.strerror}; give a file in a folder that exists"
+            f"cannot write profile {path}: {error.strerror}; give a file in a directory that exists"
         ) from error
 
 
 def read_profile_file(path: Path) -> Profile:
-    """The profile in a file, whatever it was measured on.
+    """Read a profile without checking its conditions.
 
     Raises:
-        UserError: there is no such file, it is no profile, or it has a newer format.
+        UserError: the file is missing, is not a profile, or has a newer format.
     """
     try:
         text = read_text(path, option="profile")
@@ -256,19 +267,19 @@ def read_profile_file(path: Path) -> Profile:
 
 
 def profile_values(profile: Profile) -> dict[str, Any]:
-    """What stands in the file; what nobody measured is left out."""
+    """Convert a profile to JSON values, omitting what was not measured."""
     first, *others = (device_values(device) for device in profile.all_devices)
     links = list(map(link_values, profile.links))
     return {"format": FORMAT} | first | ({"devices": others} if others else {}) | ({"links": links} if links else {})
 
 
 def link_values(link: LinkCost) -> dict[str, Any]:
-    """A link as the file has it."""
+    """Convert a link to JSON values."""
     return {"from": link.source, "to": link.target, "bytes": list(link.sizes), "seconds": list(link.seconds)}
 
 
 def device_values(device: DeviceCosts) -> dict[str, Any]:
-    """A device as the file has it."""
+    """Convert a device's costs to JSON values."""
     costs = [{key: value for key, value in asdict(cost).items() if value is not None} for cost in device.costs]
     known: dict[str, Any] = {
         "host": device.host,
@@ -282,13 +293,13 @@ def device_values(device: DeviceCosts) -> dict[str, Any]:
 
 
 def parse_profile_values(raw: Mapping[str, Any]) -> Profile:
-    """The opposite of `profile_values`.
+    """Parse the result of `profile_values`.
 
     Raises:
         UserError: the format is newer than this version reads.
-        ValueError: it is no profile; the message names the place.
+        ValueError: the values are not a profile; the message names the invalid entry.
     """
-    number = raw.get("format", 1) if isinstance(raw, dict) else 1  # first, for a newer format may have any keys
+    number = raw.get("format", 1) if isinstance(raw, dict) else 1  # first, since a newer format may have any keys
     if type(number) is not int or number < 1:
         raise ValueError(f"format is {quoted(number)}, expected a whole number from 1 to {FORMAT}")
     if number > FORMAT:
@@ -304,12 +315,12 @@ def parse_profile_values(raw: Mapping[str, Any]) -> Profile:
 
 
 def device_of(raw: Mapping[str, Any]) -> DeviceCosts:
-    """The opposite of `device_values`."""
+    """Parse the result of `device_values`."""
     return _read_device(JsonFields(raw, "", _keys(DeviceCosts)), "")
 
 
 def link_of(raw: Mapping[str, Any], where: str = "link") -> LinkCost:
-    """The opposite of `link_values`."""
+    """Parse the result of `link_values`."""
     link = JsonFields(raw, where, ("from", "to", "bytes", "seconds"))
     values = link.text("from"), link.text("to"), link.counts("bytes"), link.numbers("seconds", most=MAX_SECONDS)
     try:

@@ -1,10 +1,10 @@
-"""What each block of a model costs: measured on a device, and found again in a file (`profile_file.py`).
+"""Measure the time and memory of each block of a model, or load them from a profile (`profile_file.py`).
 
-images --> stem --> layer1.0 --> ... --> head      every block runs on the real output of the one before it,
-           F B      F B                  F B       a few times; the medians of its two halves are its cost
+    images --> stem --> layer1.0 --> ... --> head      every block runs several times on the real output of the
+               F B      F B                  F B       previous one; its cost is the median forward and backward
 
-On a shared machine the speed of a core moves by half for seconds, which would fall on some blocks and not on others:
-`measure_passes` goes through the model several times.
+On a shared machine a core's speed can halve for seconds, which would distort some blocks and not others.
+`measure_passes` therefore goes through the model several times.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_profile_file
 from pipeline.models.shared import shared_parameters
 
-# bytes that a block keeps for each of its units and each number of the model's inputs, and what was seen of that
+# Upper estimates of activation bytes per unit of a block and element of the input, with observed values.
 KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4
 KEPT_PER_TOKEN = 32  # BERT-base: 3, a narrow one that reads 512 tokens: 16
-MakeStep = Callable[[list[nn.Parameter]], Callable[[], None]]  # parameters -> what updates them by their gradients
+MakeStep = Callable[[list[nn.Parameter]], Callable[[], None]]  # parameters -> their optimiser step
 
 
 class _AsAStage(nn.Module):
@@ -56,14 +56,14 @@ class _AsAStage(nn.Module):
 def conditions_of(
     model: LayeredModel, *, batch: int, device: torch.device | str, autocast: torch.dtype | None = None
 ) -> Conditions:
-    """The conditions of a measurement with these arguments."""
+    """Return the conditions of a measurement with these arguments."""
     inputs = " ".join("x".join(map(str, tensor.shape[1:])) for tensor in model.sample(1))
     precision = str(autocast or torch.float32).removeprefix("torch.")
     return Conditions(model.name, batch, inputs, device_name(device), precision)
 
 
 def device_name(device: torch.device | str) -> str:
-    """The name under which a profile of this device is kept: the card's, or "cpu"."""
+    """Return the name of a device in profiles: the GPU's model, or "cpu"."""
     device = torch.device(device)
     return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
 
@@ -81,17 +81,20 @@ def profile_blocks(
     make_step: MakeStep | None = None,
     kernels: bool = False,
 ) -> list[BlockCost]:
-    """Median seconds of each block's forward and backward in training, on a chain of real outputs.
+    """Measure the median forward and backward time, and the memory, of each block in training mode.
 
-    clock: returns seconds, e.g. time.perf_counter; the device is idle whenever it is read.
-    loss: of the last block's outputs; its time is the last block's. Blocks are built, measured and freed one by
-    one, and the random generators are left as they were found.
-    make_step: of the optimiser, if its time is wanted. kernels: what they need inside themselves counts as workspace.
+    Blocks are built, measured and freed one at a time. The state of the random generators is preserved.
+
+    Args:
+        clock: returns seconds, such as time.perf_counter; the device is synchronised before it is read.
+        loss: applied to the last block's outputs, and counted in that block's time.
+        make_step: builds the optimiser step, if that is to be timed too.
+        kernels: count the internal memory of kernels as workspace.
     """
     if batch < 1 or repeats < 1:
         raise ValueError(f"a profile needs a batch and repeats of at least 1; got {batch} and {repeats}")
     device, costs = torch.device(device), []
-    clock = _idle_clock(clock, device)
+    clock = _synchronised_clock(clock, device)
     with _random_state_kept(device):
         tensors = tuple(tensor.to(device) for tensor in model.sample(batch))
         for index, built in enumerate(scratch_blocks(model)):
@@ -101,10 +104,10 @@ def profile_blocks(
             memory = partial(_memory, module, tensors, autocast, finish)
             kept, more = memory()
             tensors, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
-            if kernels:  # by now they are chosen
+            if kernels:  # after the warm-up, which selects them
                 more = max(more, peak_allocated_bytes(memory, device) - kept)
-            own = [each for name, each in built.named_parameters() if block.prefix + name not in model.ties]
-            update_s = 0.0 if make_step is None else _update_s(own, make_step, clock, repeats=repeats)
+            owned = [each for name, each in built.named_parameters() if block.prefix + name not in model.ties]
+            update_s = 0.0 if make_step is None else _update_s(owned, make_step, clock, repeats=repeats)
             sizes = _sizes(block.name, module, tensors, kept, more)
             costs.append(replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s))
     return costs
@@ -113,7 +116,7 @@ def profile_blocks(
 def measure_passes(
     measure: Callable[[int], Sequence[BlockCost]], *, clock: Callable[[], float], most: int, for_s: float
 ) -> list[Sequence[BlockCost]]:
-    """`most` passes, numbered from 0; none is begun when `for_s` seconds are over."""
+    """Call `measure` with 0, 1, ... up to `most` times; no further pass starts after `for_s` seconds."""
     end_s, passes = clock() + for_s, [measure(0)]
     while len(passes) < most and clock() < end_s:
         passes.append(measure(len(passes)))
@@ -121,26 +124,27 @@ def measure_passes(
 
 
 def relative_spread(workers: Sequence[Sequence[Sequence[BlockCost]]]) -> float:
-    """How much two or more workers differ that measured side by side, [worker][pass][block]: a standard deviation.
+    """Return the relative standard deviation of block times between concurrent workers, [worker][pass][block].
 
-    It is of a block's time as a share of their mean, and long blocks count for more. What slows all of them down at
-    once lets nobody wait, and is no part of it.
+    Blocks are weighted by their duration. A slowdown of all workers at once causes no waiting, and does not count.
     """
     timed = ([cost.forward_s + cost.backward_s for costs in passes for cost in costs] for passes in workers)
-    alike = [seconds for seconds in zip(*timed, strict=False) if any(seconds)]  # some may have made a pass more
-    return sqrt(sum(variance(seconds) / fmean(seconds) for seconds in alike) / (sum(map(fmean, alike)) or 1.0))
+    per_block = [
+        seconds for seconds in zip(*timed, strict=False) if any(seconds)
+    ]  # some workers may have one more pass
+    return sqrt(sum(variance(seconds) / fmean(seconds) for seconds in per_block) / (sum(map(fmean, per_block)) or 1.0))
 
 
 def average_passes(passes: Sequence[Sequence[BlockCost]]) -> tuple[BlockCost, ...]:
-    """The sizes of the first pass, and seconds that add up to the mean pass, shared out as the blocks' medians are.
+    """Combine passes: the sizes of the first, and each block's median time, scaled to add up to the mean pass.
 
-    Busy moments slow a training down as well, but they belong to no block.
+    Slow moments delay training too, but should not be attributed to the block that they happened to hit.
     """
 
     def seconds(of: Callable[[BlockCost], float]) -> list[float]:
-        usual = [median(map(of, costs)) for costs in zip(*passes, strict=True)]
-        slower = fmean(sum(map(of, each)) for each in passes) / (sum(usual) or 1.0)
-        return [slower * each for each in usual]
+        medians = [median(map(of, costs)) for costs in zip(*passes, strict=True)]
+        slower = fmean(sum(map(of, each)) for each in passes) / (sum(medians) or 1.0)
+        return [slower * each for each in medians]
 
     times = (seconds(attrgetter(name)) for name in ("forward_s", "backward_s", "update_s"))
     return tuple(
@@ -156,22 +160,22 @@ def block_sizes(
     autocast: torch.dtype | None = None,
     loss: Callable[[Tensors], Tensor] | None = None,
 ) -> list[BlockCost] | None:
-    """The bytes of each block without computing anything: its seconds are 0. None for a model that needs numbers.
+    """Estimate each block's memory with fake tensors; all times are 0. Return None if the model needs real values.
 
-    Kernels differ from device to device in what they keep, so a profile measured there is nearer.
+    Kernels differ between devices in what they save, so a measured profile is more accurate.
     """
     costs, blocks = [], scratch_blocks(model)
     try:
         with (
             _random_state_kept(torch.device("cpu")),
-            FakeTensorMode(allow_non_fake_inputs=True),  # what the loss compares with is real
-        ):  # the kernels are chosen as if there were numbers
+            FakeTensorMode(allow_non_fake_inputs=True),  # the targets are real tensors
+        ):  # unlike meta tensors, fake ones select the real kernels
             tensors = model.sample(batch)
             for index, built in enumerate(blocks):
                 block, module = model.blocks[index], _AsAStage(model, index, built).train()
                 finish = loss if index == len(model.blocks) - 1 else None
                 kept, more = _memory(module, tensors, autocast, finish)
-                tensors = _cut_off(_forward(module, _cut_off(tensors), autocast, None)[0])
+                tensors = _as_leaves(_forward(module, _as_leaves(tensors), autocast, None)[0])
                 costs.append(_sizes(block.name, module, tensors, kept, more))
     except (AssertionError, NotImplementedError, RuntimeError, ValueError, TypeError):
         return None
@@ -179,9 +183,9 @@ def block_sizes(
 
 
 def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
-    """The bytes of each block's parameters, and a high guess of its activations, for which no forward is run.
+    """Return each block's parameter bytes and an upper estimate of its activations, without running a forward.
 
-    It goes by the block's units (channels, neurons: the rows of its parameters) and by the size of the model's inputs.
+    The estimate scales with the block's units (channels or neurons: the rows of its parameters) and the input size.
     """
     inputs = model.sample(1)
     per_unit = batch * max(x.numel() * (KEPT_PER_PIXEL if x.is_floating_point() else KEPT_PER_TOKEN) for x in inputs)
@@ -199,7 +203,7 @@ def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int 
 def _update_s(
     parameters: Sequence[nn.Parameter], make_step: MakeStep, clock: Callable[[], float], *, repeats: int
 ) -> float:
-    """The median of the optimiser's steps after the first, which makes its state."""
+    """Return the median time of an optimiser step, excluding the first, which allocates the state."""
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     if not trained:
         return 0.0
@@ -218,8 +222,8 @@ Timed = tuple[Tensors, float, float]  # outputs, seconds forward, seconds backwa
 
 
 def _median_of(once: Callable[[], Timed], *, repeats: int, warmup: int) -> Timed:
-    """The last outputs, and the median times of the runs after the warm-up."""
-    times = [once()[1:] for _ in range(warmup + repeats - 1)]  # whose outputs would lie beside the next ones
+    """Return the last outputs, and the median times of the runs after the warm-up."""
+    times = [once()[1:] for _ in range(warmup + repeats - 1)]  # drop their outputs, to save memory
     outputs, forward_s, backward_s = once()
     times.append((forward_s, backward_s))
     forward_s, backward_s = (median(part) for part in zip(*times[warmup:], strict=True))
@@ -233,8 +237,8 @@ def _once(
     autocast: torch.dtype | None,
     loss: Callable[[Tensors], Tensor] | None,
 ) -> Timed:
-    """One forward and one backward, from gradients of ones."""
-    inputs = _cut_off(tensors, copy=True)
+    """Time one forward and one backward."""
+    inputs = _as_leaves(tensors, copy=True)
     start = clock()
     outputs, ends = _forward(module, inputs, autocast, loss)
     forward_s = clock() - start
@@ -242,20 +246,20 @@ def _once(
     _backward(ends)
     backward_s = clock() - start
     module.zero_grad(set_to_none=True)
-    return _cut_off(outputs), forward_s, backward_s
+    return _as_leaves(outputs), forward_s, backward_s
 
 
 def _forward(
     module: nn.Module, inputs: Tensors, autocast: torch.dtype | None, loss: Callable[[Tensors], Tensor] | None
 ) -> tuple[Tensors, Tensors]:
-    """What the block returns, and what its backward begins with: the same, or the loss of it."""
+    """Return the block's outputs, and the roots of its backward: the same outputs, or their loss."""
     with torch.autocast(inputs[0].device.type, dtype=autocast, enabled=autocast is not None):
         outputs = module(*inputs)
         return outputs, outputs if loss is None else (loss(outputs),)
 
 
 def _backward(ends: Tensors) -> None:
-    """From gradients of ones."""
+    """Run the backward with output gradients of ones."""
     ends = tuple(tensor for tensor in ends if tensor.requires_grad)
     if ends:
         torch.autograd.backward(ends, tuple(torch.ones_like(tensor) for tensor in ends))
@@ -267,8 +271,8 @@ def _memory(
     autocast: torch.dtype | None,
     loss: Callable[[Tensors], Tensor] | None,
 ) -> tuple[int, int]:
-    """Bytes that are kept from forward to backward, and those that are needed besides for a moment."""
-    inputs = _cut_off(tensors, copy=True)
+    """Return the bytes saved from forward to backward, and the additional temporary peak."""
+    inputs = _as_leaves(tensors, copy=True)
     wanted = [tensor for tensor in (*inputs, *module.parameters()) if tensor.requires_grad]
     with LiveBytes(*inputs, *module.parameters(), *module.buffers()) as live:
         ends = [tensor for tensor in _forward(module, inputs, autocast, loss)[1] if tensor.requires_grad]
@@ -282,17 +286,17 @@ def _memory(
     return kept, live.most - kept
 
 
-def _cut_off(tensors: Tensors, *, copy: bool = False) -> Tensors:
-    """The same tensors as leaves of a new graph, which take a gradient if they did before: images and masks do not.
+def _as_leaves(tensors: Tensors, *, copy: bool = False) -> Tensors:
+    """Detach tensors as the leaves of a new graph, preserving `requires_grad` (images and masks have none).
 
-    copy: in memory of their own, which a block may change in place.
+    With `copy` they are also cloned, so that a block may modify them in place.
     """
     leaves = (tensor.detach().clone() if copy else tensor.detach() for tensor in tensors)
     return tuple(leaf.requires_grad_(tensor.requires_grad) for leaf, tensor in zip(leaves, tensors, strict=True))
 
 
-def _idle_clock(clock: Callable[[], float], device: torch.device) -> Callable[[], float]:
-    """The clock, read once the device has done all it was given."""
+def _synchronised_clock(clock: Callable[[], float], device: torch.device) -> Callable[[], float]:
+    """Return a clock that synchronises the device before it is read."""
     if device.type != "cuda":
         return clock
 
@@ -321,7 +325,7 @@ def load_profile(
     device: torch.device | str,
     autocast: torch.dtype | None = None,
 ) -> Profile:
-    """Read a profile back, with the device that is meant first.
+    """Read a profile, and put the device that matches these arguments first.
 
     Raises:
         UserError: none of its devices was measured with this model, micro-batch, device and precision.
@@ -344,14 +348,14 @@ def _mismatch(path: Path, what: str) -> UserError:
 
 
 def blocks_and_sizes(model: LayeredModel) -> tuple[tuple[str, int], ...]:
-    """The name of each block, and the bytes of its parameters."""
+    """Return the name and the parameter bytes of each block."""
     return tuple(
         (block.name, _bytes(module.parameters())) for block, module in zip(model.blocks, model.skeletons, strict=True)
     )
 
 
 def tied_size(model: LayeredModel) -> tuple[TiedSize, ...]:
-    """One entry per shared parameter and further block that uses it."""
+    """Return one entry per shared parameter and additional block that uses it."""
     return tuple(
         TiedSize(
             model.blocks[each.uses[0].block].name, model.blocks[block].name, each.nbytes, each.owner.name, each.frozen

@@ -1,7 +1,7 @@
-"""The models by name: a new one is one new file with a function that gives a `LayeredModel`, and one line here.
+"""Registry of models. To add one, write a function that returns a `LayeredModel` and list it here.
 
-Read by settings, which import no torch; `pipeline.models.make_model` makes them. Of a family of many, usual members
-stand here, and the others are known by their numbers: `resnet56` is made like `resnet20`.
+The settings read this module, so it does not import torch; `pipeline.models.make_model` builds the models. A family
+lists only its common members, and the others are recognised by their numbers: `resnet56` is built like `resnet20`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from pipeline.core.registry import FilteredNames, RegistryEntry
 
 @dataclass(frozen=True, kw_only=True)
 class Model(RegistryEntry):
-    """`home` is called with the name, what is known of the data, and its `options`.
+    """A model; `home` is called with the name, the properties of the data, and the model's `options`.
 
     Attributes:
-        task: whose --model it is, "" = nobody's.
-        depths: (a, b) of a family, whose names have other numbers, too: the first is a n + b for n = 1, 2, ...
-        options: fields of the settings that it is told.
-        is_stateful: a text, and remembers where it was, instead of samples that have nothing to do with each other.
+        task: the task whose --model offers it; "" for none.
+        depths: (a, b) for a family, whose names may have other numbers; the first must be a n + b for n = 1, 2, ...
+        options: the config fields that are passed to it.
+        is_stateful: it reads text in order and carries its hidden state from batch to batch.
     """
 
     task: str = ""
@@ -33,16 +33,16 @@ class Model(RegistryEntry):
 _RESNET, _BERT = "pipeline.models.resnet:resnet", "pipeline.models.bert:configured"
 
 MODELS: dict[str, Model] = {
-    "resnet18": Model(home=_RESNET, help="11 million weights in 8 residual blocks", task="resnet"),
-    "resnet34": Model(home=_RESNET, help="21 million weights in 16 residual blocks", task="resnet"),
-    "resnet50": Model(home=_RESNET, help="26 million weights in 16 residual blocks with bottlenecks", task="resnet"),
-    "resnet101": Model(home=_RESNET, help="45 million weights in 33 such blocks", task="resnet"),
-    "resnet152": Model(home=_RESNET, help="60 million weights in 50 such blocks", task="resnet"),
+    "resnet18": Model(home=_RESNET, help="11 million parameters in 8 residual blocks", task="resnet"),
+    "resnet34": Model(home=_RESNET, help="21 million parameters in 16 residual blocks", task="resnet"),
+    "resnet50": Model(home=_RESNET, help="26 million parameters in 16 bottleneck blocks", task="resnet"),
+    "resnet101": Model(home=_RESNET, help="45 million parameters in 33 bottleneck blocks", task="resnet"),
+    "resnet152": Model(home=_RESNET, help="60 million parameters in 50 bottleneck blocks", task="resnet"),
     **dict.fromkeys(
         ("resnet20", "resnet110"),
         Model(
             home="pipeline.models.zoo.resnet:basic",
-            help="for small images, as all below: three layers, 16 to 64 wide; any depth of 6n + 2",
+            help="CIFAR ResNet with 16 to 64 channels; any depth of 6n + 2",
             task="resnet",
             depths=(6, 2),
             options=("norm",),
@@ -50,21 +50,21 @@ MODELS: dict[str, Model] = {
     ),
     "resnet164-bottleneck": Model(
         home="pipeline.models.zoo.resnet:bottleneck",
-        help="the same of bottlenecks, up to 256 wide; any depth of 9n + 2",
+        help="CIFAR ResNet with bottleneck blocks, up to 256 channels; any depth of 9n + 2",
         task="resnet",
         depths=(9, 2),
         options=("norm",),
     ),
     "choco-resnet20": Model(
         home="pipeline.models.zoo.resnet:choco",
-        help="ChocoSGD's `resnet20`, which from `choco-resnet44` on has bottlenecks, too",
+        help="ChocoSGD's CIFAR ResNet; it has bottleneck blocks from `choco-resnet44` on",
         task="resnet",
         depths=(6, 2),
         options=("norm",),
     ),
     "wrn-28-10": Model(
         home="pipeline.models.zoo.wrn:wide_resnet",
-        help="Wide ResNet, 10 times as wide; any depth of 6n + 4, any width",
+        help="Wide ResNet for small images, widening factor 10; any depth of 6n + 4, any width",
         task="resnet",
         depths=(6, 4),
         options=("dropout",),
@@ -73,7 +73,7 @@ MODELS: dict[str, Model] = {
         [f"vgg{depth}{norm}" for depth in (11, 13, 16, 19) for norm in ("", "_bn")],
         Model(
             home="pipeline.models.zoo.alexnet_vgg:vgg",
-            help="so many layers without shortcuts, the last one linear; `_bn`: with batch norms",
+            help="VGG for small images, with one linear layer; `_bn`: with BatchNorm",
             task="resnet",
         ),
     ),
@@ -81,19 +81,21 @@ MODELS: dict[str, Model] = {
         [f"choco-vgg{depth}{norm}" for depth in (11, 13, 16, 19) for norm in ("", "_bn")],
         Model(
             home="pipeline.models.zoo.alexnet_vgg:choco_vgg",
-            help="ChocoSGD's, with two more linear layers",
+            help="ChocoSGD's VGG for small images, with three linear layers",
             task="resnet",
             options=("dropout",),
         ),
     ),
     "alexnet": Model(
-        home="pipeline.models.zoo.alexnet_vgg:alexnet", help="five convolutions and a linear layer", task="resnet"
+        home="pipeline.models.zoo.alexnet_vgg:alexnet",
+        help="AlexNet for small images, with one linear layer",
+        task="resnet",
     ),
     **dict.fromkeys(
         ("densenet-bc-100-12", "densenet-bc-190-40"),
         Model(
             home="pipeline.models.zoo.densenet:densenet",
-            help="each layer reads all before it and adds 12 or 40 channels; any depth of 6n + 4, any growth",
+            help="DenseNet-BC for small images; any depth of 6n + 4, any growth rate",
             task="resnet",
             depths=(6, 4),
             options=("dropout", "memory_efficient"),
@@ -101,13 +103,13 @@ MODELS: dict[str, Model] = {
     ),
     "preresnet110": Model(
         home="pipeline.models.zoo.preresnet:basic",
-        help="`resnet110` with norms and ReLUs before the convolutions; any depth of 6n + 2",
+        help="pre-activation CIFAR ResNet; any depth of 6n + 2",
         task="resnet",
         depths=(6, 2),
     ),
     "preresnet164-bottleneck": Model(
         home="pipeline.models.zoo.preresnet:bottleneck",
-        help="`resnet164-bottleneck` likewise; any depth of 9n + 2",
+        help="pre-activation CIFAR ResNet with bottleneck blocks; any depth of 9n + 2",
         task="resnet",
         depths=(9, 2),
     ),
@@ -115,26 +117,26 @@ MODELS: dict[str, Model] = {
         ("resnext-29-8x64", "resnext-29-16x64"),
         Model(
             home="pipeline.models.zoo.resnext:resnext",
-            help="bottlenecks of 8 or 16 groups of 64 channels; any depth of 9n + 2, any groups",
+            help="ResNeXt for small images, 8 or 16 groups of 64 channels; any depth of 9n + 2, any cardinality",
             task="resnet",
             depths=(9, 2),
         ),
     ),
     "mxnet-resnet50": Model(
         home="pipeline.models.mxnet.resnet:resnet",
-        help="MXNet's `resnet`, pre-activated; 18 to 269 layers, for images up to 28 pixels 6n + 2",
+        help="MXNet's `resnet` (pre-activation); 18 to 269 layers, or 6n + 2 for images of up to 28 pixels",
         task="resnet",
         depths=(1, 0),
     ),
     "mxnet-resnet50-v1": Model(
         home="pipeline.models.mxnet.resnet_v1:resnet_v1",
-        help="MXNet's `resnet-v1`, of the same depths",
+        help="MXNet's `resnet-v1`; depths as for `mxnet-resnet50`",
         task="resnet",
         depths=(1, 0),
     ),
     "mxnet-resnext50": Model(
         home="pipeline.models.mxnet.resnet_v1:resnext",
-        help="MXNet's `resnext`, of the same depths, in 32 groups",
+        help="MXNet's `resnext` with 32 groups; depths as for `mxnet-resnet50`",
         task="resnet",
         depths=(1, 0),
     ),
@@ -145,10 +147,10 @@ MODELS: dict[str, Model] = {
         ),
     ),
     "mxnet-alexnet": Model(
-        home="pipeline.models.mxnet.alexnet_vgg:alexnet", help="MXNet's `alexnet`, likewise", task="resnet"
+        home="pipeline.models.mxnet.alexnet_vgg:alexnet", help="MXNet's `alexnet`, for ImageNet", task="resnet"
     ),
     "mxnet-googlenet": Model(
-        home="pipeline.models.mxnet.inception:googlenet", help="MXNet's `googlenet`, without norms", task="resnet"
+        home="pipeline.models.mxnet.inception:googlenet", help="MXNet's `googlenet`, without BatchNorm", task="resnet"
     ),
     "mxnet-inception-v3": Model(
         home="pipeline.models.mxnet.inception:inception_v3",
@@ -156,33 +158,35 @@ MODELS: dict[str, Model] = {
         task="resnet",
     ),
     "mxnet-mobilenet": Model(
-        home="pipeline.models.mxnet.mobilenet:mobilenet", help="MXNet's `mobilenet`, the first one", task="resnet"
+        home="pipeline.models.mxnet.mobilenet:mobilenet", help="MXNet's `mobilenet` (v1)", task="resnet"
     ),
     "mxnet-mobilenetv2": Model(
-        home="pipeline.models.mxnet.mobilenet:mobilenet_v2", help="MXNet's `mobilenetv2`, the second one", task="resnet"
+        home="pipeline.models.mxnet.mobilenet:mobilenet_v2", help="MXNet's `mobilenetv2`", task="resnet"
     ),
     "mxnet-lenet": Model(
         home="pipeline.models.mxnet.alexnet_vgg:lenet", help="MXNet's `lenet`, for small images", task="resnet"
     ),
-    "mxnet-mlp": Model(home="pipeline.models.mxnet.alexnet_vgg:mlp", help="MXNet's `mlp`, likewise", task="resnet"),
-    "bert-base": Model(home=_BERT, help="110 million weights in 12 layers", task="bert"),
-    "bert-large": Model(home=_BERT, help="335 million weights in 24 layers", task="bert"),
+    "mxnet-mlp": Model(
+        home="pipeline.models.mxnet.alexnet_vgg:mlp", help="MXNet's `mlp`, for small images", task="resnet"
+    ),
+    "bert-base": Model(home=_BERT, help="110 million parameters in 12 layers", task="bert"),
+    "bert-large": Model(home=_BERT, help="335 million parameters in 24 layers", task="bert"),
     "lstm-2-200": Model(
         home="pipeline.models.lstm:lstm",
-        help="an LSTM of 2 layers, 200 wide, that reads text on; any depth, any width",
+        help="LSTM language model with 2 layers of 200 units, trained with truncated BPTT; any depth, any width",
         task="bert",
         depths=(1, 0),
         options=("dropout",),
         is_stateful=True,
     ),
-    "bert": Model(home=_BERT, help="of the shape in `config`: a name, a JSON file, or JSON"),
+    "bert": Model(home=_BERT, help="BERT with the shape in `config`: a name, a JSON file, or JSON"),
     "mlp": Model(home="pipeline.models.mlp:mlp", help="equal linear layers, for benches and tests"),
 }
-SMALL = 64  # pixels; a stem for images up to this side does not shrink them
+SMALL = 64  # pixels; images up to this side get a stem without downsampling
 
 
 def stem_for(dataset: str, side: int) -> str:
-    """How a ResNet begins for images of so many pixels.
+    """Return the ResNet stem for a data set with images of `side` pixels.
 
     >>> stem_for("cifar10", 32), stem_for("imagefolder", 224), stem_for("imagenet-lmdb", 32)
     ('cifar', 'imagenet', 'imagenet')
@@ -191,17 +195,17 @@ def stem_for(dataset: str, side: int) -> str:
 
 
 def find_model(name: str) -> Model | None:
-    """The entry of this name, or of the family that it belongs to.
+    """Return the entry for a name or for its family, or None.
 
     >>> find_model("resnet56") is MODELS["resnet20"], find_model("resnet57")
     (True, None)
     """
-    families = (known for known, model in MODELS.items() if model.depths and _is_relative(name, known, *model.depths))
+    families = (known for known, model in MODELS.items() if model.depths and _in_family(name, known, *model.depths))
     return MODELS.get(name) or MODELS.get(next(families, ""))
 
 
-def _is_relative(name: str, known: str, step: int, rest: int) -> bool:
-    """Whether two names differ in nothing but numbers, and the depth in this one is step * n + rest."""
+def _in_family(name: str, known: str, step: int, rest: int) -> bool:
+    """Return whether `name` differs from `known` only in its numbers, and has a depth of step * n + rest."""
     if re.sub(r"[1-9]\d*", "N", name) != re.sub(r"[1-9]\d*", "N", known):
         return False
     depth = numbers_of(name)[0]
@@ -209,7 +213,7 @@ def _is_relative(name: str, known: str, step: int, rest: int) -> bool:
 
 
 def numbers_of(name: str) -> tuple[int, ...]:
-    """The numbers in a name.
+    """Return the numbers in a model's name.
 
     >>> numbers_of("wrn-28-10")
     (28, 10)
@@ -218,19 +222,19 @@ def numbers_of(name: str) -> tuple[int, ...]:
 
 
 class ModelNames(FilteredNames[Model]):
-    """Chosen models, where any member of a family is there if one is."""
+    """Filtered model names, which also contain the unlisted members of a listed family."""
 
     def __contains__(self, name: object) -> bool:
         model = find_model(str(name))
-        return model is not None and self._fit(model)
+        return model is not None and self._predicate(model)
 
 
 def models_of(task: str) -> Collection[str]:
-    """The names that `--model` knows in a task."""
+    """Return the valid values of --model for a task."""
     return ModelNames(MODELS, lambda model: model.task == task)
 
 
 def options_of(name: str) -> tuple[str, ...]:
-    """The options that a model is told; one in a file of the user's own may ask for any."""
+    """Return the options that are passed to a model; a plugin is offered those of all models."""
     model = find_model(name)
     return model.options if model else tuple({name: None for each in MODELS.values() for name in each.options})

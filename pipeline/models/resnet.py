@@ -25,7 +25,7 @@ from pipeline.models.layered import Block, LayeredModel, Tensors
 
 @dataclass(frozen=True)
 class ResNetLayout:
-    """The residual block, how many of them each of the four layers has, and the reference's cut into four."""
+    """The type of residual block, their number in each of the four layers, and SDPipe's partition into four stages."""
 
     kind: type[BasicBlock] | type[Bottleneck]
     layers: tuple[int, int, int, int]
@@ -50,10 +50,12 @@ def resnet(
     image_size: int | None = None,
     zero_init_residual: bool = False,
 ) -> LayeredModel:
-    """The ResNet of this name for images (batch, 3, side, side) -> scores (batch, num_classes).
+    """Build a ResNet: images (batch, 3, side, side) -> scores (batch, num_classes).
 
-    stem: "imagenet" or "cifar". image_size only sizes the profiling sample: 224, or 32 with the CIFAR stem.
-    zero_init_residual: the last batch norm of each branch starts at zero: each block starts as the identity.
+    Args:
+        stem: "imagenet" or "cifar".
+        image_size: the size of the profiling sample only; default 224, or 32 with the CIFAR stem.
+        zero_init_residual: initialise each branch's last BatchNorm to zero, so that each block starts as the identity.
     """
     if name not in SHAPES:
         raise ValueError(f"unknown ResNet {name!r}; choose from {sorted(SHAPES)}")
@@ -77,11 +79,12 @@ def resnet(
 def residual_layers(
     build: Callable[[int, int, int], nn.Module], counts: Sequence[int], widths: Sequence[int], *, channels: int
 ) -> list[Block]:
-    """Blocks layer1.0, layer1.1, ..., each of which `build(channels in, channels out, stride)` makes.
+    """Return the blocks layer1.0, layer1.1, ..., each built by `build(in_channels, out_channels, stride)`.
 
     Args:
-        counts, widths: how many blocks each layer has, and the channels that they give; every layer but the first
-            begins with a block that halves the image. channels: what the first block gets.
+        counts: blocks per layer. The first block of every layer but the first has stride 2.
+        widths: output channels per layer.
+        channels: input channels of the first block.
     """
     blocks = []
     for layer, (count, width) in enumerate(zip(counts, widths, strict=True), start=1):
@@ -102,7 +105,7 @@ def residual(
     norm: Callable[[int], nn.Module] = nn.BatchNorm2d,
     **shape: Any,
 ) -> nn.Module:
-    """A block of torchvision's, with a projection where it changes the size; `shape`: its groups and base_width."""
+    """Build a torchvision block, with a projection shortcut if the shape changes; `shape`: groups and base_width."""
     shortcut = None
     if stride != 1 or channels != outputs:
         shortcut = nn.Sequential(conv1x1(channels, outputs, stride), norm(outputs))
@@ -113,7 +116,7 @@ def residual(
 
 
 def sequence(**layers: nn.Module) -> nn.Sequential:
-    """Layers one after another, by name."""
+    """Return an `nn.Sequential` of named layers."""
     return nn.Sequential(OrderedDict(layers))
 
 
@@ -142,7 +145,7 @@ def classifier_head(channels: int, num_classes: int) -> nn.Sequential:
 
 
 def initialise(module: nn.Module) -> nn.Module:
-    """torchvision's initialisation: He normal (fan out) for convolutions, 1 and 0 for batch norms."""
+    """Apply torchvision's initialisation: He normal (fan out) for convolutions, 1 and 0 for batch norms."""
     for part in module.modules():
         if isinstance(part, nn.Conv2d):
             nn.init.kaiming_normal_(part.weight, mode="fan_out", nonlinearity="relu")
@@ -153,5 +156,5 @@ def initialise(module: nn.Module) -> nn.Module:
 
 
 def random_rgb_images(side: int, batch: int) -> Tensors:
-    """(batch, 3, side, side), the same at every call."""
+    """Return random images (batch, 3, side, side), the same at every call."""
     return (torch.randn(batch, 3, side, side, generator=torch.Generator().manual_seed(0)),)

@@ -25,8 +25,8 @@ class SharedParameter:
     """A parameter with several names.
 
     Attributes:
-        owner: the use whose name stands in checkpoints, and whose initial value counts.
-        uses: all of them, in the order of the blocks.
+        owner: the use whose name is stored in checkpoints, and whose initial value is used.
+        uses: all uses, in block order.
         frozen: whether it is not trained.
     """
 
@@ -37,7 +37,7 @@ class SharedParameter:
 
 
 def shared_parameters(model: LayeredModel) -> list[SharedParameter]:
-    """Every parameter that is tied or that more than one block holds, in the order of first use.
+    """Return every parameter that is tied or held by more than one block, in the order of first use.
 
     Raises:
         UserError: `ties` names a parameter that does not exist, or two of different shapes.
@@ -83,14 +83,14 @@ def _check_declared(model: LayeredModel, parameters: dict[str, nn.Parameter]) ->
 
 
 def with_all_ties(model: LayeredModel, shared: Sequence[SharedParameter] | None = None) -> LayeredModel:
-    """The model with complete `ties`: every other name of a shared parameter -> its owner's."""
+    """Return the model with complete `ties`, which map every other name of a shared parameter to its owner's."""
     shared = shared_parameters(model) if shared is None else shared
     ties = {use.name: each.owner.name for each in shared for use in each.uses if use != each.owner}
     return model if ties == model.ties else replace(model, ties=ties)
 
 
 def check_shared_norms(model: LayeredModel, workers: Sequence[int]) -> None:
-    """Refuses a cut between two uses of one norm layer, whose running statistics would part.
+    """Reject a partition that puts two uses of one norm layer on different workers, whose statistics would diverge.
 
     Args:
         workers: the worker of each block.

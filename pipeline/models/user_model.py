@@ -1,4 +1,4 @@
-"""A model of the user's own, from whatever is natural to write: it is cut, seeded and trained like every other.
+"""Convert the result of a user's model function (FILE.py:NAME) to a `LayeredModel`.
 
     def net(num_classes):                                def net(num_classes):
         return [                                             return nn.Sequential(
@@ -8,7 +8,7 @@
         ]                                                    )
 
 On the left a worker builds its own blocks only. On the right it builds the whole model once and keeps its own blocks.
-Either way no weight depends on the cut. A function may also return a list of modules or a `LayeredModel`.
+Either way no weight depends on the partition. A list of modules or a `LayeredModel` is accepted too.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backw
 
 
 def load_user_model(given: str, *, example: Tensors | None, options: Mapping[str, Any], seed: int = 0) -> LayeredModel:
-    """The model that FILE.py:NAME makes, with those of the options that it asks for.
+    """Load the model function FILE.py:NAME, and call it with those `options` that it has parameters for.
 
     Args:
-        example: the inputs of one sample; without it they are images of `image_size`.
-        seed: the one that the blocks will be built with; for another, the function is called again.
+        example: the inputs of one sample; by default an image of `image_size`.
+        seed: the seed that the blocks will be built with; for another seed the function is called again.
 
     Raises:
-        UserError: there is no such function, or it gives something else.
+        UserError: the function does not exist, or returns an unsupported value.
     """
     load = partial(load_plugin, given, option="--model", offered=options)
     function = ModelFunction(load, partial(_blocks, given), seed=seed)
@@ -55,7 +55,7 @@ def load_user_model(given: str, *, example: Tensors | None, options: Mapping[str
 
 
 def _blocks(given: str, made: Any) -> Sequence[Block]:
-    """A block per part, with the names that an nn.Sequential of all parts gives its weights."""
+    """Return one block per part, with the parameter names that an nn.Sequential of all parts would have."""
     if isinstance(made, LayeredModel):
         return made.blocks
     parts = list(made) if isinstance(made, Iterable) and not isinstance(made, Mapping) else []
@@ -82,7 +82,7 @@ def _blocks(given: str, made: Any) -> Sequence[Block]:
 
 
 def _built(given: str, index: int, build: Callable[[], Any]) -> nn.Module:
-    """What a function of the user's builds; raises `UserError` when that is no block."""
+    """Call a user's block builder; raise `UserError` unless it returns a module with known sizes."""
     module = build()
     if not isinstance(module, nn.Module):
         raise UserError(f"--model {given}: block {index} is {module!r:.60}; give an nn.Module")
@@ -104,7 +104,7 @@ def _check_is_only_a_container(given: str, made: nn.Module) -> None:
     else:
         return
     raise UserError(
-        f"--model {given} gives a {type(made).__name__} with {what}, which cannot be cut between its children; move "
+        f"--model {given} gives a {type(made).__name__} with {what}, which cannot be split between its children; move "
         "that code into a child of a plain nn.Sequential, or return [model] to train it as one block"
     )
 

@@ -1,4 +1,4 @@
-"""Files that are whole or absent, also after a power cut; and, in one line, why one could not be written."""
+"""Write files atomically and durably, and explain write errors in one line."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 class FileChecksum(NamedTuple):
-    """What a file must look like: its size in bytes and its CRC-32."""
+    """Size in bytes and CRC-32 of a file."""
 
     size: int
     crc: int
 
 
 def file_checksum(path: Path) -> FileChecksum:
-    """The sum of a file as it lies there."""
+    """Read a file and return its checksum."""
     crc = size = 0
     with open(path, "rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
@@ -37,7 +37,7 @@ def file_checksum(path: Path) -> FileChecksum:
 
 
 def write_bytes(path: Path, content: bytes) -> None:
-    """Writes a file and waits until it has reached the disk."""
+    """Write a file and fsync it."""
     with open(path, "wb") as file:
         file.write(content)
         file.flush()
@@ -45,7 +45,7 @@ def write_bytes(path: Path, content: bytes) -> None:
 
 
 def fsync_directory(folder: Path) -> None:
-    """Waits until the names in a folder have reached the disk."""
+    """Flush a directory's entries to disk."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -55,33 +55,34 @@ def fsync_directory(folder: Path) -> None:
 
 @contextmanager
 def atomic_replace(what: str, path: Path, *, mark: str = "") -> Iterator[Path]:
-    """A name to write to; at the end it becomes `path` by one rename.
+    """Yield a temporary path to write to, and rename it to `path` on success.
 
     Args:
-        mark: goes into that name, so that whoever finds it knows whose it was.
+        what: the start of the error message.
+        mark: goes into the temporary name, to identify the writer of a leftover file.
 
     Raises:
-        UserError: it cannot be written; begins with `what`.
+        UserError: the file cannot be written.
     """
-    unfinished = path.with_name(f".{path.name}.tmp-{mark}{secrets.token_hex(8)}")
+    temporary = path.with_name(f".{path.name}.tmp-{mark}{secrets.token_hex(8)}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        yield unfinished
-        os.replace(unfinished, path)
+        yield temporary
+        os.replace(temporary, path)
         fsync_directory(path.parent)
     except Exception as error:
         why = describe_write_error(error, path.parent)
-        with suppress(OSError):  # the first error is the one to tell
-            unfinished.unlink()
+        with suppress(OSError):  # report the original error
+            temporary.unlink()
         raise UserError(f"{what}: cannot be written: {why}") from error
 
 
 def describe_write_error(error: BaseException, folder: Path, *, needed_bytes: int = 0) -> str:
-    """One line: the error, or, where the disk is full, which one, and how many bytes are free.
+    """Describe a write error in one line; for a full disk, name the disk and its free bytes.
 
     Args:
-        folder: where it was to be written; ask before what is half written is removed.
-        needed_bytes: how many were to be written; libraries hide the system's error behind one of their own.
+        folder: the target directory. Call this before removing partial files, which frees space.
+        needed_bytes: the size of the write; it identifies a full disk when a library hides the OS error.
     """
     while not folder.exists() and folder != folder.parent:
         folder = folder.parent
@@ -96,7 +97,7 @@ def describe_write_error(error: BaseException, folder: Path, *, needed_bytes: in
 
 
 def is_disk_full(error: BaseException, *, free_bytes: int, needed_bytes: int) -> bool:
-    """Whether a full disk (or a quota) explains this error."""
+    """Return whether a full disk or an exceeded quota explains this error."""
     causes: list[BaseException] = []
     cause: BaseException | None = error
     while cause is not None and cause not in causes:
@@ -107,7 +108,7 @@ def is_disk_full(error: BaseException, *, free_bytes: int, needed_bytes: int) ->
 
 
 def _disk_of(folder: Path) -> str:
-    """ "/mnt/data of host w0"."""
+    """Return the mount point and host of a directory, such as "/mnt/data of host w0"."""
     mount = folder.absolute()
     while not os.path.ismount(mount):
         mount = mount.parent
@@ -115,6 +116,6 @@ def _disk_of(folder: Path) -> str:
 
 
 def first_line(error: BaseException) -> str:
-    """The first line of what an error says."""
+    """Return the first line of an error's message."""
     text = getattr(error, "strerror", None) or str(error) or type(error).__name__
     return str(text).splitlines()[0]

@@ -20,7 +20,7 @@ _FAILED_FORMULA = re.compile(r"#(N/A|NV|DIV/0!|NAME\?|[A-Z]{3,7}!)(?=[,;\t\"]|$)
 
 
 class NumberTable(NamedTuple):
-    """The names of the columns, and the rows by their line numbers."""
+    """Column names, and rows keyed by line number."""
 
     header: tuple[str, ...]
     rows: dict[int, tuple[float, ...]]
@@ -54,7 +54,7 @@ def _header(lines: Iterator[tuple[int, str]], column: str) -> tuple[str, list[st
     """Consume the lines up to the header, and return its delimiter and cells."""
     for number, line in lines:
         if re.fullmatch(r'[-\d\s.,;"]*', line) and any(map(str.isdigit, line)):
-            return None  # numbers are no title
+            return None  # data before any header
         for delimiter in ",;\t" if column in line.lower() else "":
             cells = _cells(line, delimiter, number)
             if column in map(str.lower, cells):
@@ -63,7 +63,7 @@ def _header(lines: Iterator[tuple[int, str]], column: str) -> tuple[str, list[st
 
 
 def _cells(line: str, delimiter: str, number: int) -> list[str]:
-    """The cells of a line, without empty ones at its end."""
+    """Return the cells of a line, without trailing empty ones."""
     try:
         cells = [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
     except csv.Error as error:

@@ -1,12 +1,12 @@
-"""Words and numbers in a form that everybody can read: lines for any terminal, numbers for any reader of JSON.
+r"""Portable output: text that any terminal can encode, and JSON that any parser accepts.
 
-A terminal (or a pipe, a log) has an encoding, and what it cannot show must not end a job that is well:
+A character that a terminal, pipe or log cannot encode must not crash a job:
 
     ┏━━━┳━━━┓                    +---+---+
-    ┃ a ┃ é ┃   on ASCII becomes | a | \xe9 |
+    ┃ a ┃ é ┃   in ASCII becomes | a | \xe9 |
     └───┴───┘                    +---+---+
 
-JSON has no word for infinity and for what is not a number; Python writes NaN all the same, which few others read.
+JSON has no NaN or infinity. Python writes them anyway, and few other parsers read them.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TextIO
 
 _LINES = dict.fromkeys(map(ord, "─━═╌╍"), "-") | dict.fromkeys(map(ord, "│┃║╎╏"), "|")
-_BOXES = dict.fromkeys(range(0x2500, 0x2580), "+") | _LINES  # of the block of boxes of Unicode
+_BOXES = dict.fromkeys(range(0x2500, 0x2580), "+") | _LINES  # Unicode's box-drawing block
 
 
 def to_ascii(text: str) -> str:
-    """The text in ASCII: boxes are drawn with - | +, any other letter becomes its number.
+    """Convert text to ASCII: box-drawing characters become - | +, and others backslash escapes.
 
     >>> to_ascii("┃ é ┃")
     '| \\\\xe9 |'
@@ -30,7 +30,7 @@ def to_ascii(text: str) -> str:
 
 
 def write_line(line: str, stream: TextIO) -> None:
-    """Writes a line at once; in ASCII where the stream's encoding cannot carry it."""
+    """Write and flush a line, falling back to ASCII if the stream cannot encode it."""
     try:
         stream.write(line + "\n")
     except UnicodeEncodeError:
@@ -39,10 +39,12 @@ def write_line(line: str, stream: TextIO) -> None:
 
 
 def describe_parse_error(error: Exception) -> str:
-    """What is wrong with a file or a message, as the error says that reading it raised.
+    """Describe what is wrong with a file or message, given the exception that parsing it raised.
 
-    >>> fault(KeyError("costs")), fault(ValueError("not JSON")), fault(TypeError("'int' object is not iterable"))
-    ("no 'costs' in it", 'not JSON', "TypeError: 'int' object is not iterable")
+    >>> describe_parse_error(KeyError("costs")), describe_parse_error(ValueError("not JSON"))
+    ("no 'costs' in it", 'not JSON')
+    >>> describe_parse_error(TypeError("'int' object is not iterable"))
+    "TypeError: 'int' object is not iterable".
     """
     if isinstance(error, KeyError):
         return f"no {error} in it"
@@ -50,7 +52,7 @@ def describe_parse_error(error: Exception) -> str:
 
 
 def finite(value: Any) -> Any:
-    """The value with every NaN and infinity in it as None, which JSON calls null; lists and dicts are copied."""
+    """Return `value` with every NaN and infinity replaced by None; lists and dicts are copied."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
@@ -61,5 +63,5 @@ def finite(value: Any) -> Any:
 
 
 def to_json(value: Any, *, indent: int | None = None) -> str:
-    """JSON that any reader takes: what is not finite is null."""
+    """Serialise to strict JSON, with null for NaN and infinity."""
     return json.dumps(finite(value), indent=indent, allow_nan=False)

@@ -1,4 +1,4 @@
-"""Files of models on Hugging Face's hub, for whoever gives a model's name where a file or folder could stand.
+"""Download model files from the Hugging Face Hub, for options that take a model ID in place of a path.
 
 >>> is_hub_model_id("google-bert/bert-base-uncased"), is_hub_model_id("weights/resnet18.pth")
 (True, False)
@@ -15,24 +15,24 @@ from pathlib import Path
 from pipeline.errors import UserError
 
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")  # OWNER/MODEL
-_FILES = (".safetensors", ".pth", ".pt", ".bin", ".params", ".txt")  # that a mistyped path ends with
+_FILES = (".safetensors", ".pth", ".pt", ".bin", ".params", ".txt")  # suffixes of a mistyped path
 
 
 def is_hub_model_id(given: str | Path) -> bool:
-    """Whether `given` can be a model's name on the hub, OWNER/MODEL, and is nothing that lies here."""
+    """Return whether `given` has the form OWNER/MODEL and is not an existing local path."""
     text = str(given)
     return _NAME.fullmatch(text) is not None and not text.endswith(_FILES) and not Path(text).exists()
 
 
 def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
-    """The folder on this host with those files of a model that match `files`, downloaded where they are not there yet.
+    """Download the matching files of a model unless they are cached, and return their local directory.
 
     Args:
-        files: names, or patterns of names as a shell has them.
-        option: that `name` was given with, for complaints.
+        files: file names or glob patterns.
+        option: the option that gave `name`, for error messages.
 
     Raises:
-        UserError: no such model, one that needs a login, or the hub cannot be reached.
+        UserError: the model does not exist or is gated, or the Hub cannot be reached.
     """
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
@@ -43,7 +43,7 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
         return Path(snapshot_download(str(name), allow_patterns=list(files)))
     except GatedRepoError:
         raise UserError(
-            f"{option} {name}: its owner lets nobody have it without a login; accept its terms on huggingface.co, "
+            f"{option} {name}: the model is gated and needs a login; accept its terms on huggingface.co, "
             "and run `hf auth login` on every host"
         ) from None
     except (RepositoryNotFoundError, HFValidationError):
@@ -52,5 +52,5 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
         why = (str(error).strip().splitlines() or [type(error).__name__])[0].removeprefix("Got: ")
         raise UserError(
             f"{option} {name}: no such path here, and huggingface.co did not send it ({why[:160]}); where a host "
-            "cannot reach it, copy the model there and give its folder"
+            "cannot reach it, copy the model there and give its directory"
         ) from None

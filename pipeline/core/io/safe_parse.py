@@ -1,4 +1,4 @@
-"""Text from outside, files and networks alike: whatever is wrong with it is one `ValueError` of one line.
+"""Parse untrusted JSON and YAML from files or the network; every failure is a one-line `ValueError`.
 
 >>> parse_json("[" * 100_000)
 Traceback (most recent call last):
@@ -15,10 +15,10 @@ from pipeline.core.limits import quoted
 
 
 def parse_json(text: str | bytes | bytearray, *, unique_keys: bool = False) -> Any:
-    """The value of a JSON text. With `unique_keys`, for files that people edit, a key given twice is an error.
+    """Parse JSON. With `unique_keys`, meant for hand-edited files, a duplicate key is an error.
 
     Raises:
-        ValueError: it is no JSON, no UTF-8, nested too deeply, or has a number of thousands of digits.
+        ValueError: the text is not JSON or not UTF-8, is nested too deeply, or has a number with thousands of digits.
     """
     try:
         return json.loads(text, object_pairs_hook=_without_duplicates if unique_keys else None)
@@ -37,10 +37,10 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def parse_yaml(text: str, *, as_text: bool = False) -> Any:
-    """The value of a YAML text, as `pipeline.core.io.yaml_loader.load_yaml` gives it.
+    """Parse YAML with `pipeline.core.io.yaml_loader.load_yaml`.
 
     Raises:
-        ValueError: it is no YAML, has a key twice, or is past a limit; with the line where it is known.
+        ValueError: the text is not YAML, has a duplicate key, or exceeds a limit; the message gives the line if known.
     """
     from pipeline.core.io.yaml_loader import load_yaml  # PyYAML takes a moment to import, and few commands need it
 

@@ -1,4 +1,4 @@
-"""Lines on stdout, which may be a terminal, a pipe or a file on a disk that is full."""
+"""Print to stdout without crashing when it is redirected to a full disk."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from pipeline.core.io.encoding import write_line
 
 
 def print_line(line: str) -> None:
-    """Prints a line. Where stdout cannot be written (a full disk), nothing more is printed, and a last line says so.
+    """Print a line. If stdout cannot be written, warn once on stderr and discard all further output.
 
     Raises:
-        BrokenPipeError: whoever read it has gone.
+        BrokenPipeError: the reader has closed the pipe.
     """
     try:
         write_line(line, sys.stdout)
     except BrokenPipeError:
         raise
     except OSError as error:
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, sys.stdout.fileno())  # what is still in its buffer goes there, too
-        os.close(nowhere)
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, sys.stdout.fileno())  # also discards the buffered output
+        os.close(devnull)
         write_line(
             f"WARNING: stdout cannot be written ({error.strerror or error}): nothing more is printed", sys.stderr
         )

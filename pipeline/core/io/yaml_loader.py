@@ -1,7 +1,7 @@
 """The loader of all users' YAML: PyYAML's safe loader, without the traps of YAML 1.1 and within limits.
 
 - Numbers are read as in YAML 1.2: 010 is ten, 1e-3 is a number, and 12:30:00 is text.
-- A key that stands twice in a mapping is an error. A merge (`<<`) may still be overridden.
+- A duplicate key in a mapping is an error. A merge (`<<`) may still be overridden.
 - Depth and size are checked before anything is built, with every alias counted as what it stands for.
 """
 
@@ -54,7 +54,7 @@ for _loader in (_TextLoader, _ValueLoader):
 
 
 class _RefusedYaml(ValueError):
-    """Valid YAML that is not taken."""
+    """Valid YAML that is rejected: it has a duplicate key or exceeds a limit."""
 
     def __init__(self, event: yaml.Event, why: str) -> None:
         line = event.start_mark.line + 1 if event.start_mark else 1
@@ -101,7 +101,7 @@ def _explained(error: yaml.MarkedYAMLError, text: str) -> str:
 
 @dataclass
 class _OpenCollection:
-    """A list or mapping whose end has not come yet; `before`: the values and characters in front of it."""
+    """A list or mapping that is still being parsed; `before` counts the values and characters that precede it."""
 
     anchor: str | None
     before: tuple[int, int]

@@ -1,0 +1,1 @@
+"""Command-line options: their declaration, and parsers for their values."""

@@ -1,4 +1,4 @@
-"""How all programs read their words: a mistake is one line, with the option that may have been meant, and status 2."""
+"""Argument parser for all commands: a usage error is one line with a suggestion, and exit status 2."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pipeline.errors import shorten_message
 
 
 class Parser(argparse.ArgumentParser):
-    """An ArgumentParser whose every complaint is one line, with the nearest option, and exit status 2."""
+    """An ArgumentParser that reports errors in one line, and suggests the nearest option for an unknown one."""
 
     def error(self, message: str) -> NoReturn:
         self.exit(2, f"{self.format_error(message)}\n")
 
     def format_error(self, message: str) -> str:
-        """The line that says so."""
+        """Return the line to print for an error message."""
         return f"{self.prog}: error: {shorten_message(' '.join(message.split()))}"
 
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
@@ -26,9 +26,9 @@ class Parser(argparse.ArgumentParser):
             self.error(self._unknown(unknown))
         return parsed
 
-    def _unknown(self, words: Sequence[str]) -> str:
-        word = next((word for word in words if word.startswith("-")), words[0])
+    def _unknown(self, arguments: Sequence[str]) -> str:
+        argument = next((argument for argument in arguments if argument.startswith("-")), arguments[0])
         known = [name for action in self._actions for name in action.option_strings]
-        near = nearest(word.split("=")[0], known)
+        near = nearest(argument.split("=")[0], known)
         remedy = f"did you mean {near}?" if near else "--help lists the options"
-        return f"unknown {'option' if word.startswith('-') else 'argument'} {word}; {remedy}"
+        return f"unknown {'option' if argument.startswith('-') else 'argument'} {argument}; {remedy}"

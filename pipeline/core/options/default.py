@@ -1,4 +1,4 @@
-"""Tells an option's default from the same number given by the user."""
+"""Marker type that distinguishes an option's default from the same number given by the user."""
 
 
 class Default(float):

@@ -1,8 +1,8 @@
-"""A flag of a command line, said once: beside the field of the settings that it fills.
+"""Declare a command-line option on the dataclass field that it fills.
 
-    batch_size: int = flag(128, "samples per pipeline and batch", least=1, instead={"bert": 64})
+    batch_size: int = flag(128, "batch size per pipeline", ge=1, task_defaults={"bert": 64})
 
-`--batch-size`, its default, type and help, the check of its value and its row in docs/options.md are all read off that.
+The option `--batch-size`, its default, type, help, range check and row in the manual all follow from this line.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipeline.errors import UserError
 
 T = TypeVar("T")
 Convert = Callable[[str], Any]
-NAMES = "{names}"  # where this stands in a help text, the names stand that may be given
+NAMES = "{names}"  # placeholder in a help text for the list of valid names
 _BY_TYPE: Mapping[str, tuple[Convert | None, str | None]] = MappingProxyType(
     {"str": (str, "NAME"), "int": (int, "N"), "float": (float, "X"), "bool": (None, None)}
 )
@@ -122,25 +122,25 @@ def flags_of(config: type) -> tuple[Flag, ...]:
 
 
 def option(name: str) -> str:
-    """The command line's name of a field: `batch_size` is `--batch-size`."""
+    """Return the option for a field: `batch_size` gives `--batch-size`."""
     return "--" + name.replace("_", "-")
 
 
 def to_values(settings: Any) -> dict[str, Any]:
-    """The fields of a dataclass as JSON-able values; JSON has no number for infinity."""
+    """Return the fields of a config as JSON values; infinity, which JSON lacks, becomes "inf"."""
     values = dataclasses.asdict(settings)
     return {name: list(v) if isinstance(v, tuple) else "inf" if v == math.inf else v for name, v in values.items()}
 
 
 def from_values(kind: type[T], values: Mapping[str, Any]) -> T:
-    """The inverse of `to_values`.
+    """Build a config from the result of `to_values`.
 
     Raises:
-        UserError: they are of another version, with other fields.
+        UserError: the values come from a version with other fields.
     """
     known = {field.name for field in dataclasses.fields(kind)}  # type: ignore[arg-type]
-    if strange := sorted(values.keys() ^ known):
-        raise UserError(f"settings of another version: {', '.join(strange)}")
+    if mismatched := sorted(values.keys() ^ known):
+        raise UserError(f"settings of another version: {', '.join(mismatched)}")
     return kind(
         **{name: tuple(v) if isinstance(v, list) else math.inf if v == "inf" else v for name, v in values.items()}
     )

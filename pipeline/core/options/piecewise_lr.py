@@ -1,4 +1,4 @@
-"""A learning rate in pieces: each says until which epoch it goes, from which rate to which, and how.
+"""Piecewise learning-rate schedules (--lr-pieces): each piece is END_EPOCH:FROM:TO[:SHAPE].
 
 23:0.15:3/46:3:0.15/90:0.15:0.0015              up, down, and further down: one cycle
 
@@ -25,11 +25,11 @@ SHAPES: Mapping[str, Callable[[float, float, float], float]] = MappingProxyType(
         "convex": lambda a, b, t: 1 / (1 / a + (1 / b - 1 / a) * t),
     }
 )
-POSITIVE_SHAPES = ("exponential", "convex")  # which never come to 0
+POSITIVE_SHAPES = ("exponential", "convex")  # need learning rates above 0
 
 
 class Piece(NamedTuple):
-    """Until epoch `end`, from rate `first` to rate `last`."""
+    """A segment that ends at epoch `end` and takes the learning rate from `first` to `last`."""
 
     end: float
     first: float
@@ -38,13 +38,13 @@ class Piece(NamedTuple):
 
 
 def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
-    """What --lr-pieces says.
+    """Parse the value of --lr-pieces.
 
     >>> parse_lr_pieces("5:0:0.1/90:0.1:0.001:exponential")[1]
     Piece(end=90.0, first=0.1, last=0.001, shape='exponential')
 
     Raises:
-        UserError: it says something else.
+        UserError: the text is malformed, or its epochs do not increase.
     """
     found: list[Piece] = []
     try:
@@ -55,7 +55,7 @@ def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
         found = []
     ends = [0.0, *(piece.end for piece in found)]
     rising = all(before < end < float("inf") for before, end in pairwise(ends))
-    if not found or not rising or not all(map(_is_rate, found)):
+    if not found or not rising or not all(map(_is_valid, found)):
         raise UserError(
             f"--lr-pieces {text}: expected END:FROM:TO[:SHAPE]/... with rising epochs and one of {', '.join(SHAPES)}; "
             "give e.g. 23:0.15:3/46:3:0.15"
@@ -63,13 +63,13 @@ def parse_lr_pieces(text: str) -> tuple[Piece, ...]:
     return tuple(found)
 
 
-def _is_rate(piece: Piece) -> bool:
+def _is_valid(piece: Piece) -> bool:
     least = min(piece.first, piece.last)
     return piece.shape in SHAPES and (least > 0 if piece.shape in POSITIVE_SHAPES else least >= 0)
 
 
 def lr_at(pieces: Sequence[Piece], epoch: float) -> float:
-    """The rate at that epoch, which need not be whole; behind the last piece its last one."""
+    """Return the learning rate at a fractional epoch; after the last piece it stays constant."""
     begin = 0.0
     for end, first, last, shape in pieces:
         if epoch < end:

@@ -1,4 +1,4 @@
-"""Values of options that are more than a word or a number: text -> value, or a `UserError` that says what is wrong."""
+"""Parsers for option values that are more than a name or a number. Each raises `UserError` for invalid text."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pipeline.errors import UserError
 
 
 def parse_bandwidth(text: str) -> float:
-    """Bytes per second from '12.3GB', '10Gbit', '500MB/s' or '1e9'; raises `UserError`."""
+    """Parse '12.3GB', '10Gbit', '500MB/s' or '1e9' into bytes per second."""
     try:
         return bytes_per_second(text)
     except AmbiguousUnit as error:
@@ -17,15 +17,15 @@ def parse_bandwidth(text: str) -> float:
 
 
 def parse_milestones(text: str) -> tuple[int, ...]:
-    """Epochs from '30,60,90'; raises `UserError`."""
+    """Parse epochs such as '30,60,90'."""
     try:
         return tuple(int(word) for word in text.split(","))
     except ValueError:
-        raise UserError(f"--lr-milestones {text}: expected epochs divided by commas, as in 30,60,90") from None
+        raise UserError(f"--lr-milestones {text}: expected epochs separated by commas, as in 30,60,90") from None
 
 
 def parse_wave(text: str) -> int | str:
-    """A number of updates, or "reference"; raises `UserError`."""
+    """Parse a number of updates, or "reference"."""
     if text == "reference":
         return text
     if not text.isdecimal() or int(text) < 1:
@@ -34,14 +34,14 @@ def parse_wave(text: str) -> int | str:
 
 
 def parse_staleness(text: str) -> float:
-    """A number of waves, or inf; raises `UserError`."""
+    """Parse a number of waves, or "inf"."""
     if text != "inf" and not text.isdecimal():
         raise UserError(f"--staleness {text}: expected a whole number of waves, 0 or more, or inf")
     return float(text)
 
 
 def parse_stepsize(text: str) -> float | str:
-    """A number, or "auto"; raises `UserError`."""
+    """Parse a number, or "auto"."""
     try:
         return text if text == "auto" else float(text)
     except ValueError:
@@ -49,16 +49,16 @@ def parse_stepsize(text: str) -> float | str:
 
 
 def parse_betas(text: str) -> tuple[float, float]:
-    """Two numbers from '0.9,0.999'; raises `UserError`."""
+    """Parse two numbers such as '0.9,0.999'."""
     try:
         first, second = (float(word) for word in text.split(","))
     except ValueError:
-        raise UserError(f"--adam-betas {text}: expected two numbers divided by a comma, as in 0.9,0.999") from None
+        raise UserError(f"--adam-betas {text}: expected two numbers separated by a comma, as in 0.9,0.999") from None
     return first, second
 
 
 def parse_parts(text: str) -> tuple[float, ...]:
-    """Numbers from '0.25,0.0625'; raises `UserError`."""
+    """Parse fractions such as '0.25,0.0625'."""
     try:
         return tuple(float(word) for word in text.split(","))
     except ValueError:
@@ -66,5 +66,5 @@ def parse_parts(text: str) -> tuple[float, ...]:
 
 
 def is_path(given: str) -> bool:
-    """Whether this is a file's name and none of a table: ./edges, edges.txt."""
+    """Return whether a value is a file path (./edges, edges.txt) rather than a registered name."""
     return "." in given or "/" in given

@@ -1,1 +1,1 @@
-"""Who gossips with whom: graphs by name or from a file, and the weights with which replicas mix along them."""
+"""Gossip topologies: graphs, by name or from a file, and their mixing matrices."""

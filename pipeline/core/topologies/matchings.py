@@ -1,4 +1,4 @@
-"""Who may average with whom: matchings, the two sides of AD-PSGD's graph, and what groups have connected so far.
+"""Graph helpers for averaging groups: random matchings, AD-PSGD's bipartite graph, and connected components.
 
 matching of 5, one step         bipartite graph of 5          components after (0 1) (1 4) (2 3)
 
@@ -15,7 +15,7 @@ from pipeline.core.stateless_rng import shuffled
 
 
 def matching(replicas: Iterable[int], *seed: int) -> dict[int, int | None]:
-    """Every replica's partner in a perfect matching drawn from `seed`; None for the odd one out."""
+    """Return each replica's partner in a random perfect matching drawn from `seed`; None for the odd one out."""
     order = shuffled(sorted(replicas), *seed)
     partners: dict[int, int | None] = {}
     for one, other in zip(order[::2], order[1::2], strict=False):
@@ -26,7 +26,7 @@ def matching(replicas: Iterable[int], *seed: int) -> dict[int, int | None]:
 
 
 def sides(replicas: Iterable[int]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """The active and the passive side of AD-PSGD's bipartite graph (Lian et al., ICML 2018), by turns.
+    """Split replicas alternately into the active and passive side of AD-PSGD's graph (Lian et al., ICML 2018).
 
     Only active replicas start an average, only passive ones answer, so that no two wait for each other. The active
     side has one more when the number is odd; a replica alone is active and has no neighbour.
@@ -36,19 +36,19 @@ def sides(replicas: Iterable[int]) -> tuple[tuple[int, ...], tuple[int, ...]]:
 
 
 class Components:
-    """Which replicas have met, directly or through others: union-find that replicas may leave and enter.
+    """Connected components of the replicas that have averaged together: a union-find that members can join and leave.
 
-    Those who met through a replica stay connected when it leaves: what it knew has reached both.
+    Replicas that were connected through a member stay connected when it leaves, since its weights have reached both.
     """
 
     def __init__(self, members: Iterable[int]) -> None:
         self._nodes = {member: node for node, member in enumerate(members)}
         self._parents = list(range(len(self._nodes)))
-        self._sizes = [1] * len(self._nodes)  # of a root: its members that have not left
+        self._sizes = [1] * len(self._nodes)  # per root: the number of members that have not left
         self.count = len(self._nodes)
 
     def find(self, member: int) -> int:
-        """The component of a member: equal for two members exactly if they are connected."""
+        """Return a member's component ID, which is equal for two members exactly if they are connected."""
         parents, node = self._parents, self._nodes[member]
         while parents[node] != node:
             parents[node] = parents[parents[node]]
@@ -56,7 +56,7 @@ class Components:
         return node
 
     def connect(self, members: Sequence[int]) -> None:
-        """These members have met."""
+        """Merge the components of these members."""
         root = self.find(members[0])
         for member in members[1:]:
             other = self.find(member)
@@ -68,7 +68,7 @@ class Components:
                 self.count -= 1
 
     def add(self, member: int) -> None:
-        """A member that has met nobody yet."""
+        """Add a member as a component of its own."""
         self._nodes[member] = len(self._parents)
         self._parents.append(len(self._parents))
         self._sizes.append(1)

@@ -1,12 +1,12 @@
-"""Mixing matrices: how much of each other's weights replicas take when they gossip.
+"""Mixing matrices: the weights with which replicas average their neighbours' parameters in gossip.
 
     ring of 4     0    1    2    3
             0    1/3  1/3   .   1/3      x_i <- sum_j W[i][j] x_j
-            1    1/3  1/3  1/3   .       rows sum to 1:     who agrees goes on agreeing
-            2     .   1/3  1/3  1/3      columns sum to 1:  the mean is kept
+            1    1/3  1/3  1/3   .       rows sum to 1:     consensus is a fixed point
+            2     .   1/3  1/3  1/3      columns sum to 1:  the mean is preserved
             3    1/3   .   1/3  1/3
 
-Some graphs change from step to step: then there is a matrix for each, by turns.
+A time-varying topology is a sequence of matrices that is used cyclically.
 """
 
 from __future__ import annotations
@@ -16,69 +16,76 @@ from itertools import pairwise
 from math import isclose
 from typing import Literal
 
-Graph = tuple[frozenset[int], ...]  # whom each node hears, from 0; itself too where a walker may stay
-Matrix = tuple[Mapping[int, float], ...]  # a row for each node: what it takes of whom; the rest is 0
+Graph = tuple[frozenset[int], ...]  # the in-neighbours of each node; it is among them if it has a self-loop
+Matrix = tuple[Mapping[int, float], ...]  # sparse rows: in-neighbour -> weight
 Trait = Literal["balanced", "symmetric", "static", "tree"]
 
 
 def graph_of(nodes: int, edges: Iterable[tuple[int, int]], *, stay: bool = True) -> Graph:
-    """Edges both ways; every node hears itself too, unless it is not to `stay`.
+    """Build an undirected graph from edges; with `stay`, every node also gets a self-loop.
 
-    >>> [sorted(heard) for heard in graph_of(3, [(0, 1), (1, 2)])]
+    >>> [sorted(sources) for sources in graph_of(3, [(0, 1), (1, 2)])]
     [[0, 1], [0, 1, 2], [1, 2]]
     """
-    heard: list[set[int]] = [{node} if stay else set() for node in range(nodes)]
+    sources: list[set[int]] = [{node} if stay else set() for node in range(nodes)]
     for one, other in edges:
-        heard[one].add(other)
-        heard[other].add(one)
-    return tuple(map(frozenset, heard))
+        sources[one].add(other)
+        sources[other].add(one)
+    return tuple(map(frozenset, sources))
 
 
 def metropolis(graph: Graph) -> Matrix:
-    """Metropolis-Hastings weights of a graph that goes both ways: symmetric, and all rows and columns sum to 1.
+    """Return the Metropolis-Hastings weights of an undirected graph: a symmetric, doubly stochastic matrix.
 
-    w_ij = min(1 / d_i, 1 / d_j) between neighbours, where d counts whom a node hears; what is left is w_ii.
+    w_ij = min(1 / d_i, 1 / d_j) between neighbours, where the degree d includes a self-loop; w_ii is the remainder.
     """
     rows = []
-    for node, heard in enumerate(graph):
-        row = {other: 1 / max(len(heard), len(graph[other])) for other in sorted(heard - {node})}
+    for node, sources in enumerate(graph):
+        row = {other: 1 / max(len(sources), len(graph[other])) for other in sorted(sources - {node})}
         left = 1 - sum(row.values())
         rows.append({node: left, **row} if left > 1e-12 else row)
     return tuple(rows)
 
 
 def column_stochastic(graph: Graph) -> Matrix:
-    """Every node gives all who hear it, itself too, as much of what it has: columns sum to 1, rows need not."""
-    listeners = [1 + sum(node in heard - {other} for other, heard in enumerate(graph)) for node in range(len(graph))]
-    return tuple({other: 1 / listeners[other] for other in sorted(heard | {node})} for node, heard in enumerate(graph))
+    """Return a matrix in which each node splits its value equally among itself and its out-neighbours.
+
+    Columns sum to 1; rows need not.
+    """
+    out_degrees = [
+        1 + sum(node in sources - {other} for other, sources in enumerate(graph)) for node in range(len(graph))
+    ]
+    return tuple(
+        {other: 1 / out_degrees[other] for other in sorted(sources | {node})} for node, sources in enumerate(graph)
+    )
 
 
 def without(graph: Graph, gone: Collection[int]) -> Graph:
-    """The graph of those who are left, numbered anew; those who met through a node that goes meet in a row.
+    """Remove nodes from a graph and renumber the rest; the neighbours of a removed node are joined in a path.
 
-    So what was connected stays so, a ring stays a ring, and a tree a tree.
+    A connected graph thus stays connected, a ring stays a ring, and a tree stays a tree.
     """
-    heard = [set(each) for each in graph]
+    sources = [set(each) for each in graph]
     for node in sorted(gone):
-        around = sorted((heard[node] | {other for other, each in enumerate(heard) if node in each}) - {node})
-        for one, other in pairwise(around):
-            heard[one].add(other)
-            heard[other].add(one)
-        heard[node] = set()
-        for each in heard:
+        neighbours = sorted((sources[node] | {other for other, each in enumerate(sources) if node in each}) - {node})
+        for one, other in pairwise(neighbours):
+            sources[one].add(other)
+            sources[other].add(one)
+        sources[node] = set()
+        for each in sources:
             each.discard(node)
     left = [node for node in range(len(graph)) if node not in gone]
     place = {node: at for at, node in enumerate(left)}
-    return tuple(frozenset(place[other] for other in heard[node]) for node in left)
+    return tuple(frozenset(place[other] for other in sources[node]) for node in left)
 
 
 def is_undirected(graph: Graph) -> bool:
-    """Whether those who hear each other all do so mutually."""
-    return all(node in graph[other] for node, heard in enumerate(graph) for other in heard)
+    """Return whether every edge has its reverse."""
+    return all(node in graph[other] for node, sources in enumerate(graph) for other in sources)
 
 
 def reachable(graph: Graph, start: int = 0) -> frozenset[int]:
-    """Whomever this node hears, directly or through others, and itself."""
+    """Return `start` and all nodes that it receives from, directly or indirectly."""
     found, new = {start}, [start]
     while new:
         further = graph[new.pop()] - found
@@ -88,10 +95,12 @@ def reachable(graph: Graph, start: int = 0) -> frozenset[int]:
 
 
 def traits(matrices: Sequence[Matrix]) -> frozenset[Trait]:
-    """What an algorithm may count on.
+    """Return the properties of a topology that an algorithm may require.
 
-    balanced: rows and columns sum to 1. symmetric: W = W^T. static: there is one matrix. tree: every one is that of a
-    tree, so that two nodes are connected in one way.
+    balanced     rows and columns sum to 1
+    symmetric    W = W^T
+    static       there is only one matrix
+    tree         the graph of every matrix is a tree
     """
     found: dict[Trait, bool] = {
         "balanced": all(map(_is_balanced, matrices)),
@@ -103,7 +112,7 @@ def traits(matrices: Sequence[Matrix]) -> frozenset[Trait]:
 
 
 def is_uniform(matrix: Matrix) -> bool:
-    """Whether everybody takes as much of everybody: one step makes all equal to the mean."""
+    """Return whether all weights are equal, so that one step gives every node the mean."""
     return all(len(row) == len(matrix) and isclose(min(row.values()), max(row.values())) for row in matrix)
 
 

@@ -1,4 +1,4 @@
-"""The topologies by name: a new one is a function from the number of replicas to mixing matrices, and one line here."""
+"""Registry of gossip topologies. To add one, write a function from the replica count to mixing matrices and list it."""
 
 from __future__ import annotations
 
@@ -12,86 +12,89 @@ from pipeline.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class TopologyEntry(RegistryEntry):
-    """`home` gives the matrices, by turns, of so many replicas, or None where it has none of them.
+    """A topology; `home` maps the number of replicas to its mixing matrices, or to None if it has no such size.
 
-    number: what a name may have behind it, NAME:NUMBER, and `home` then gets too; it is that of the name alone.
+    Attributes:
+        number: if the name takes a parameter (NAME:NUMBER), its default. `home` gets it as a second argument.
     """
 
     number: int | None = None
 
 
 TOPOLOGIES: dict[str, TopologyEntry] = {
-    "complete": TopologyEntry(home="pipeline.core.topologies.static:complete", help="everybody with everybody"),
-    "ring": TopologyEntry(home="pipeline.core.topologies.static:ring", help="each with the two beside it"),
+    "complete": TopologyEntry(home="pipeline.core.topologies.static:complete", help="complete graph: all pairs"),
+    "ring": TopologyEntry(home="pipeline.core.topologies.static:ring", help="ring: two neighbours each"),
     "torus": TopologyEntry(
         home="pipeline.core.topologies.static:torus",
-        help="each with four on a grid without edges; any number that is not prime",
+        help="2D torus: up to four neighbours each; any count that is not prime",
     ),
-    "star": TopologyEntry(home="pipeline.core.topologies.static:star", help="all with the first"),
-    "chain": TopologyEntry(home="pipeline.core.topologies.static:chain", help="a ring that is open: a tree"),
+    "star": TopologyEntry(home="pipeline.core.topologies.static:star", help="star with replica 0 at the centre"),
+    "chain": TopologyEntry(home="pipeline.core.topologies.static:chain", help="path: an open ring, and a tree"),
     "binary-trees": TopologyEntry(
         home="pipeline.core.topologies.time_varying:binary_trees",
-        help="two trees by turns, in which each has three others at most",
+        help="two alternating binary trees: at most three neighbours per step",
     ),
     "exponential": TopologyEntry(
-        home="pipeline.core.topologies.static:exponential", help="each hears those 1, 2, 4, 8 ... places before it"
+        home="pipeline.core.topologies.static:exponential",
+        help="directed: each receives from the replicas 1, 2, 4, 8 ... places before it",
     ),
     "one-peer-exponential": TopologyEntry(
         home="pipeline.core.topologies.time_varying:one_peer_exponential",
-        help="one of these after the other: a single peer per step, and all agree after log2 n if n is a power of 2",
+        help="one edge of the exponential graph per step; exact consensus after log2 n steps if n is a power of 2",
     ),
     "base-k": TopologyEntry(
         home="pipeline.core.topologies.time_varying:base_k",
-        help="all agree after a few steps, whatever their number; `base-k:3` has fewer than 3 peers per step, `base-k` "
+        help="finite-time consensus for any count; `base-k:3` has fewer than 3 peers per step, and `base-k` "
         "means `base-k:2`",
         number=2,
     ),
     "hypercube": TopologyEntry(
-        home="pipeline.core.topologies.static:hypercube", help="each with those whose number differs in one bit; 2^k"
+        home="pipeline.core.topologies.static:hypercube", help="neighbours' indices differ in one bit; 2^k replicas"
     ),
     "expander": TopologyEntry(
         home="pipeline.core.topologies.static:expander",
-        help="a ring with a third neighbour, the inverse modulo n; any prime number",
+        help="ring plus an edge to the inverse modulo n; any prime count",
     ),
     "margulis-expander": TopologyEntry(
-        home="pipeline.core.topologies.static:margulis", help="Margulis' graph, of up to 8 neighbours; k^2"
+        home="pipeline.core.topologies.static:margulis", help="Margulis expander, up to 8 neighbours; k^2 replicas"
     ),
     "social": TopologyEntry(
-        home="pipeline.core.topologies.static:social", help="Davis' 18 women and 14 events: 2 to 14 neighbours; 32"
+        home="pipeline.core.topologies.static:social",
+        help="Davis Southern Women graph, 2 to 14 neighbours; 32 replicas",
     ),
     "random-regular": TopologyEntry(
         home="pipeline.core.topologies.static:random_regular",
-        help="each with as many others, drawn at random; `random-regular:4` is what `random-regular` means",
+        help="random regular graph of degree D, as `random-regular:D` (default: 4)",
         number=4,
     ),
 }
 
 
 def canonical_topology_name(given: str) -> str:
-    """A name as the table has it: `margulis_expander` is `margulis-expander`; FILE stays."""
+    """Return a name as the registry spells it, with hyphens for underscores; a path is unchanged."""
     return given if is_path(given) else given.replace("_", "-")
 
 
 def parse_topology_name(given: str) -> tuple[str, int | None]:
-    """The name and the number of a topology of the table.
+    """Split NAME[:NUMBER] into a registered name and its parameter.
 
     >>> parse_topology_name("ring"), parse_topology_name("base-k"), parse_topology_name("base-k:3")
     (('ring', None), ('base-k', 2), ('base-k', 3))
 
     Raises:
-        UserError: an unknown one, or a number that is none or not wanted.
+        UserError: the name is unknown, or the number is invalid or not expected.
     """
     name, colon, text = given.partition(":")
     if name not in TOPOLOGIES:
         near = did_you_mean(name, TOPOLOGIES)
         raise UserError(f"--topology {given}: choose from {', '.join(TOPOLOGIES)}, or a FILE of edges{near}")
-    usual = TOPOLOGIES[name].number
+    default = TOPOLOGIES[name].number
     if not colon:
-        return name, usual
-    if usual is None:
+        return name, default
+    if default is None:
         raise UserError(f"--topology {given}: {name} has no number; give {name}")
     if text.isdecimal() and float(text) > MAX_WORKERS:
-        raise UserError(f"--topology {given}: past the limit of {MAX_WORKERS:,}; give a number as in {name}:{usual}")
+        raise UserError(f"--topology {given}: past the limit of {MAX_WORKERS:,}; give a number as in {name}:{default}")
     if not text.isdecimal() or int(text) < 2:
-        raise UserError(f"--topology {given}: expected a whole number from 2 on, as in {name}:{usual}")
+        raise UserError(f"--topology {given}: expected a whole number from 2 on, as in {name}:{default}")
     return name, int(text)

@@ -1,12 +1,8 @@
-r"""Graphs that stay as they are: functions from the number of replicas to one mixing matrix; None: there is none of it.
+r"""Static topologies: each maps the number of replicas to one mixing matrix, or to None if it has no such size.
 
 ring 0-1-2-3-4-5-0      torus 0-1-2-      star   0      chain 0-1-2      hypercube 2-3
                               | | |             /|\                               | |
                               3-4-5-           1 2 3                              0-1
-
-Which of 14 events each of 18 women attended: a social network of 32 nodes, 89 edges.
-
-Davis, Gardner, Gardner, "Deep South", 1941, figure 3: Natchez, Mississippi, in the thirties.
 """
 
 from __future__ import annotations
@@ -16,6 +12,8 @@ from math import isqrt
 from pipeline.core.stateless_rng import shuffled
 from pipeline.core.topologies.matrices import Graph, Matrix, graph_of, metropolis, reachable
 
+# The Southern Women graph (32 nodes, 89 edges): which of 14 events each of 18 women attended.
+# Davis, Gardner and Gardner, "Deep South", 1941, figure 3.
 ATTENDED = (
     (1, 2, 3, 4, 5, 6, 8, 9),  # Evelyn Jefferson
     (1, 2, 3, 5, 6, 7, 8),  # Laura Mandeville
@@ -38,12 +36,12 @@ ATTENDED = (
 )
 
 
-Matrices = tuple[Matrix, ...]  # of one step after another, by turns
-SEED = 32  # of random graphs, which all replicas draw alike
+Matrices = tuple[Matrix, ...]  # one per step, used cyclically
+SEED = 32  # fixed, so that all replicas draw the same random graph
 
 
 def complete(nodes: int) -> Matrices:
-    """Everybody with everybody: the mean, in one step."""
+    """Return the complete graph, which gives every node the mean in one step."""
     return (metropolis(graph_of(nodes, [(one, other) for one in range(nodes) for other in range(one)])),)
 
 
@@ -56,12 +54,12 @@ def chain(nodes: int) -> Matrices:
 
 
 def star(nodes: int) -> Matrices:
-    """All with the first."""
+    """Return a star with node 0 at the centre."""
     return (metropolis(graph_of(nodes, [(0, node) for node in range(1, nodes)])),)
 
 
 def torus(nodes: int) -> Matrices | None:
-    """A grid whose rows and columns are rings, as square as it can be; there is none of a prime number."""
+    """Return a 2D torus that is as square as possible; None for a prime number of nodes."""
     rows = next((side for side in range(isqrt(nodes), 1, -1) if nodes % side == 0), 1)
     if rows == 1 and nodes > 1:
         return None
@@ -72,7 +70,7 @@ def torus(nodes: int) -> Matrices | None:
 
 
 def hypercube(nodes: int) -> Matrices | None:
-    """Neighbours differ in one binary digit: of a power of 2."""
+    """Return a hypercube, whose neighbours differ in one bit; None unless the node count is a power of 2."""
     if nodes & (nodes - 1):
         return None
     digits = range(nodes.bit_length() - 1)
@@ -80,14 +78,14 @@ def hypercube(nodes: int) -> Matrices | None:
 
 
 def exponential(nodes: int) -> Matrices:
-    """Each hears those 1, 2, 4, 8 ... places before it: not symmetric, and nobody has more than log2 n neighbours."""
+    """Return the directed exponential graph: each node receives from those 1, 2, 4, 8 ... places before it."""
     steps = [1 << power for power in range((nodes - 1).bit_length())]
     weight = 1 / (len(steps) + 1)
     return (tuple({(node - step) % nodes: weight for step in (0, *steps)} for node in range(nodes)),)
 
 
 def expander(nodes: int) -> Matrices | None:
-    """A ring whose nodes also hear their inverse modulo n: of a prime number."""
+    """Return a ring with an extra edge from each node to its inverse modulo n; None unless n is prime."""
     if nodes < 2 or any(nodes % factor == 0 for factor in range(2, isqrt(nodes) + 1)):
         return None
     inverse = [0, *(pow(node, -1, nodes) for node in range(1, nodes))]
@@ -96,7 +94,10 @@ def expander(nodes: int) -> Matrices | None:
 
 
 def margulis(nodes: int) -> Matrices | None:
-    """Margulis' expander of b^2 nodes (x, y): with (x + 2y, y), (x + 2y + 1, y), (x, y + 2x), (x, y + 2x + 1)."""
+    """Return the Margulis expander of b^2 nodes; None for other counts.
+
+    Node (x, y) is joined to (x + 2y, y), (x + 2y + 1, y), (x, y + 2x) and (x, y + 2x + 1), modulo b.
+    """
     side = isqrt(nodes)
     if side * side != nodes:
         return None
@@ -109,13 +110,13 @@ def margulis(nodes: int) -> Matrices | None:
 
 
 def social(nodes: int) -> Matrices | None:
-    """The 18 women and 14 events of `davis.py`: who was where."""
+    """Return the Southern Women graph (`ATTENDED`); None unless there are 32 nodes."""
     edges = [(woman, 17 + event) for woman, events in enumerate(ATTENDED) for event in events]
     return (metropolis(graph_of(32, edges, stay=False)),) if nodes == 32 else None
 
 
 def random_regular(nodes: int, degree: int) -> Matrices | None:
-    """Every node has so many neighbours, drawn at random (all others, where there are no more)."""
+    """Return a connected random regular graph, or the complete graph if there are at most `degree` + 1 nodes."""
     if nodes <= degree + 1:
         return complete(nodes)
     if degree < 2 or nodes * degree % 2:
@@ -127,7 +128,7 @@ def random_regular(nodes: int, degree: int) -> Matrices | None:
 
 
 def _draw_regular(nodes: int, degree: int, attempt: int) -> Graph | None:
-    """Ends of edges are paired at random, and those again that cannot be; None when that goes on for long."""
+    """Pair edge stubs at random, retrying those that form a loop or a duplicate edge; None after 50 rounds."""
     ends, edges = [node for node in range(nodes) for _ in range(degree)], set[tuple[int, int]]()
     for turn in range(50):
         order, ends = shuffled(ends, SEED, attempt, turn), []

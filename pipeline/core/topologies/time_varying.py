@@ -1,9 +1,9 @@
-"""Graphs that change from step to step: functions from the number of replicas to their mixing matrices, by turns.
+"""Time-varying topologies: each maps the number of replicas to a cycle of mixing matrices.
 
     one-peer exponential of 4          base-k of 5, k = 2                                two trees of 6
     0-1 1-2 2-3 3-0 │ 0-2 1-3          0-1 2-3 │ 0-2 1-3 │ 4-0 │ 0-1 2-3 │ 0-2 1-3       4 above 2 6 │ 3 above 5 1
 
-After all matrices of the first, if n is a power of 2, and of the second, always, every replica has the mean of all.
+One cycle gives every replica the exact mean: for base-k always, for one-peer exponential if n is a power of 2.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ from collections.abc import Iterable, Sequence
 from pipeline.core.topologies.matrices import graph_of, metropolis
 from pipeline.core.topologies.static import Matrices
 
-Pairs = dict[tuple[int, int], float]  # what two different nodes take of each other in one step, both ways
+Pairs = dict[tuple[int, int], float]  # the off-diagonal weights of one step, in both directions
 
 
 def one_peer_exponential(nodes: int) -> Matrices:
-    """Each takes a half of one other: that 1, 2, 4, 8 ... places before it (Ying et al., NeurIPS 2021)."""
+    """Return matrices in which each node averages with the one 1, 2, 4 ... places before it (Ying et al., NeurIPS
+    2021).
+    """
     if nodes == 1:
         return (({0: 1.0},),)
     steps = [1 << power for power in range((nodes - 1).bit_length())]
@@ -26,50 +28,51 @@ def one_peer_exponential(nodes: int) -> Matrices:
 
 
 def binary_trees(nodes: int) -> Matrices:
-    """Two trees, in which a node has three neighbours at most, and is a leaf in one of them at least.
+    """Return two binary trees such that every node is a leaf in at least one.
 
-    Sanders, Speck, Träff, "Two-tree algorithms for full bandwidth broadcast", 2009: leaves of the first are at odd
-    places, from 1; the second is the first turned round, or shifted by one where n is odd.
+    Sanders, Speck and Träff, "Two-tree algorithms for full bandwidth broadcast", 2009. The leaves of the first tree are
+    at odd positions, counted from 1. The second is its mirror image, or the first shifted by one if n is odd.
     """
-    first = [(place - 1, _above(place, nodes) - 1) for place in range(1, nodes + 1) if _above(place, nodes)]
-    turned = [(nodes - 1 - one, nodes - 1 - other) for one, other in first]
+    first = [(place - 1, _parent(place, nodes) - 1) for place in range(1, nodes + 1) if _parent(place, nodes)]
+    mirrored = [(nodes - 1 - one, nodes - 1 - other) for one, other in first]
     shifted = [((one + 1) % nodes, (other + 1) % nodes) for one, other in first]
-    return tuple(metropolis(graph_of(nodes, edges)) for edges in (first, shifted if nodes % 2 else turned))
+    return tuple(metropolis(graph_of(nodes, edges)) for edges in (first, shifted if nodes % 2 else mirrored))
 
 
-def _above(place: int, nodes: int) -> int:
-    """The parent of a place, from 1, in the tree whose heights are the zeros at the end of a place; 0 of the root."""
+def _parent(place: int, nodes: int) -> int:
+    """Return the parent of a 1-based position, whose height is its number of trailing zero bits; 0 for the root."""
     low = place & -place
     if place == low and 2 * place > nodes:
         return 0
     above = (place - low) | 2 * low
-    return above if above <= nodes else _above(above, nodes)
+    return above if above <= nodes else _parent(above, nodes)
 
 
 def base_k(nodes: int, base: int) -> Matrices | None:
-    """Finite-time consensus of any number: after the last step all have the mean; nobody ever has `base` neighbours.
+    """Return the base-k graph: finite-time consensus for any node count, with fewer than `base` neighbours per step.
 
     Takezawa, Sato, Bao, Niwa, Yamada, "Beyond Exponential Graph", NeurIPS 2023, algorithms 1 to 3.
     """
     if base < 2:
         return None
-    everybody = range(nodes)
-    ways = [_by_digits(everybody, base)]
+    all_nodes = range(nodes)
+    candidates = [_by_digits(all_nodes, base)]
     smooth = max(size for size in range(1, nodes + 1) if nodes % size == 0 and _factors(size, base) is not None)
-    if 1 < smooth < nodes:  # first inside parts that are alike, then across them
+    if 1 < smooth < nodes:  # first within equal parts, then across them
         parts = [range(start, nodes, smooth) for start in range(smooth)]
-        inside = [_together(steps) for steps in zip(*(_by_digits(part, base) for part in parts), strict=True)]
+        inside = [_merge(steps) for steps in zip(*(_by_digits(part, base) for part in parts), strict=True)]
         rows = [range(start, start + smooth) for start in range(0, nodes, smooth)]
-        across = [_together(steps) for steps in zip(*(_averages(row, base) for row in rows), strict=True)]
-        ways.append(inside + across)
-    return tuple(_matrix(nodes, step) for step in min(ways, key=len)) or (({0: 1.0},),)
+        across = [_merge(steps) for steps in zip(*(_averages(row, base) for row in rows), strict=True)]
+        candidates.append(inside + across)
+    return tuple(_matrix(nodes, step) for step in min(candidates, key=len)) or (({0: 1.0},),)
 
 
 def _by_digits(nodes: Sequence[int], base: int) -> list[Pairs]:
-    """The nodes in blocks of a b^e, one for each digit a of their number: averages inside, between, and inside again.
+    """Return the steps of the simple base-k graph: average within blocks, between blocks, and within blocks again.
 
-    Between blocks, from the largest on, every node of the later ones meets one in each b^e of it. Then the mean of
-    that block is the mean of all, and so is what the later ones come to.
+    There is one block of a * base^e nodes for each digit a of the node count. From the largest block on, every node of
+    the later blocks is paired with one node in each base^e-sized part of the current block. Afterwards both the current
+    block and the later ones together have the global mean.
     """
     if _factors(len(nodes), base) is not None:
         return _averages(nodes, base)
@@ -91,7 +94,7 @@ def _by_digits(nodes: Sequence[int], base: int) -> list[Pairs]:
 
 
 def _blocks(nodes: Sequence[int], base: int) -> list[tuple[Sequence[int], int]]:
-    """The nodes cut by the digits of their number, highest first: a b^e of them, and b^e."""
+    """Split nodes by the digits of their count, highest first, into pairs (block of a * base^e nodes, base^e)."""
     found, power, start = [], 1, 0
     while power * base <= len(nodes):
         power *= base
@@ -104,7 +107,7 @@ def _blocks(nodes: Sequence[int], base: int) -> list[tuple[Sequence[int], int]]:
 
 
 def _averages(nodes: Sequence[int], base: int) -> list[Pairs]:
-    """Groups of at most `base` average, step by step, until all nodes have the same: a hypercube of any sides."""
+    """Return the steps of a hyper-hypercube: groups of at most `base` nodes average until all nodes agree."""
     steps, stride = [], 1
     for side in _factors(len(nodes), base) or ():
         firsts = [at for at in range(len(nodes)) if at // stride % side == 0]
@@ -115,7 +118,7 @@ def _averages(nodes: Sequence[int], base: int) -> list[Pairs]:
 
 
 def _factors(number: int, most: int) -> list[int] | None:
-    """The fewest factors of a number that are none above `most`; None where a prime is.
+    """Return the shortest factorisation of `number` into factors of at most `most`; None if there is none.
 
     >>> _factors(12, 4), _factors(16, 2), _factors(10, 4), _factors(1, 2)
     ([4, 3], [2, 2, 2, 2], None, [])
@@ -132,12 +135,12 @@ def _add(steps: defaultdict[int, Pairs], start: int, more: Iterable[Pairs]) -> N
         steps[turn] |= weights
 
 
-def _together(steps: Iterable[Pairs]) -> Pairs:
+def _merge(steps: Iterable[Pairs]) -> Pairs:
     return {pair: weight for step in steps for pair, weight in step.items()}
 
 
 def _matrix(nodes: int, weights: Pairs) -> tuple[dict[int, float], ...]:
-    """What a node does not take of others is its own."""
+    """Build a mixing matrix from off-diagonal weights; the diagonal gets the remainder of each row."""
     rows: list[dict[int, float]] = [{node: 1.0} for node in range(nodes)]
     for (one, other), weight in weights.items():
         rows[one][other] = weight

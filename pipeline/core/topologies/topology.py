@@ -1,6 +1,6 @@
-"""A topology: the mixing matrices of all replicas of a job at its start, and of those who live later on.
+"""Gossip topologies of a job: mixing matrices for all replicas at the start, and for the survivors after a loss.
 
-ring of 4   0-1-2-3-0     pipeline 1 is lost   0-2-3-0        made anew, alike by all who are left
+ring of 4   0-1-2-3-0     pipeline 1 is lost   0-2-3-0        every survivor rebuilds the same ring
 """
 
 from __future__ import annotations
@@ -37,27 +37,30 @@ _EDGE_HEADER = re.compile(r"(source|src|from) ?[,; ] ?(target|dst|to)", re.IGNOR
 
 
 class Topology(Protocol):
-    """Who gossips with whom; `name` as it was given."""
+    """A gossip topology; `name` is the value of --topology."""
 
     @property
     def name(self) -> str: ...
 
     def of(self, pipelines: int) -> Matrices:
-        """Its matrices, by turns, where so many begin.
+        """Return the cycle of mixing matrices for a job that starts with this many pipelines.
 
         Raises:
-            UserError: there is none of so many.
+            UserError: the topology does not exist for this count.
         """
 
     def among(self, members: Sequence[int]) -> Matrices:
-        """The same of the pipelines that live, ascending, some of which may have been lost; rows in their order."""
+        """Return the mixing matrices for the live pipelines, given in ascending order; rows are in that order."""
 
 
 @dataclass(frozen=True)
 class NamedTopology:
-    """One that is made for a number of replicas; where there is none for those who live, of a larger one some are left.
+    """A topology that is generated for a number of replicas.
 
-    make: None where it has none of so many.
+    If it does not exist for the number of survivors, nodes are removed from the next larger one.
+
+    Attributes:
+        make: node count -> matrices, or None if the topology does not exist for that count.
     """
 
     name: str
@@ -68,7 +71,7 @@ class NamedTopology:
         if made is None:
             near = [next(filter(self.make, sizes), None) for sizes in self._around(pipelines)]
             known = " and ".join(str(size) for size in near if size is not None)
-            raise UserError(f"--topology {self.name}: there is none of {pipelines} replicas; the nearest have {known}")
+            raise UserError(f"--topology {self.name}: not defined for {pipelines} replicas; the nearest sizes: {known}")
         return made
 
     def among(self, members: Sequence[int]) -> Matrices:
@@ -78,7 +81,7 @@ class NamedTopology:
         size = next(filter(self.make, self._around(len(members))[1]))
         (larger,) = self.make(size) or ()
         graph = without(tuple(map(frozenset, larger)), range(len(members), size))
-        return (metropolis(_staying(graph)),)
+        return (metropolis(_with_self_loops(graph)),)
 
     def _around(self, pipelines: int) -> tuple[range, range]:
         return range(pipelines - 1, 1, -1), range(pipelines + 1, 4 * pipelines + 32)
@@ -86,7 +89,7 @@ class NamedTopology:
 
 @dataclass(frozen=True)
 class EdgeList:
-    """One whose nodes are the pipelines themselves: whoever is lost is left out."""
+    """A topology given by edges between specific pipelines; a lost pipeline is removed from the graph."""
 
     name: str
     graph: Graph
@@ -95,34 +98,36 @@ class EdgeList:
         if len(self.graph) != pipelines:
             named = f"pipelines 0 to {len(self.graph) - 1}"
             raise UserError(f"--topology {self.name}: it has {named}, and there are {pipelines}")
-        listeners = tuple(
-            frozenset(o for o, heard in enumerate(self.graph) if node in heard) for node in range(pipelines)
+        reverse = tuple(
+            frozenset(o for o, sources in enumerate(self.graph) if node in sources) for node in range(pipelines)
         )
-        cut_off = sorted(set(range(pipelines)) - (reachable(self.graph) & reachable(listeners)))
-        if cut_off:
-            raise UserError(f"--topology {self.name}: pipelines 0 and {cut_off[0]} do not hear of each other")
+        unreachable = sorted(set(range(pipelines)) - (reachable(self.graph) & reachable(reverse)))
+        if unreachable:
+            raise UserError(
+                f"--topology {self.name}: pipelines 0 and {unreachable[0]} are not connected in both directions"
+            )
         return self.among(range(pipelines))
 
     def among(self, members: Sequence[int]) -> Matrices:
-        graph = _staying(without(self.graph, set(range(len(self.graph))) - set(members)))
+        graph = _with_self_loops(without(self.graph, set(range(len(self.graph))) - set(members)))
         return (metropolis(graph) if is_undirected(graph) else column_stochastic(graph),)
 
 
-def _staying(graph: Graph) -> Graph:
-    """Every node hears itself as well."""
-    return tuple(heard | {node} for node, heard in enumerate(graph))
+def _with_self_loops(graph: Graph) -> Graph:
+    """Add a self-loop to every node."""
+    return tuple(sources | {node} for node, sources in enumerate(graph))
 
 
 def read_topology(given: str) -> Topology:
-    """The topology of that name, as "ring" or "base-k:3", of FILE.py:NAME, or with the edges of a FILE.
+    """Return the topology for a name such as "ring" or "base-k:3", a plugin FILE.py:NAME, or a FILE of edges.
 
-    The user's own is a function from the number of `pipelines` to pairs of them.
+    A plugin is a function from the number of `pipelines` to pairs of pipelines.
 
     Raises:
-        UserError: an unknown one, or a mistake in a file.
+        UserError: the name is unknown, or the file is invalid.
     """
     if is_plugin(given):
-        return NamedTopology(given, partial(_own, given))
+        return NamedTopology(given, partial(_from_plugin, given))
     if is_path(given):
         return EdgeList(given, read_edges(given))
     name, number = parse_topology_name(given)
@@ -130,7 +135,7 @@ def read_topology(given: str) -> Topology:
     return NamedTopology(given, make if number is None else lambda nodes: make(nodes, number))
 
 
-def _own(given: str, pipelines: int) -> Matrices:
+def _from_plugin(given: str, pipelines: int) -> Matrices:
     edges = [tuple(edge) for edge in load_plugin(given, option="--topology", offered={"pipelines": pipelines})()]
     wrong = [edge for edge in edges if len(edge) != 2 or any(node not in range(pipelines) for node in edge)]
     if wrong:
@@ -139,37 +144,37 @@ def _own(given: str, pipelines: int) -> Matrices:
 
 
 def read_edges(path: str) -> Graph:
-    """Whom each pipeline hears, from lines of two numbers: "0 1" or "0,1", or "0 > 1" if only 1 hears 0.
+    """Read a graph from a file with one edge per line: "0 1" or "0,1", or "0 > 1" if only 0 sends to 1.
 
-    # begins a comment. Weights are refused, since they would not be used.
+    A # starts a comment. Edge weights are rejected, since they would not be used.
 
     Raises:
-        UserError: it cannot be read, a line is none of these, or a pipeline is left out.
+        UserError: the file cannot be read, a line is malformed, or a pipeline has no edge.
     """
     try:
         text = read_text(path, option="--topology")
     except UnreadableFile as error:
         raise UserError(f"--topology {path}: it cannot be read: {error.reason}; give a file of edges") from None
     try:
-        heard = _parse_edges(text)
+        sources = _parse_edges(text)
     except ValueError as error:
         raise UserError(f"--topology {path}, {error}") from None
-    missing = next(node for node in count() if node not in heard)
-    if missing <= max(heard, default=0):
+    missing = next(node for node in count() if node not in sources)
+    if missing <= max(sources, default=0):
         raise UserError(f"--topology {path}: pipeline {missing} has no edge; number them from 0, without gaps")
-    return tuple(frozenset(heard[node]) for node in range(len(heard)))
+    return tuple(frozenset(sources[node]) for node in range(len(sources)))
 
 
 def _parse_edges(text: str) -> dict[int, set[int]]:
-    heard: dict[int, set[int]] = {}
+    sources: dict[int, set[int]] = {}
     for number, line in content_lines(text):
-        words = " ".join(line.replace('"', "").split())
-        if not words.strip(",; ") or (not heard and _EDGE_HEADER.fullmatch(words)):
+        cleaned = " ".join(line.replace('"', "").split())
+        if not cleaned.strip(",; ") or (not sources and _EDGE_HEADER.fullmatch(cleaned)):
             continue
-        edge = _EDGE.fullmatch(words)
+        edge = _EDGE.fullmatch(cleaned)
         if edge is None:
             raise ValueError(f"line {number}: {quoted(line)}: expected two pipelines, as 0 1 or 0 > 1")
         one, other = int(edge[1]), int(edge[3])
-        heard.setdefault(other, set()).add(one)
-        heard.setdefault(one, set()).update(() if edge[2] else (other,))
-    return heard
+        sources.setdefault(other, set()).add(one)
+        sources.setdefault(one, set()).update(() if edge[2] else (other,))
+    return sources

@@ -1,7 +1,7 @@
-"""MXNet's `alexnet`, `vgg`, `lenet` and `mlp`: layers one after another, the last ones linear, with MXNet's names.
+"""MXNet's sequential networks `alexnet`, `vgg`, `lenet` and `mlp`, with MXNet's parameter names.
 
-A block is a layer with all up to the next. How many numbers are left of an image before the first linear layer follows
-from its size, so weights fit images of one size only.
+A block is a layer with weights plus the activation and pooling after it. The size of the first linear layer depends on
+the image size, so weights fit only one image size.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import sequence
 
 MakeLayers = Mapping[str, Callable[[], nn.Module]]  # by name, in order
-RELU, HALF_DROPPED = partial(nn.ReLU, inplace=True), partial(nn.Dropout, 0.5)
+RELU, DROPOUT = partial(nn.ReLU, inplace=True), partial(nn.Dropout, 0.5)
 VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}  # before a pooling
 VGG_CHANNELS = (64, 128, 256, 512, 512)
 
@@ -27,7 +27,7 @@ VGG_CHANNELS = (64, 128, 256, 512, 512)
 def alexnet(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """Images (batch, channels, side, side) -> scores (batch, num_classes); Krizhevsky et al. 2012, on one GPU."""
+    """Build single-GPU AlexNet (Krizhevsky et al. 2012): (batch, channels, side, side) -> (batch, num_classes)."""
     side = image_size or 224
     pool, local = partial(nn.MaxPool2d, 3, stride=2), partial(nn.LocalResponseNorm, 5, alpha=1e-4, beta=0.75, k=2.0)
     left = _pooled(_pooled(_pooled((side - 11) // 4 + 1, 3), 3), 3)
@@ -37,7 +37,7 @@ def alexnet(
         {"conv3": partial(nn.Conv2d, 256, 384, 3, padding=1), "relu3": RELU},
         {"conv4": partial(nn.Conv2d, 384, 384, 3, padding=1), "relu4": RELU},
         {"conv5": partial(nn.Conv2d, 384, 256, 3, padding=1), "relu5": RELU, "pool3": pool},
-        *_linear(("fc1", "fc2", "fc3"), _numbers(name, 256, left, side=side), num_classes),
+        *_linear(("fc1", "fc2", "fc3"), _flat_size(name, 256, left, side=side), num_classes),
     ]
     return network(name, _blocks(layers), sample=partial(random_images, channels, side), initializer="normal")
 
@@ -45,7 +45,7 @@ def alexnet(
 def vgg(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """mxnet-vgg11, 13, 16, 19: the same; Simonyan and Zisserman 2014, arXiv:1409.1556."""
+    """Build mxnet-vgg11, 13, 16 or 19 (Simonyan and Zisserman 2014, arXiv:1409.1556)."""
     side = image_size or 224
     layers: list[dict[str, Callable[[], nn.Module]]] = []
     inputs = channels
@@ -55,7 +55,7 @@ def vgg(
             layers.append({f"conv{stage}_{number}": convolution, f"relu{stage}_{number}": RELU})
             inputs = width
         layers[-1][f"pool{stage}"] = partial(nn.MaxPool2d, 2)
-    linear = _linear(("fc6", "fc7", "fc8"), _numbers(name, inputs, side // 32, side=side), num_classes)
+    linear = _linear(("fc6", "fc7", "fc8"), _flat_size(name, inputs, side // 32, side=side), num_classes)
     blocks = _blocks([*layers, *linear])
     return network(name, blocks, sample=partial(random_images, channels, side), initializer="xavier")
 
@@ -63,11 +63,11 @@ def vgg(
 def lenet(
     name: str, *, num_classes: int = 10, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """The same for small images; LeCun et al. 1998."""
+    """Build LeNet (LeCun et al. 1998), for small images."""
     side = image_size or 28
     left = ((side - 4) // 2 - 4) // 2
     pool = partial(nn.MaxPool2d, 2)
-    flat = _numbers(name, 50, left, side=side)
+    flat = _flat_size(name, 50, left, side=side)
     layers: list[MakeLayers] = [
         {"convolution0": partial(nn.Conv2d, channels, 20, 5), "activation0": nn.Tanh, "pooling0": pool},
         {"convolution1": partial(nn.Conv2d, 20, 50, 5), "activation1": nn.Tanh, "pooling1": pool},
@@ -80,7 +80,7 @@ def lenet(
 def mlp(
     name: str, *, num_classes: int = 10, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """Two hidden layers, 128 and 64 wide."""
+    """Build an MLP with hidden layers of 128 and 64 units."""
     side = image_size or 28
     layers: list[MakeLayers] = [
         {"flatten0": nn.Flatten, "fc1": partial(nn.Linear, channels * side * side, 128), "relu1": RELU},
@@ -91,34 +91,34 @@ def mlp(
 
 
 def _pooled(side: int, kernel: int) -> int:
-    """What a pooling that moves by 2 leaves."""
+    """Return the side of a feature map after pooling with stride 2."""
     return (side - kernel) // 2 + 1
 
 
-def _numbers(name: str, channels: int, left: int, *, side: int) -> int:
-    """How many there are in what is `left` of the side of an image.
+def _flat_size(name: str, channels: int, left: int, *, side: int) -> int:
+    """Return the number of elements in a feature map of side `left`.
 
     Raises:
-        UserError: nothing is.
+        UserError: the feature map is empty, because the images are too small.
     """
     if left < 1:
         raise UserError(f"{name} leaves nothing of images of {side} pixels; give larger ones")
     return channels * left * left
 
 
-def _linear(names: Sequence[str], numbers: int, num_classes: int) -> list[MakeLayers]:
-    """Two hidden layers, 4096 wide, and the last one."""
+def _linear(names: Sequence[str], in_features: int, num_classes: int) -> list[MakeLayers]:
+    """Return the classifier: two hidden layers of 4096 units, and the output layer."""
     first, second, last = names
     return [
-        {"flatten": nn.Flatten, first: partial(nn.Linear, numbers, 4096), f"{first}_relu": RELU, "drop1": HALF_DROPPED},
-        {second: partial(nn.Linear, 4096, 4096), f"{second}_relu": RELU, "drop2": HALF_DROPPED},
+        {"flatten": nn.Flatten, first: partial(nn.Linear, in_features, 4096), f"{first}_relu": RELU, "drop1": DROPOUT},
+        {second: partial(nn.Linear, 4096, 4096), f"{second}_relu": RELU, "drop2": DROPOUT},
         {last: partial(nn.Linear, 4096, num_classes)},
     ]
 
 
 def _blocks(layers: Sequence[MakeLayers]) -> list[Block]:
-    return [Block(next(iter(made)), "", partial(_together, made)) for made in layers]
+    return [Block(next(iter(made)), "", partial(_build_sequence, made)) for made in layers]
 
 
-def _together(layers: MakeLayers) -> nn.Module:
+def _build_sequence(layers: MakeLayers) -> nn.Module:
     return sequence(**{name: make() for name, make in layers.items()})

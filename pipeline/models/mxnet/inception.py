@@ -1,7 +1,7 @@
-"""MXNet's `googlenet` and `inception-v3`: several convolutions see the same, and what they make is joined.
+"""MXNet's Inception networks.
 
-googlenet       Szegedy et al. 2014, arXiv:1409.4842, without norms, with MXNet's names
-inception-v3    Szegedy et al. 2015, arXiv:1512.00567, of torchvision's blocks, whose weights it takes
+googlenet       Szegedy et al. 2014, arXiv:1409.4842; no normalisation, MXNet's parameter names
+inception-v3    Szegedy et al. 2015, arXiv:1512.00567; built from torchvision's blocks, and loads its weights
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from pipeline.models.mxnet.resnet import random_images
 from pipeline.models.resnet import sequence
 
 POOL = partial(nn.MaxPool2d, 3, stride=2)  # rounds down, as MXNet's does
-SMALLEST_SIDE = 61  # pixels; of a smaller image nothing is left for googlenet's last pooling if each rounds down
-INCEPTIONS: Mapping[str, tuple[int, ...]] = {  # 1x1; 3x3 after so many 1x1; 5x5 after so many 1x1; 1x1 after pooling
+SMALLEST_SIDE = 61  # pixels; with floor rounding, smaller images vanish before googlenet's last pooling
+INCEPTIONS: Mapping[str, tuple[int, ...]] = {  # channels: 1x1, 3x3 reduce, 3x3, 5x5 reduce, 5x5, pool projection
     "in3a": (64, 96, 128, 16, 32, 32),
     "in3b": (128, 128, 192, 32, 96, 64),
     "in4a": (192, 96, 208, 16, 48, 64),
@@ -38,16 +38,16 @@ POOLED_FIRST = ("in3a", "in4a", "in5a")
 def googlenet(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """Images (batch, channels, side, side) -> scores (batch, num_classes).
+    """Build GoogLeNet: images (batch, channels, side, side) -> scores (batch, num_classes).
 
     For images that are too small for MXNet's network, max pooling rounds up.
     """
-    inputs, blocks = 192, [Block("stem", "", partial(_googles_stem, channels))]
+    inputs, blocks = 192, [Block("stem", "", partial(_googlenet_stem, channels))]
     for unit, widths in INCEPTIONS.items():
         build = partial(InceptionUnit, inputs, widths, pools=unit in POOLED_FIRST)
         blocks.append(Block(unit, f"conv_{unit}_", build))
         inputs = widths[0] + widths[2] + widths[4] + widths[5]
-    head = Block("head", "", partial(_average_and_score, "fullyconnected0", inputs, num_classes))
+    head = Block("head", "", partial(_head, "fullyconnected0", inputs, num_classes))
     side = image_size or 224
     model = network(name, [*blocks, head], sample=partial(random_images, channels, side))
     return model if side >= SMALLEST_SIDE else with_ceil_pooling(model)
@@ -68,22 +68,19 @@ def _build_with_ceil_pooling(build: Callable[[], nn.Module]) -> nn.Module:
 
 
 class InceptionUnit(nn.Module):
-    """(batch, inputs, height, width) -> (batch, sum of what the four branches make, height, width).
-
-    pools: whether it first halves the image.
-    """
+    """Inception module: four branches, concatenated along the channels. With `pools`, it first halves the image."""
 
     def __init__(self, inputs: int, widths: tuple[int, ...], *, pools: bool) -> None:
         super().__init__()
-        one, three_after, three, five_after, five, projected = widths
+        one, three_reduce, three, five_reduce, five, projected = widths
         self.pool = POOL() if pools else nn.Identity()
         self.around = nn.MaxPool2d(3, stride=1, padding=1)
         for branch, module in (
             ("1x1", nn.Conv2d(inputs, one, 1)),
-            ("3x3_reduce", nn.Conv2d(inputs, three_after, 1)),
-            ("3x3", nn.Conv2d(three_after, three, 3, padding=1)),
-            ("5x5_reduce", nn.Conv2d(inputs, five_after, 1)),
-            ("5x5", nn.Conv2d(five_after, five, 5, padding=2)),
+            ("3x3_reduce", nn.Conv2d(inputs, three_reduce, 1)),
+            ("3x3", nn.Conv2d(three_reduce, three, 3, padding=1)),
+            ("5x5_reduce", nn.Conv2d(inputs, five_reduce, 1)),
+            ("5x5", nn.Conv2d(five_reduce, five, 5, padding=2)),
             ("proj", nn.Conv2d(inputs, projected, 1)),
         ):
             self.add_module(branch, module)
@@ -91,20 +88,20 @@ class InceptionUnit(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         x = self.pool(x)
         branches = (
-            self._through(x, "1x1"),
-            self._through(x, "3x3_reduce", "3x3"),
-            self._through(x, "5x5_reduce", "5x5"),
-            self._through(self.around(x), "proj"),
+            self._branch(x, "1x1"),
+            self._branch(x, "3x3_reduce", "3x3"),
+            self._branch(x, "5x5_reduce", "5x5"),
+            self._branch(self.around(x), "proj"),
         )
         return torch.cat(branches, 1)
 
-    def _through(self, x: Tensor, *names: str) -> Tensor:
+    def _branch(self, x: Tensor, *names: str) -> Tensor:
         for name in names:
             x = torch.relu_(self.get_submodule(name)(x))
         return x
 
 
-def _googles_stem(channels: int) -> nn.Module:
+def _googlenet_stem(channels: int) -> nn.Module:
     return sequence(
         conv_conv1=nn.Conv2d(channels, 64, 7, stride=2, padding=3),
         relu_conv1=nn.ReLU(inplace=True),
@@ -116,7 +113,7 @@ def _googles_stem(channels: int) -> nn.Module:
     )
 
 
-def _average_and_score(name: str, width: int, num_classes: int) -> nn.Module:
+def _head(name: str, width: int, num_classes: int) -> nn.Module:
     last = {name: nn.Linear(width, num_classes)}
     return sequence(avgpool=nn.AdaptiveAvgPool2d((1, 1)), flatten=nn.Flatten(1), **last)
 
@@ -124,7 +121,7 @@ def _average_and_score(name: str, width: int, num_classes: int) -> nn.Module:
 def inception_v3(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """The same, for images of 299 pixels, or of 75 at least."""
+    """Build Inception-v3, meant for images of 299 pixels; it needs at least 75."""
     mixed: dict[str, Callable[[], nn.Module]] = {
         "Mixed_5b": partial(InceptionA, 192, pool_features=32),
         "Mixed_5c": partial(InceptionA, 256, pool_features=64),
@@ -139,14 +136,14 @@ def inception_v3(
         "Mixed_7c": partial(InceptionE, 2048),
     }
     blocks = [
-        Block("stem", "", partial(_inceptions_stem, channels)),
+        Block("stem", "", partial(_inception_v3_stem, channels)),
         *(Block(unit, f"{unit}.", build) for unit, build in mixed.items()),
-        Block("head", "", partial(_average_and_score, "fc", 2048, num_classes)),
+        Block("head", "", partial(_head, "fc", 2048, num_classes)),
     ]
     return network(name, blocks, sample=partial(random_images, channels, image_size or 299))
 
 
-def _inceptions_stem(channels: int) -> nn.Module:
+def _inception_v3_stem(channels: int) -> nn.Module:
     return sequence(
         Conv2d_1a_3x3=BasicConv2d(channels, 32, kernel_size=3, stride=2),
         Conv2d_2a_3x3=BasicConv2d(32, 32, kernel_size=3),

@@ -1,12 +1,12 @@
-"""The first weights of a model, by the names of MXNet's --initializer.
+"""Weight initialisers, named as in MXNet's --initializer.
 
-xavier       uniform, up to sqrt(3 / mean of fan in and fan out)            Glorot and Bengio 2010
-msra         normal, of deviation sqrt(2 / (1 + 0.25^2) / the same mean)    He et al. 2015, for leaky ReLUs
-relu         normal, of deviation sqrt(2 / fan in)                          what "default" means but for alexnet and vgg
-orthogonal   sqrt(2) times rows, or columns, at right angles                Saxe et al. 2013
-normal       of deviation 0.01;  uniform: up to 0.07;  one;  zero
+    xavier       uniform in +-sqrt(3 / mean of fan-in and fan-out)         Glorot and Bengio 2010
+    msra         normal, std sqrt(2 / (1 + 0.25^2) / the same mean)        He et al. 2015, for leaky ReLUs
+    relu         normal, std sqrt(2 / fan-in)                              "default", except for alexnet and vgg
+    orthogonal   orthogonal rows or columns, with gain sqrt(2)             Saxe et al. 2013
+    normal       std 0.01;  uniform: +-0.07;  one;  zero
 
-Only kernels and matrices are drawn: biases begin at 0, norms at 1 and 0.
+They apply to convolution kernels and weight matrices. Biases start at 0, and norms at weight 1 and bias 0.
 """
 
 from __future__ import annotations
@@ -58,17 +58,17 @@ INITIALIZERS: Mapping[str, Initializer] = MappingProxyType(
 
 
 def with_initializer(model: LayeredModel, initializer: str) -> LayeredModel:
-    """The same model with other first weights, which depend on its seed as ever."""
-    begin = INITIALIZERS[initializer]
-    blocks = (replace(block, build=partial(_begun, block.build, begin)) for block in model.blocks)
+    """Return the model with its weights initialised by `initializer`; they still depend only on the seed."""
+    initialise = INITIALIZERS[initializer]
+    blocks = (replace(block, build=partial(_build_initialised, block.build, initialise)) for block in model.blocks)
     return replace(model, blocks=tuple(blocks))
 
 
-def _begun(build: Callable[[], nn.Module], begin: Initializer) -> nn.Module:
+def _build_initialised(build: Callable[[], nn.Module], initialise: Initializer) -> nn.Module:
     module = build()
     for part in module.modules():
         if isinstance(part, nn.Conv2d | nn.Linear):
-            begin(part.weight)
+            initialise(part.weight)
             if part.bias is not None:
                 nn.init.zeros_(part.bias)
         elif isinstance(part, nn.BatchNorm2d):
@@ -80,5 +80,5 @@ def _begun(build: Callable[[], nn.Module], begin: Initializer) -> nn.Module:
 def network(
     name: str, blocks: Sequence[Block], *, sample: Callable[[int], Tensors], initializer: str = "relu"
 ) -> LayeredModel:
-    """A model whose first block is the stem and whose last one the head, with these first weights."""
+    """Return a `LayeredModel` whose first block is the stem and last block the head, with this initialiser."""
     return with_initializer(LayeredModel(name, tuple(blocks), 1, 1, sample), initializer)

@@ -1,7 +1,7 @@
-"""MXNet's .params files, and what MXNet calls the weights of a model.
+"""Read and write MXNet's .params files, and convert between MXNet's and torch's parameter names.
 
-u64 0x112, u64 0 │ u64 count, arrays │ u64 count, names, each behind its length as u64          little-endian
-array: u32 0xF993FAC9, i32 0 = dense │ u32 dimensions, i64 each │ i32 device type, number │ i32 type │ numbers
+u64 0x112, u64 0 │ u64 count, arrays │ u64 count, names, each after its length as u64           little-endian
+array: u32 0xF993FAC9, i32 0 = dense │ u32 dimensions, i64 each │ i32 device type, number │ i32 type │ elements
 
 stage1_unit1_conv1.weight        arg:stage1_unit1_conv1_weight
 bn0.weight, .bias                arg:bn0_gamma, arg:bn0_beta
@@ -34,34 +34,36 @@ NORMS: Mapping[str, str] = MappingProxyType(
 )
 OTHERS: Mapping[str, str] = MappingProxyType({"weight": "arg:{}_weight", "bias": "arg:{}_bias"})
 ENDINGS = {
-    theirs.partition("}")[2]: f".{ours}" for table in (NORMS, OTHERS) for ours, theirs in table.items()
+    mxnet_name.partition("}")[2]: f".{torch_name}"
+    for table in (NORMS, OTHERS)
+    for torch_name, mxnet_name in table.items()
 }  # _gamma -> .weight
 
 
 def to_mxnet_names(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """A state dict under MXNet's names; what MXNet does not have (how many batches a norm has seen) is left out."""
+    """Rename a state dict to MXNet's names, dropping entries that MXNet lacks (num_batches_tracked)."""
     named = {}
     for name, tensor in state.items():
-        home, _, kind = name.rpartition(".")
-        names = NORMS if f"{home}.running_mean" in state else OTHERS
+        module, _, kind = name.rpartition(".")
+        names = NORMS if f"{module}.running_mean" in state else OTHERS
         if kind in names:
-            named[names[kind].format(home)] = tensor
+            named[names[kind].format(module)] = tensor
     return named
 
 
-def from_mxnet_name(theirs: str) -> str:
-    """The name in a state dict of what MXNet calls so.
+def from_mxnet_name(mxnet_name: str) -> str:
+    """Return the state-dict name for one of MXNet's parameter names.
 
     >>> from_mxnet_name("arg:bn0_gamma"), from_mxnet_name("aux:stage1_unit1_bn1_moving_var")
     ('bn0.weight', 'stage1_unit1_bn1.running_var')
     """
-    name = theirs.partition(":")[2] or theirs
+    name = mxnet_name.partition(":")[2] or mxnet_name
     ending = next((ending for ending in ENDINGS if name.endswith(ending)), None)
     return name if ending is None else name.removesuffix(ending) + ENDINGS[ending]
 
 
 def to_bytes(arrays: Mapping[str, Tensor]) -> bytes:
-    """The file of these arrays; of the types that MXNet has not (bfloat16) as float32."""
+    """Serialise arrays as a .params file; dtypes that MXNet lacks (bfloat16) become float32."""
     parts = [struct.pack("<3Q", FILE, 0, len(arrays))]
     for tensor in arrays.values():
         known = tensor.detach().cpu().contiguous()
@@ -78,7 +80,7 @@ def to_bytes(arrays: Mapping[str, Tensor]) -> bytes:
 
 
 class _Reader:
-    """Takes one value after the other from bytes."""
+    """Sequential reader of little-endian values from bytes."""
 
     def __init__(self, data: bytes) -> None:
         self._data, self._at = data, 0
@@ -95,15 +97,15 @@ class _Reader:
 
 
 def from_bytes(data: bytes) -> dict[str, Tensor]:
-    """The arrays in a file, by name.
+    """Parse a .params file into arrays by name.
 
     Raises:
-        ValueError: what is wrong with it.
+        ValueError: the file is malformed or unsupported.
     """
     reader = _Reader(data)
     kind, _, count = reader.numbers("3Q")
     if kind != FILE:
-        raise ValueError("it is no .params file")
+        raise ValueError("it is not a .params file")
     arrays = [_array(reader) for _ in range(count)]
     (named,) = reader.numbers("Q")
     if named != count:

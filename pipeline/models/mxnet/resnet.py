@@ -6,8 +6,8 @@ unit    x ── bn1 relu ─┬─ conv1 ─ bn2 relu ─ conv2 ─ bn3 relu �
         │              └─ sc ───────────────────────────────────────────►│         in the first unit of a stage
         └───────────────────────────────────────────────────────────────►│         in all others
 
-Images are normalised by a norm of their own, whose factor stays 1. Those of up to 32 pixels get a stem that does not
-shrink them, and those of up to 28 the narrow units of the paper's CIFAR networks.
+The input passes through a BatchNorm whose scale is frozen at 1. Images of up to 32 pixels get a stem without
+downsampling, and those of up to 28 pixels the narrow units of the paper's CIFAR networks.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ IMAGENET = {
     269: (3, 30, 48, 8),
 }
 SMALL, SMALL_STEM = 28, 32  # pixels
-DEEP, DEEP_SMALL = 50, 164  # layers from which on units have a bottleneck
+DEEP, DEEP_SMALL = 50, 164  # depths from which units are bottlenecks
 
 
 class UnitLayout(NamedTuple):
@@ -48,13 +48,13 @@ class UnitLayout(NamedTuple):
 
 
 def layout_of(depth: int, side: int) -> UnitLayout:
-    """What a network of so many layers is for images of so many pixels.
+    """Return the layout of a network with `depth` layers for images of `side` pixels.
 
     >>> layout_of(110, 28)
     UnitLayout(units=(18, 18, 18), widths=(16, 16, 32, 64), bottleneck=False)
 
     Raises:
-        UserError: there is none.
+        UserError: there is no network of this depth for this image size.
     """
     if side > SMALL:
         if depth not in IMAGENET:
@@ -75,10 +75,11 @@ def layout_of(depth: int, side: int) -> UnitLayout:
 def resnet(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """mxnet-resnet50, mxnet-resnet110, ...: images (batch, channels, side, side) -> scores (batch, num_classes).
+    """Build mxnet-resnet50, mxnet-resnet110, ...: images (batch, channels, side, side) -> scores (batch, num_classes).
 
-    image_size: which decides what the network is; 224, or 28 for depths that only small images have. stem: follows
-    from that, whatever is asked for.
+    Args:
+        image_size: determines the architecture; default 224, or 28 for depths that exist only for small images.
+        stem: ignored; the stem follows from the image size.
     """
     depth = numbers_of(name)[0]
     side = image_size or (224 if depth in IMAGENET else SMALL)
@@ -92,7 +93,7 @@ def resnet(
 
 
 def random_images(channels: int, side: int, batch: int) -> Tensors:
-    """(batch, channels, side, side), the same at every call."""
+    """Return random images (batch, channels, side, side), the same at every call."""
     return (torch.randn(batch, channels, side, side, generator=torch.Generator().manual_seed(0)),)
 
 
@@ -101,7 +102,7 @@ def batch_norm(channels: int) -> nn.BatchNorm2d:
 
 
 def residual_stages(layout: UnitLayout, build: Callable[..., nn.Module]) -> Iterator[Block]:
-    """All units; `build(channels in, channels out, stride, projects=whether it is a stage's first)` makes one."""
+    """Yield a block per residual unit, built by `build(inputs, outputs, stride, projects=first in its stage)`."""
     inputs = layout.widths[0]
     for stage, (count, outputs) in enumerate(zip(layout.units, layout.widths[1:], strict=True), start=1):
         for unit in range(1, count + 1):
@@ -116,7 +117,11 @@ class ResidualUnit(nn.Module):
 
     def __init__(self, inputs: int, outputs: int, stride: int, *, bottleneck: bool, projects: bool) -> None:
         super().__init__()
-        convolutions = _narrowing(inputs, outputs, stride) if bottleneck else _plain(inputs, outputs, stride)
+        convolutions = (
+            _bottleneck_convolutions(inputs, outputs, stride)
+            if bottleneck
+            else _basic_convolutions(inputs, outputs, stride)
+        )
         self._count = len(convolutions)
         for number, convolution in enumerate(convolutions, start=1):
             self.add_module(f"bn{number}", batch_norm(convolution.in_channels))
@@ -133,14 +138,14 @@ class ResidualUnit(nn.Module):
         return y + shortcut
 
 
-def _plain(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
+def _basic_convolutions(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
     return (
         nn.Conv2d(inputs, outputs, 3, stride=stride, padding=1, bias=False),
         nn.Conv2d(outputs, outputs, 3, padding=1, bias=False),
     )
 
 
-def _narrowing(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
+def _bottleneck_convolutions(inputs: int, outputs: int, stride: int) -> Sequence[nn.Conv2d]:
     narrow = outputs // 4
     return (
         nn.Conv2d(inputs, narrow, 1, bias=False),
@@ -160,7 +165,7 @@ def input_batch_norm(channels: int) -> nn.BatchNorm2d:
 
 
 def stem_layers(channels: int, width: int, *, shrinks: bool) -> dict[str, nn.Module]:
-    """The first convolution, by name; where it shrinks images, a norm and a pooling shrink them again."""
+    """Return the stem's layers by name: a 3x3 convolution, or with `shrinks` a strided 7x7 one and max pooling."""
     if not shrinks:
         return {"conv0": nn.Conv2d(channels, width, 3, padding=1, bias=False)}
     return {
@@ -176,5 +181,5 @@ def _head(width: int, num_classes: int) -> nn.Module:
 
 
 def head_layers(width: int, num_classes: int) -> dict[str, nn.Module]:
-    """(batch, width, ...) -> scores (batch, num_classes), by name."""
+    """Return the classifier's layers by name: (batch, width, ...) -> scores (batch, num_classes)."""
     return {"pool1": nn.AdaptiveAvgPool2d((1, 1)), "flatten": nn.Flatten(1), "fc1": nn.Linear(width, num_classes)}

@@ -1,12 +1,12 @@
-"""MXNet's `resnet-v1` and `resnext`: residual units that activate last (He et al. 2015; Xie et al. 2017).
+"""MXNet's `resnet-v1` and `resnext`: post-activation residual units (He et al. 2015; Xie et al. 2017).
 
 x ── conv1 bn1 relu ─ conv2 bn2 relu ─ conv3 bn3 ── + ─ relu ──►
 └── conv 1x1, norm, in the first unit of a stage ──►│
 
-resnet-v1    bottlenecks are a quarter as wide as what they give, and shrink images in their first convolution
-resnext      a half as wide, in 32 groups, and in their second one; images are normalised first, as in `resnet`
+resnet-v1    a bottleneck has 1/4 of the output channels, and the stride in its first convolution
+resnext      1/2 of the output channels in 32 groups, stride in the second; the input is normalised as in `resnet`
 
-Depths and widths are those of `resnet`, but that a resnext has the narrow units for images of up to 32 pixels.
+Depths and widths are those of `resnet`, except that a resnext has the narrow units for images of up to 32 pixels.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ GROUPS = 32
 def resnet_v1(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """mxnet-resnet50-v1, ...: images (batch, channels, side, side) -> scores (batch, num_classes); else as `resnet`."""
+    """Build mxnet-resnet50-v1 and other depths; the arguments are those of `mxnet.resnet.resnet`."""
     depth = numbers_of(name)[0]
     side = image_size or (224 if depth in IMAGENET else SMALL)
     layout = layout_of(depth, side)
@@ -57,7 +57,7 @@ def resnet_v1(
 def resnext(
     name: str, *, num_classes: int = 1000, image_size: int | None = None, channels: int = 3, stem: str = ""
 ) -> LayeredModel:
-    """mxnet-resnext50, ...: the same."""
+    """Build mxnet-resnext50 and other depths; the arguments are those of `mxnet.resnet.resnet`."""
     depth = numbers_of(name)[0]
     side = image_size or (224 if depth in IMAGENET else SMALL)
     layout = layout_of(depth, SMALL if side <= SMALL_STEM else side)
@@ -74,10 +74,12 @@ def resnext(
 
 
 class PostActivationUnit(nn.Module):
-    """(batch, inputs, height, width) -> (batch, outputs, height / stride, width / stride).
+    """Residual unit: (batch, inputs, height, width) -> (batch, outputs, height / stride, width / stride).
 
-    narrows: what a bottleneck divides the channels by; 1: there is none. groups: of its middle convolution; where it
-    has several, that one has the stride. shortcut: names of the convolution and the norm there.
+    Args:
+        narrows: the factor by which the bottleneck reduces the channels; 1 for a basic unit.
+        groups: of the middle convolution, which has the stride if there are several.
+        shortcut: the names of the projection's convolution and norm.
     """
 
     def __init__(

@@ -1,5 +1,5 @@
-"""Models for small images, one family per file; their names stand in `pipeline/models/registry.py`.
+"""Models for small images, one family per file; `pipeline/models/registry.py` lists their names.
 
-Shapes and initial weights are those of bearpaw's pytorch-classification, whose errors on CIFAR many compare with.
-Images may have any size: what is left of them before the last layer is averaged.
+Shapes and initial weights follow bearpaw's pytorch-classification, a common baseline for CIFAR error rates. Images may
+have any size, because global average pooling precedes the classifier.
 """

@@ -1,9 +1,10 @@
-"""Convolutions in a row, for small images: AlexNet (Krizhevsky et al. 2012) and VGG (Simonyan and Zisserman 2014,
-arXiv:1409.1556), each with one linear layer where the originals have three.
+"""AlexNet (Krizhevsky et al. 2012) and VGG (Simonyan and Zisserman 2014, arXiv:1409.1556) for small images.
+
+Each has one linear layer where the original has three.
 
     features.0 conv, .1 relu | features.2 conv, .3 relu, .4 pool | ... | classifier
 
-A block is a convolution with all up to the next. Names are those of torchvision's `features`, which load with
+A block is a convolution and the layers up to the next one. Names match torchvision's `features`, so they load with
 `strict=True` into torchvision.models.vgg16, and back. Pooling rounds up, so that no image is too small.
 """
 
@@ -28,7 +29,7 @@ VGG_COUNTS = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19:
 
 
 def alexnet(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
-    """Images (batch, 3, side, side) -> scores (batch, num_classes); `images`: the options of `small_image_model`."""
+    """Build AlexNet: (batch, 3, side, side) -> (batch, num_classes); `images` goes to `small_image_model`."""
     features: list[list[MakeLayer]] = [
         [partial(nn.Conv2d, 3, 64, kernel_size=11, stride=4, padding=5), RELU, POOL],
         [partial(nn.Conv2d, 64, 192, kernel_size=5, padding=2), RELU, POOL],
@@ -41,12 +42,12 @@ def alexnet(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
 
 
 def vgg(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
-    """vgg11, vgg16_bn, ...: the same; `_bn` has a batch norm after each convolution."""
+    """Build vgg11, vgg16_bn, ...; `_bn` adds a BatchNorm after each convolution."""
     return _vgg(name, partial(_vgg_classifier, VGG_WIDTHS[-1], num_classes), **images)
 
 
 def choco_vgg(name: str, *, num_classes: int = 10, dropout: float = 0.0, **images: Any) -> LayeredModel:
-    """choco-vgg11, choco-vgg16_bn, ...: with ChocoSGD's three linear layers, before two of which it drops."""
+    """Build choco-vgg11, choco-vgg16_bn, ...: VGG with ChocoSGD's three linear layers, and dropout before two."""
     return _vgg(name, partial(_three_layers, VGG_WIDTHS[-1], num_classes, dropout), **images)
 
 
@@ -63,7 +64,7 @@ def _vgg(name: str, head: MakeLayer, **images: Any) -> LayeredModel:
 
 
 def _numbered(features: Iterable[Sequence[MakeLayer]]) -> Iterable[Block]:
-    """A block of each list of layers, which are numbered on from block to block."""
+    """Yield one block per list of layers, numbering the layers consecutively across blocks."""
     first = 0
     for layers in features:
         yield Block(f"features.{first}", "features.", partial(_built, layers, first))

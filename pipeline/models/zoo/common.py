@@ -1,4 +1,4 @@
-"""What the models for small images have in common: one stem, a body, and a head that averages what is left."""
+"""Stems, heads and assembly shared by the models for small images."""
 
 from __future__ import annotations
 
@@ -15,19 +15,21 @@ from pipeline.models.resnet import classifier_head, initialise, random_rgb_image
 def small_image_model(
     name: str, blocks: Sequence[Block], *, image_size: int | None = None, stem: str = "cifar"
 ) -> LayeredModel:
-    """A model of images (batch, 3, side, side), whose first block is the stem, and the last one the head.
+    """Return a model for images (batch, 3, side, side) whose first block is the stem and last block the head.
 
-    image_size only sizes the profiling sample: 32. stem: whatever is asked for, there is one, and it shrinks no image.
+    Args:
+        image_size: the size of the profiling sample only; default 32.
+        stem: ignored; these models have one stem, without downsampling.
     """
     return LayeredModel(name, tuple(blocks), 1, 1, partial(random_rgb_images, image_size or 32))
 
 
 def convolution(channels: int) -> nn.Module:
-    """The stem of models that normalise and activate first: (batch, 3, ...) -> (batch, channels, ...)."""
+    """Build the stem of a pre-activation model: (batch, 3, ...) -> (batch, channels, ...)."""
     return initialise(sequence(conv1=conv3x3(3, channels)))
 
 
 def preactivation_head(channels: int, num_classes: int) -> nn.Sequential:
-    """Their head: (batch, channels, ...) -> scores (batch, num_classes)."""
+    """Build the head of a pre-activation model: (batch, channels, ...) -> scores (batch, num_classes)."""
     rest = dict(classifier_head(channels, num_classes).named_children())
     return sequence(norm=nn.BatchNorm2d(channels), relu=nn.ReLU(inplace=True), **rest)

@@ -1,13 +1,13 @@
-"""DenseNet-BC (Huang et al. 2017, arXiv:1608.06993) for small images: every layer reads what all before it have made.
+"""DenseNet-BC (Huang et al. 2017, arXiv:1608.06993) for small images.
 
-    densenet-bc-100-12      6n + 4 = 100: n = 16 layers in each of three dense blocks; a layer adds k = 12 channels
+    densenet-bc-100-12      6n + 4 = 100: n = 16 layers in each of three dense blocks; growth rate k = 12
 
     stem -> (a) -> layer -> (a, b) -> layer -> (a, b, c) -> ... transition -> (d) -> layer -> (d, e) -> ...
-                                              join, norm, relu, conv 1x1, norm, relu, conv 3x3 -> one more
+                                              concat, norm, relu, conv 1x1, norm, relu, conv 3x3 -> new features
 
-Blocks hand on the tensors themselves, and each joins them for itself. Kept until the backward, what is joined and
-normalised grows with the square of the layers. A `memory_efficient` layer keeps none of it, but joins and normalises
-again at the backward (Pleiss et al. 2017, arXiv:1707.06990). Names are those of torchvision's DenseNet.
+Blocks pass on a tuple of feature maps, and each concatenates them itself. Saving the concatenated and normalised
+features for the backward takes memory quadratic in the depth; a `memory_efficient` layer recomputes them instead
+(Pleiss et al. 2017, arXiv:1707.06990). Parameter names are those of torchvision's DenseNet.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from pipeline.models.registry import numbers_of
 from pipeline.models.resnet import initialise, sequence
 from pipeline.models.zoo.common import small_image_model
 
-BOTTLENECK = 4  # times the growth: channels between the convolutions of a layer
+BOTTLENECK = 4  # channels between a layer's two convolutions, in multiples of the growth rate
 COMPRESSION = 2  # what a transition divides the channels by
 
 
 def densenet(
     name: str, *, num_classes: int = 10, dropout: float = 0.0, memory_efficient: bool = False, **images: Any
 ) -> LayeredModel:
-    """densenet-bc-100-12, ...: images (batch, 3, side, side) -> scores (batch, num_classes).
+    """Build densenet-bc-100-12, ...: images (batch, 3, side, side) -> scores (batch, num_classes).
 
-    dropout: the share that each layer drops of what it adds; images: the options of `small_image_model`.
+    `dropout` applies to each layer's new features; `images` goes to `small_image_model`.
     """
     depth, growth = numbers_of(name)
     layer = partial(DenseLayer, growth=growth, dropout=dropout, memory_efficient=memory_efficient)
@@ -57,7 +57,7 @@ def _named(name: str, build: Callable[[], nn.Module]) -> Block:
 
 
 class DenseLayer(nn.Module):
-    """Features (batch, ?, height, width), of `channels` together -> the same features, and `growth` channels more."""
+    """Takes feature maps with `channels` channels in total, and returns them plus a new one with `growth` channels."""
 
     def __init__(self, channels: int, *, growth: int, dropout: float, memory_efficient: bool) -> None:
         super().__init__()
@@ -69,22 +69,22 @@ class DenseLayer(nn.Module):
 
     def forward(self, *features: Tensor) -> Tensors:
         if self.memory_efficient and self.norm1.training and torch.is_grad_enabled():
-            squeezed = _KeepingNothing.apply(self, self.norm1.weight, self.norm1.bias, self.conv1.weight, *features)
+            squeezed = _RecomputedSqueeze.apply(self, self.norm1.weight, self.norm1.bias, self.conv1.weight, *features)
         else:
             squeezed = self.squeeze(*features)
         added: Tensor = self.dropout(self.conv2(functional.relu(self.norm2(squeezed), inplace=True)))
         return *features, added
 
     def squeeze(self, *features: Tensor) -> Tensor:
-        """All features in four times the growth."""
+        """Concatenate the features and reduce them to 4 * growth channels."""
         squeezed: Tensor = self.conv1(functional.relu(self.norm1(torch.cat(features, 1)), inplace=True))
         return squeezed
 
 
-class _KeepingNothing(torch.autograd.Function):
-    """`DenseLayer.squeeze`, whose backward computes it again; what was counted in running statistics, is not again.
+class _RecomputedSqueeze(torch.autograd.Function):
+    """`DenseLayer.squeeze` with recomputation in the backward, which does not update the running statistics again.
 
-    The weights are given to it, for at the backward the layer may have others.
+    The weights are passed explicitly, because the layer may hold another weight version by the time of the backward.
     """
 
     @staticmethod
@@ -110,8 +110,8 @@ class _KeepingNothing(torch.autograd.Function):
         return None, *(next(found) if need else None for need in needed)
 
 
-class Joined(nn.Module):
-    """Layers one after another; the first gets all features as one: (batch, channels, height, width)."""
+class ConcatSequential(nn.Module):
+    """Sequential layers whose input is the concatenation of all feature maps."""
 
     def __init__(self, **layers: nn.Module) -> None:
         super().__init__()
@@ -131,7 +131,7 @@ def _stem(channels: int) -> nn.Module:
 
 def _transition(channels: int, outputs: int) -> nn.Module:
     return initialise(
-        Joined(
+        ConcatSequential(
             norm=nn.BatchNorm2d(channels),
             relu=nn.ReLU(inplace=True),
             conv=conv1x1(channels, outputs),
@@ -141,7 +141,7 @@ def _transition(channels: int, outputs: int) -> nn.Module:
 
 
 def _head(channels: int, num_classes: int) -> nn.Module:
-    return Joined(
+    return ConcatSequential(
         features=sequence(norm5=nn.BatchNorm2d(channels)),
         relu=nn.ReLU(inplace=True),
         avgpool=nn.AdaptiveAvgPool2d((1, 1)),

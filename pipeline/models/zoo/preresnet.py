@@ -1,10 +1,10 @@
-"""Pre-activated ResNets (He et al. 2016, arXiv:1603.05027) for small images: nothing stands between the sums.
+"""Pre-activation ResNets (He et al. 2016, arXiv:1603.05027) for small images.
 
 x -> norm, relu, conv -> norm, relu, conv -> + x
                                              + conv 1x1 of x     where the size changes
 
 preresnet110               6n + 2 = 110    n = 18 blocks of two convolutions in each of three layers, 16 to 64 wide
-preresnet164-bottleneck    9n + 2 = 164    n = 18 of three, which end four times as wide
+preresnet164-bottleneck    9n + 2 = 164    n = 18 bottleneck blocks of three convolutions, 64 to 256 wide
 """
 
 from __future__ import annotations
@@ -26,13 +26,15 @@ EXPANSION = 4  # of bottlenecks
 
 
 def basic(name: str, **options: Any) -> LayeredModel:
-    """preresnet20, preresnet110, ...: images (batch, 3, side, side) -> scores (batch, num_classes)."""
-    return _layered(name, _two, numbers_of(name)[0] // 6, WIDTHS, **options)
+    """Build preresnet20, preresnet110, ...: images (batch, 3, side, side) -> scores (batch, num_classes)."""
+    return _layered(name, _basic_block, numbers_of(name)[0] // 6, WIDTHS, **options)
 
 
 def bottleneck(name: str, **options: Any) -> LayeredModel:
-    """preresnet29-bottleneck, preresnet164-bottleneck, ...: the same."""
-    return _layered(name, _three, numbers_of(name)[0] // 9, [width * EXPANSION for width in WIDTHS], **options)
+    """Build preresnet29-bottleneck, preresnet164-bottleneck, ..."""
+    return _layered(
+        name, _bottleneck_block, numbers_of(name)[0] // 9, [width * EXPANSION for width in WIDTHS], **options
+    )
 
 
 def _layered(
@@ -73,11 +75,11 @@ class PreActivated(nn.Module):
         return y
 
 
-def _two(channels: int, outputs: int, stride: int) -> nn.Module:
+def _basic_block(channels: int, outputs: int, stride: int) -> nn.Module:
     return PreActivated(conv3x3(channels, outputs, stride), conv3x3(outputs, outputs), stride=stride)
 
 
-def _three(channels: int, outputs: int, stride: int) -> nn.Module:
+def _bottleneck_block(channels: int, outputs: int, stride: int) -> nn.Module:
     planes = outputs // EXPANSION
     narrow = (conv1x1(channels, planes), conv3x3(planes, planes, stride), conv1x1(planes, outputs))
     return PreActivated(*narrow, stride=stride)

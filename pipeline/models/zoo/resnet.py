@@ -4,7 +4,7 @@ stem 16 | layer1 16 16 .. | layer2 32 32 .. | layer3 64 64 .. | head        chan
 
 resnet56                6n + 2 = 56     n = 9  basic blocks, of two convolutions
 resnet164-bottleneck    9n + 2 = 164    n = 18 bottlenecks, of three, which end four times as wide
-choco-resnet56          6n + 2 = 56     n = 9  bottlenecks all the same: ChocoSGD's, from 44 on
+choco-resnet56          6n + 2 = 56     n = 9  bottlenecks, which ChocoSGD uses from depth 44 on
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ CHANNELS_PER_GROUP = 8
 
 
 def basic(name: str, **options: Any) -> LayeredModel:
-    """resnet20, resnet56, ..., with the options of `layered`."""
+    """Build resnet20, resnet56, ...; `options` go to `layered`."""
     return layered(name, BasicBlock, numbers_of(name)[0] // 6, **options)
 
 
 def bottleneck(name: str, **options: Any) -> LayeredModel:
-    """resnet29-bottleneck, resnet164-bottleneck, ..., likewise."""
+    """Build resnet29-bottleneck, resnet164-bottleneck, ...; `options` go to `layered`."""
     return layered(name, Bottleneck, numbers_of(name)[0] // 9, **options)
 
 
 def choco(name: str, **options: Any) -> LayeredModel:
-    """choco-resnet20, choco-resnet56, ..., likewise."""
+    """Build choco-resnet20, choco-resnet56, ...; `options` go to `layered`."""
     size = numbers_of(name)[0]
     return layered(name, BasicBlock if size < FIRST_CHOCO_BOTTLENECK else Bottleneck, size // 6, **options)
 
@@ -67,7 +67,7 @@ def layered(
 
 
 def _group_norm(channels: int) -> nn.Module:
-    """Wu and He 2018 (arXiv:1803.08494): nothing in it depends on the other samples, nor on what is in them."""
+    """Build a GroupNorm (Wu and He 2018, arXiv:1803.08494), which is independent of the other samples in a batch."""
     return nn.GroupNorm(channels // CHANNELS_PER_GROUP, channels)
 
 

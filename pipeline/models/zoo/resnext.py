@@ -1,4 +1,4 @@
-"""ResNeXt (Xie et al. 2017, arXiv:1611.05431) for small images: bottlenecks whose middle convolution is in groups.
+"""ResNeXt (Xie et al. 2017, arXiv:1611.05431) for small images: bottlenecks with a grouped middle convolution.
 
 resnext-29-8x64     9n + 2 = 29: n = 3 bottlenecks in each of three layers, which end 256, 512 and 1024 wide;
                     8 groups of 64 channels in the first layer, and of twice as many in the next ones
@@ -21,7 +21,7 @@ WIDTHS = (256, 512, 1024)
 
 
 def resnext(name: str, *, num_classes: int = 10, **images: Any) -> LayeredModel:
-    """Images (batch, 3, side, side) -> scores (batch, num_classes); `images`: the options of `small_image_model`."""
+    """Build ResNeXt: (batch, 3, side, side) -> (batch, num_classes); `images` goes to `small_image_model`."""
     depth, cardinality, group_width = numbers_of(name)
     build = partial(residual, Bottleneck, groups=cardinality, base_width=group_width)
     blocks = [

@@ -45,9 +45,9 @@ class WideBlock(nn.Module):
 
 
 def wide_resnet(name: str, *, num_classes: int = 10, dropout: float = 0.0, **images: Any) -> LayeredModel:
-    """wrn-28-10, wrn-16-4, ...: images (batch, 3, side, side) -> scores (batch, num_classes).
+    """Build wrn-28-10, wrn-16-4, ...: images (batch, 3, side, side) -> scores (batch, num_classes).
 
-    dropout: the share that each block drops between its convolutions; images: the options of `small_image_model`.
+    `dropout` applies between the convolutions of each block; `images` goes to `small_image_model`.
     """
     depth, widening = numbers_of(name)
     widths = [width * widening for width in WIDTHS]

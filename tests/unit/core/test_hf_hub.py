@@ -48,9 +48,9 @@ def test_what_can_only_be_a_path_is_not_looked_for_on_the_hub(given: str) -> Non
 
 def test_without_a_hub_there_is_one_line_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://127.0.0.1:9")
-    with pytest.raises(UserError, match=r"^--init some/model: no such path here, .* give its folder$"):
+    with pytest.raises(UserError, match=r"^--init some/model: no such path here, .* give its directory$"):
         open_source("some/model")
-    with pytest.raises(UserError, match=r"^--vocab some/model: .* give its folder$"):
+    with pytest.raises(UserError, match=r"^--vocab some/model: .* give its directory$"):
         read_vocabulary(Path("some/model"))
 
 

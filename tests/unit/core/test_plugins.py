@@ -111,7 +111,11 @@ def test_a_wrong_file_or_name_is_one_line_wherever_it_is_given(folder: Path, opt
 @pytest.mark.parametrize(
     ("option", "text", "expected"),
     [
-        ("--model", "def f(width): ...", "mine.py:f asks for width; it can have num_classes, image_size$"),
+        (
+            "--model",
+            "def f(width): ...",
+            "mine.py:f asks for width; the available arguments are num_classes, image_size$",
+        ),
         ("--model", "def f(): return {'a': 1}", "gives {'a': 1}; give a list of functions that build a block each"),
         ("--model", "def f(): return nn.Linear(1, 1)", "give a list of functions"),
         ("--dataset", "def f(): return 3", "gives 3; give a data set, or two, whose samples are"),

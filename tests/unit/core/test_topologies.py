@@ -141,11 +141,11 @@ def test_what_an_algorithm_may_count_on() -> None:
 @pytest.mark.parametrize(
     ("name", "pipelines", "words"),
     [
-        ("hypercube", 6, "there is none of 6 replicas; the nearest have 4 and 8"),
-        ("torus", 7, "there is none of 7 replicas; the nearest have 6 and 8"),
-        ("social", 8, "there is none of 8 replicas; the nearest have 32"),
-        ("social", 33, "there is none of 33 replicas; the nearest have 32"),
-        ("expander", 8, "there is none of 8 replicas; the nearest have 7 and 11"),
+        ("hypercube", 6, "not defined for 6 replicas; the nearest sizes: 4 and 8"),
+        ("torus", 7, "not defined for 7 replicas; the nearest sizes: 6 and 8"),
+        ("social", 8, "not defined for 8 replicas; the nearest sizes: 32"),
+        ("social", 33, "not defined for 33 replicas; the nearest sizes: 32"),
+        ("expander", 8, "not defined for 8 replicas; the nearest sizes: 7 and 11"),
         ("rign", 8, "choose from complete, ring, .*, or a FILE of edges; did you mean ring[?]"),
         ("ring:3", 8, "ring has no number; give ring"),
         ("base-k:1", 8, "expected a whole number from 2 on, as in base-k:2"),
@@ -200,8 +200,8 @@ def test_edges_are_read_from_a_file_and_are_those_of_the_pipelines(tmp_path: Pat
         ("0 1\n1 x", ", line 2: '1 x': expected two pipelines, as 0 1 or 0 > 1"),
         ("0 1 2", ", line 1: '0 1 2': expected two"),
         ("0 1\n3 1", ": pipeline 2 has no edge"),
-        ("0 1\n2 3", ": pipelines 0 and 2 do not hear of each other"),
-        ("0 1\n1 > 2\n3 1", ": pipelines 0 and 2 do not hear of each other"),
+        ("0 1\n2 3", ": pipelines 0 and 2 are not connected in both directions"),
+        ("0 1\n1 > 2\n3 1", ": pipelines 0 and 2 are not connected in both directions"),
         ("0 1\n1 2", ": it has pipelines 0 to 2, and there are 4"),
     ],
 )

@@ -165,7 +165,7 @@ def test_workers_with_several_stages_have_a_count_for_each():
         ("8,0,8", (1, 1, 1), "--partition 8,0,8 leaves stage 1 without a block"),
         ("8,-1,9", (1, 1, 1), "--partition 8,-1,9: expected counts such as 4,4,4,4"),
         ("half", (1, 1), "--partition half: expected counts such as 4,4,4,4, or balanced or reference"),
-        ("reference", (1, 1), "the reference has no cut of resnet50 for 2 rows; give --partition balanced"),
+        ("reference", (1, 1), "SDPipe has no reference partition of resnet50 for 2 rows; give --partition balanced"),
         (None, (1,) * 19, "18 blocks cannot fill 19 stages"),
     ],
 )
@@ -196,7 +196,7 @@ def test_balanced_can_be_asked_for_where_the_reference_has_a_cut():
 
 
 def test_a_balanced_cut_without_costs_is_the_callers_mistake():
-    with pytest.raises(ValueError, match="mlp has 8 blocks; a balanced cut needs the cost of each"):
+    with pytest.raises(ValueError, match="mlp has 8 blocks; a balanced partition needs the cost of each"):
         choose_partition(MLP, None, (1, 1), [cost(1.0)] * 7)
 
 
@@ -403,5 +403,5 @@ def test_a_file_that_is_no_profile_is_refused(tmp_path, text):
 def test_a_missing_profile_and_a_missing_folder_are_named(tmp_path):
     with pytest.raises(UserError, match=r"cannot read profile .*none\.json: No such file"):
         load_profile(tmp_path / "none.json", small(), batch=2, device="cpu")
-    with pytest.raises(UserError, match=r"cannot write profile .*give a file in a folder that exists"):
+    with pytest.raises(UserError, match=r"cannot write profile .*give a file in a directory that exists"):
         save_profile(tmp_path / "no" / "p.json", Profile(conditions_of(small(), batch=2, device="cpu"), ()))

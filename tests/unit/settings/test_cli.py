@@ -174,7 +174,7 @@ def test_options_of_bert_are_no_options_of_resnet(capsys: pytest.CaptureFixture[
         ("--pipeline gpipe --batch-size 2 --microbatches 3", "give fewer micro-batches"),
         ("--batchnorm deferred", "choose gpipe or 1f1b"),
         ("--optimizer adamw --nesterov", "--nesterov needs --optimizer sgd"),
-        ("--optimizer adamw --adam-betas 0.9", "argument --adam-betas: expected two numbers divided by a comma"),
+        ("--optimizer adamw --adam-betas 0.9", "argument --adam-betas: expected two numbers separated by a comma"),
         ("--optimizer adamw --adam-betas 0.9,1", "--adam-betas 0.9,1: expected two numbers from 0 to below 1"),
         ("--optimizer adamw --adam-eps 0", "--adam-eps 0: expected a number above 0"),
         ("--adam-betas 0.9,0.98", "--adam-betas needs --optimizer adamw"),
@@ -192,7 +192,7 @@ def test_options_of_bert_are_no_options_of_resnet(capsys: pytest.CaptureFixture[
         ("--lr-schedule step --lr-milestones 6,3", "--lr-milestones 6,3: expected increasing epochs"),
         (
             "--lr-schedule step --lr-milestones a",
-            "argument --lr-milestones: expected epochs divided by commas",
+            "argument --lr-milestones: expected epochs separated by commas",
         ),
         ("--checkpoint-every 3", "--checkpoint-every needs --checkpoint DIR"),
         ("--resume", "--resume without a directory"),

@@ -267,7 +267,7 @@ def test_how_fast_replicas_agree_is_said() -> None:
             "complete, ring, torus, star, chain, hypercube, random-regular",
         ),
         ("d_psgd", "torus:2", "torus has no number; give torus"),
-        ("d_psgd", "social", "there is none of 8 replicas; the nearest have 32"),
+        ("d_psgd", "social", "not defined for 8 replicas; the nearest sizes: 32"),
     ],
 )
 def test_a_topology_that_does_not_fit_is_refused_in_one_line(sync: str, topology: str, words: str) -> None:

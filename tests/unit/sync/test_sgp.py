@@ -136,7 +136,7 @@ def test_a_graph_in_which_news_does_not_reach_everybody_is_refused_in_one_line(t
     file.write_text("0 1\n1 > 2\n")
     with pytest.raises(UserError) as error:
         make_synchroniser(Settings(sync="sgp", topology=str(file))).says(1, 3)
-    assert str(error.value) == f"--topology {file}: pipelines 0 and 2 do not hear of each other"
+    assert str(error.value) == f"--topology {file}: pipelines 0 and 2 are not connected in both directions"
 
 
 @pytest.mark.integration
