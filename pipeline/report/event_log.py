@@ -42,9 +42,9 @@ class EventLog:
         if not folder:
             return cls(None)
         Path(folder).mkdir(parents=True, exist_ok=True)
-        diary = cls(Path(folder) / f"{name}.jsonl")
-        diary.note("start", pid=os.getpid())
-        return diary
+        event_log = cls(Path(folder) / f"{name}.jsonl")
+        event_log.note("start", pid=os.getpid())
+        return event_log
 
     def note(self, event: str, **values: Any) -> None:
         """Writes one line."""

@@ -120,7 +120,7 @@ class Trainer:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
         started = self._segment_start = perf_counter()
         self.assignment, self._counted = assignment, assignment.first
-        self.pulse.begin(self.samples)
+        self.live_stats.begin(self.samples)
         self._spec = self.plan.shape.for_segment(assignment.first, mixed=self.replicas.mixer.step)
         if assignment.samples is not self._supplied:
             self._supply_data(assignment)
@@ -128,7 +128,7 @@ class Trainer:
         self.transport.flush()
         if self.cuda_timer is not None:
             self.cuda_timer.settle()
-        self.pulse.stop()
+        self.live_stats.stop()
         self.seconds += perf_counter() - started
 
     def after_update(self, microbatch: int) -> None:
@@ -137,7 +137,7 @@ class Trainer:
         assignment, batch = self.assignment, microbatch // self.plan.microbatches
         self.samples += sum(assignment.length(each) for each in range(self._counted, batch + 1))
         self._counted = batch + 1
-        self.pulse.updated(self.samples)
+        self.live_stats.updated(self.samples)
         self.replicas.after_update(assignment, microbatch)
         if self.world.is_last_stage:  # only it has a loss
             batch_index = assignment.batch_index(batch)
@@ -242,15 +242,15 @@ class Trainer:
 
     def status(self) -> dict[str, Any]:
         """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
-        throughput, participants = self.pulse.pace(), self.replicas.participants()
+        throughput, participants = self.live_stats.pace(), self.replicas.participants()
         return {
             "rank": self.world.rank,
             "standing": self.executor.flight_recorder.standing(perf_counter()),
             "pipeline": self.world.pipeline,
             "stage": self.world.stage,
             "device": str(self.world.device),
-            "trains": self.pulse.trains,
-            "updates": self.pulse.updates,
+            "trains": self.live_stats.trains,
+            "updates": self.live_stats.updates,
             "pace": None if throughput is None else throughput._asdict(),
             "together": participants.last_group,
             "live": participants.live,
@@ -318,7 +318,7 @@ class Trainer:
         self._loading = LoadingMonitor(workers=self._workers(), busy_s=lambda: self.executor.busy_s)
         self.progress = LiveProgress(world.control)
         self.log: TrainingLog | NullTrainingLog = self._make_log() if world.is_last_stage else NullTrainingLog()
-        self.pulse = LiveStats(self._busy_and_blocked_s, now=perf_counter)
+        self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
         states = States([*_stage_states(self.stage), *self.lr_scheduler.stateful, *components.stateful])
         self.checkpoints = CheckpointManager(
             plan,
