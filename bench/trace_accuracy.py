@@ -76,10 +76,10 @@ def foretold(where: str, factor: float, steps: int) -> tuple[float, float, float
     """Milliseconds of an update: slow, mended by replaying, and really mended."""
     with tempfile.TemporaryDirectory() as one, tempfile.TemporaryDirectory() as other:
         if where == "one of four":
-            run = run(Path(one), "1x4", "--preduce", slow=f"slow:pipeline=1,factor={factor}", steps=steps)
-            gain = gains(run.history, run.hosts, resimulator(run))["pipeline 1 as fast as the others"]
+            recorded = run(Path(one), "1x4", "--preduce", slow=f"slow:pipeline=1,factor={factor}", steps=steps)
+            gain = gains(recorded.history, recorded.hosts, resimulator(recorded))["pipeline 1 as fast as the others"]
             mixed = run(Path(other), "1x4", "--preduce", steps=steps).history
-            slow_ms, mended_ms = (4e3 / speed(recorded_spans(history)) for history in (run.history, mixed))
+            slow_ms, mended_ms = (4e3 / speed(recorded_spans(history)) for history in (recorded.history, mixed))
             return slow_ms, slow_ms / (1 + gain), mended_ms
         if where == "a pipeline":
             slow = run(Path(one), "1x2", slow=f"slow:pipeline=1,factor={factor}", steps=steps).history

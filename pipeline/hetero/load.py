@@ -1,4 +1,4 @@
-"""Profiles from files: `parse_profile.py` beside it makes sense of them, this module reads them."""
+"""Read the files that a --hetero profile names; `parse.py` parses them."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from pipeline.hetero.slowdowns import Slowdowns
 
 
 def read_profile(text: str) -> Slowdowns:
-    """The profile that --hetero describes, its files read.
+    """Parse a --hetero value, reading the files that it names.
 
     Raises:
-        UserError: a profile that makes no sense, or a file that cannot be read.
+        UserError: the profile is invalid, or a file cannot be read.
     """
     return parse_profile(text, read=_read_file)
 

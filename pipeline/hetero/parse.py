@@ -1,25 +1,25 @@
-"""Profiles from text: what --hetero may say, on a command line and in files.
+"""Parse --hetero profiles, from the command line and from YAML and CSV files.
 
-A profile is written as NAME:ARGUMENTS, several of them joined with "+":
+A profile is NAME:ARGUMENTS; several are joined with "+":
 
-    0.1                                         as the SDPipe reference: random:probability=0.1,seconds=0.1
-    random:probability=0.2,seconds=0.05         a pause before that share of forwards and backwards
-    slow:pipeline=3,factor=5                    always
-    window:host=w1,factor=3,start=30,stop=90    for a while, in seconds since training began
+    0.1                                         as in SDPipe: random:probability=0.1,seconds=0.1
+    random:probability=0.2,seconds=0.05         a pause before that fraction of forwards and backwards
+    slow:pipeline=3,factor=5                    a permanent slowdown
+    window:host=w1,factor=3,start=30,stop=90    a slowdown between two times, in seconds of training
     trace:speeds.csv                            speeds over time, from a file (`parse_trace`)
-    link:stage=0,bandwidth=100Mbit              what each direction of a link carries
-    busy.yml                                    a list of the same, also as slow: {stage: 1, factor: 2}
-    neighbours:scale=60                         config/hetero/neighbours.yml, an hour of it in a minute
+    link:stage=0,bandwidth=100Mbit              a link's bandwidth in each direction
+    busy.yml                                    a list of the same, also written as slow: {stage: 1, factor: 2}
+    neighbours:scale=60                         the preset config/hetero/neighbours.yml, with time sped up 60 times
 
-and by chance, where 3-5 is a number between the two:
+Random profiles, where 3-5 is drawn uniformly from that range:
 
-    collect:every=75,seconds=0.15-0.3           a pause once in so many micro-batches, each worker by itself
-    lengths:spread=0.2                          micro-batches that differ in length
-    spells:every=600,probability=0.3,lasts=60-300,factor=2-5      one in a stretch of 600 s, if at all
-    flap:bandwidth=1Gbit,every=600,probability=1,lasts=10-60,factor=4-10      a link with such spells
-    away:stays=9360,lasts=180-600               the pipeline's processes end, and may come back after a while
+    collect:every=75,seconds=0.15-0.3           a pause about every 75 micro-batches, independently per worker
+    lengths:spread=0.2                          micro-batches of varying length
+    spells:every=600,probability=0.3,lasts=60-300,factor=2-5      at most one slow period in every 600 s
+    flap:bandwidth=1Gbit,every=600,probability=1,lasts=10-60,factor=4-10      a link with such periods
+    away:stays=9360,lasts=180-600               preemption: the pipeline's processes are killed, and may return later
 
-Each may name a pipeline, a stage and a host; `last` is the last pipeline or stage.
+Each may select a pipeline, a stage and a host; `last` is the last pipeline or stage.
 """
 
 from __future__ import annotations
@@ -63,13 +63,13 @@ _TIME = "time_s"
 
 
 def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
-    """The profile that --hetero describes.
+    """Parse a --hetero value.
 
     Args:
-        read: a file's name -> its text. Without it files are taken for good and left out: the words alone are checked.
+        read: returns a file's text. Without it only the syntax is checked, and files are skipped.
 
     Raises:
-        UserError: in one line, what was given, what is expected, what to write.
+        UserError: the profile is invalid.
     """
     rules = [rule for part in _PLUS.split(text) for rule in _rules_of(part.strip(), read)]
     return Slowdowns(
@@ -83,7 +83,7 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
 
 
 def is_yaml(name: str) -> bool:
-    """Whether a file name ends as those of YAML files do."""
+    """Return whether the name has a YAML extension."""
     return name.lower().endswith((".yml", ".yaml"))
 
 
@@ -94,11 +94,11 @@ def _rules_of(part: str, read: Read | None) -> tuple[Rule, ...]:
         return () if read is None else tuple(time_scaled(rule, scale) for rule in _rules_in(file_of(name), read))
     if is_yaml(part) and part.partition(":")[0] not in _KINDS:
         return () if read is None else _rules_in(part, read)
-    return _rules_of_entry(_written(part, _shown(part)), read, folder=PurePath())
+    return _rules_of_entry(_parse_text_entry(part, _shown(part)), read, folder=PurePath())
 
 
 def _scale(part: str, rest: str) -> float:
-    """How many times as fast the clock of a profile with a name runs."""
+    """Parse a preset's `scale`: the factor by which its time is sped up."""
     key, _, value = rest.partition("=") if rest else ("scale", "=", "1")
     if key.strip() == "scale" and _is_number(value) and 0 < float(value) < math.inf:
         return float(value)
@@ -106,7 +106,7 @@ def _scale(part: str, rest: str) -> float:
 
 
 def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
-    """The rules of a YAML file, whose own files lie beside it."""
+    """Parse a YAML file of rules. The files that it names are relative to it."""
     text = read(file)
     try:
         entries = parse_yaml(text, as_text=True)
@@ -116,26 +116,28 @@ def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
         raise UserError(f"--hetero {file}: expected a list of profiles, one per line, as in - slow:pipeline=3,factor=5")
     rules: list[Rule] = []
     for number, entry in enumerate(entries, 1):
-        rules += _rules_of_entry(_listed(entry, f"{file}, entry {number}"), read, folder=PurePath(file).parent)
+        rules += _rules_of_entry(
+            _parse_yaml_entry(entry, f"{file}, entry {number}"), read, folder=PurePath(file).parent
+        )
     return tuple(rules)
 
 
 class _Entry(NamedTuple):
-    """NAME:ARGUMENTS taken apart; `text` is what to call it in messages."""
+    """A parsed NAME:ARGUMENTS; `text` names it in errors."""
 
     text: str
     name: str
     arguments: Mapping[str, str]
 
 
-def _written(text: str, shown: str) -> _Entry:
-    """An entry as it stands on a command line."""
+def _parse_text_entry(text: str, shown: str) -> _Entry:
+    """Parse an entry in command-line syntax."""
     name, colon, rest = text.partition(":")
     if not colon and name not in _KINDS:
         if not _is_number(name):
             raise UserError(
                 f"--hetero {shown}: neither seconds, as 0.1, nor slow:pipeline=3,factor=5, nor a FILE.yml, nor one of "
-                f"{', '.join(PROFILES)}{_meant(name)}"
+                f"{', '.join(PROFILES)}{_suggestion(name)}"
             )
         return _Entry(shown, "random", {"probability": "0.1", "seconds": name})
     words = [word.strip() for word in rest.split(",") if word.strip()]
@@ -143,11 +145,11 @@ def _written(text: str, shown: str) -> _Entry:
         words[0] = f"file={words[0]}"
     for word in words:
         if "=" not in word:
-            raise UserError(f"--hetero {shown}: {quoted(word)} is no KEY=VALUE; {_example(name)}")
+            raise UserError(f"--hetero {shown}: {quoted(word)} is not KEY=VALUE; {_example(name)}")
     arguments: dict[str, str] = {}
     for key, _, value in (word.partition("=") for word in words):
         if key.strip() in arguments:
-            raise UserError(f"--hetero {shown}: {quoted(key.strip())} stands twice; join two profiles with +")
+            raise UserError(f"--hetero {shown}: {quoted(key.strip())} is given twice; join two profiles with +")
         arguments[key.strip()] = value.strip()
     return _Entry(shown, name.strip(), arguments)
 
@@ -156,7 +158,7 @@ def _shown(text: str) -> str:
     return shorten(" ".join(text.split()), 200)
 
 
-def _meant(name: str) -> str:
+def _suggestion(name: str) -> str:
     return did_you_mean(name, (*PROFILES, *_KINDS))
 
 
@@ -172,14 +174,14 @@ def _is_number(word: str) -> bool:
     return True
 
 
-def _listed(entry: Any, shown: str) -> _Entry:
-    """An entry as it stands in a file: the same text, or a mapping of the name to its arguments."""
+def _parse_yaml_entry(entry: Any, shown: str) -> _Entry:
+    """Parse a YAML entry: command-line syntax, or a mapping from the name to its arguments."""
     if isinstance(entry, str | int | float) and not isinstance(entry, bool):
-        return _written(str(entry), f"{shown}: {_shown(str(entry))}")
+        return _parse_text_entry(str(entry), f"{shown}: {_shown(str(entry))}")
     if isinstance(entry, dict) and len(entry) == 1:
         ((name, arguments),) = entry.items()
         if isinstance(arguments, str) and ("=" in arguments or name == "trace"):  # a space after the colon
-            return _listed(f"{name}:{arguments}", shown)
+            return _parse_yaml_entry(f"{name}:{arguments}", shown)
         if isinstance(arguments, dict):
             return _Entry(
                 f"{shown}: {_shown(str(name))}", str(name), {str(key): str(value) for key, value in arguments.items()}
@@ -195,7 +197,7 @@ def _rules_of_entry(entry: _Entry, read: Read | None, *, folder: PurePath) -> tu
         raise UserError(
             f"--hetero {entry.text}: no profile is called {quoted(entry.name)}; choose from "
             f"{', '.join(sorted(_KINDS))}, or from {', '.join(PROFILES)}, or give seconds or a FILE.yml"
-            f"{_meant(entry.name)}"
+            f"{_suggestion(entry.name)}"
         )
     arguments = _Arguments(entry, kind)
     if entry.name != "trace":
@@ -205,7 +207,7 @@ def _rules_of_entry(entry: _Entry, read: Read | None, *, folder: PurePath) -> tu
 
 
 class _Arguments:
-    """The arguments of an entry, checked when they are asked for."""
+    """An entry's arguments, validated as they are read."""
 
     def __init__(self, entry: _Entry, kind: _RuleKind) -> None:
         self.given, self._text, self._example = entry.arguments, entry.text, kind.example
@@ -214,7 +216,7 @@ class _Arguments:
                 raise self.error(f"{key} is missing")
         for key in self.given:
             if key not in (*kind.needs, *kind.may, *_SELECTORS):
-                raise self.error(f"{_shown(key)} means nothing to it")
+                raise self.error(f"unknown argument {_shown(key)}")
 
     def error(self, what: str) -> UserError:
         return UserError(f"--hetero {self._text}: {what}; expected something like {self._example}")
@@ -245,7 +247,7 @@ class _Arguments:
         return value
 
     def between(self, key: str, *, least: float = 0.0) -> Interval:
-        """Two numbers, or one that is both."""
+        """Parse a range such as 3-5, or a single number."""
         words = _DASH.split(self.given[key])
         if len(words) > 2 or not all(map(_is_number, words)):
             raise self.error(f"{key} is {quoted(self.given[key])}, not a number, or two as in 3-5")
@@ -297,7 +299,7 @@ def _lengths(a: _Arguments) -> Lengths:
 def _spells(a: _Arguments) -> SlowPeriods:
     every_s = a.number("every")
     if every_s == 0:
-        raise a.error("every is 0, not seconds above it")
+        raise a.error("every is 0, not a positive number of seconds")
     probability = a.number("probability", most=1.0)
     return SlowPeriods(a.selector(), every_s, probability, a.between("lasts"), a.between("factor", least=1.0))
 
@@ -315,7 +317,7 @@ def _no_rule(a: _Arguments) -> Rule:
 
 
 class _RuleKind(NamedTuple):
-    """A kind of profile: the rule made of its arguments, those it needs, how it is written, and what it may have."""
+    """A kind of profile: its constructor, its required arguments, an example, and its optional arguments."""
 
     make: Callable[[_Arguments], Rule]
     needs: tuple[str, ...]
@@ -348,13 +350,13 @@ def _example(name: str) -> str:
 
 
 def parse_trace(text: str, *, file: str, selector: Selector) -> tuple[Trace, ...]:
-    """The speeds of a CSV file, one trace per column after the first.
+    """Parse a CSV file of speeds into one trace per column after the time.
 
-        time_s,pipeline=0,host=w1      or time_s,speed for everybody, or for those that the profile names
+        time_s,pipeline=0,host=w1      or time_s,speed for all workers that the profile selects
         0,1,0.5
-        30,0.25,1                      a speed above 0, up to the full speed of 1, holds until the next line
+        30,0.25,1                      a speed in (0, 1] holds until the next line
 
-    `pipeline.core.io.csv_table` says how it may be written.
+    `pipeline.core.io.csv_table` describes the accepted CSV dialects.
 
     Raises:
         UserError: with the file and the line.
@@ -370,7 +372,7 @@ def parse_trace(text: str, *, file: str, selector: Selector) -> tuple[Trace, ...
         key, equals, value = name.partition("=")
         name = key.strip().lower() + equals + value.strip()
         if name in columns:
-            raise UserError(f"--hetero {file}: column {quoted(name)} stands twice; keep one of them")
+            raise UserError(f"--hetero {file}: column {quoted(name)} appears twice; keep one of them")
         columns[name] = values
     times = columns.pop(_TIME)
     for number, speeds in zip(table.rows, zip(*columns.values(), strict=True), strict=True):
@@ -384,7 +386,7 @@ def parse_trace(text: str, *, file: str, selector: Selector) -> tuple[Trace, ...
 
 
 def _column(name: str, selector: Selector, file: str) -> Selector:
-    """Whom a column concerns: those of the profile, and of them those that its name selects."""
+    """Return a column's selector: the profile's, narrowed by the column's name."""
     if name == "speed":
         return selector
     key, _, value = name.partition("=")

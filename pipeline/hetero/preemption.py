@@ -1,8 +1,8 @@
-"""A machine that is taken away, and comes back: ends this process when a profile says so, and has the next one wait.
+"""Simulated spot preemption: kill this process when the profile says so, and delay its restart.
 
-heturun --max-restarts    |== life 0 ==| SIGKILL    ..away..  |===== life 1 =====| SIGKILL   ..away..  |==
+heturun --max-restarts    |== incarnation 0 ==| SIGKILL   ..away..  |==== incarnation 1 ====| SIGKILL   ..away..
 
-All processes of a pipeline draw the same times. heturun sees what it would see of a spot instance, and does the same.
+All processes of a pipeline draw the same times. To heturun this looks like a real preemption.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ def _end() -> None:
 
 
 class PreemptibleMachine:
-    """What a worker runs on, for as long as it has it.
+    """The simulated availability of a worker's machine.
 
     Args:
-        environ: tells how often heturun has started the pipeline again. threads: all workers are in this process.
-        wait: for so many seconds, or until somebody has `trained` to the end.
+        environ: gives the pipeline's incarnation.
+        threads: whether all workers are threads of this process.
+        wait: sleeps for the given seconds, or until any worker has called `trained`.
 
     Raises:
-        UserError: it would take the others along.
+        UserError: preemption was asked for with workers as threads.
     """
 
     def __init__(
@@ -55,13 +56,13 @@ class PreemptibleMachine:
             )
 
     def come_back(self) -> None:
-        """Returns when the machine is there again."""
+        """Wait until the machine is available again."""
         if self._life is not None and self._life.away_s > 0:
             self._wait(self._life.away_s)
 
     @contextmanager
     def until_preempted(self) -> Iterator[None]:
-        """Inside, the process ends when the machine is taken away."""
+        """Kill the process if the machine is preempted inside this context."""
         stays_s = threading.TIMEOUT_MAX if self._life is None else min(self._life.stays_s, threading.TIMEOUT_MAX)
         timer = threading.Timer(stays_s, self._end)
         timer.daemon = True

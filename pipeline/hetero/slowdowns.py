@@ -1,12 +1,12 @@
-"""Simulated stragglers: who is slowed, when and by how much. This module decides; `straggler.py` waits.
+"""The rules of --hetero: which worker is slowed, when and by how much. `straggler.py` applies them.
 
     F0 ---- B0 ----            at full speed
-    F0 ---- zzz B0 ----        a pause, by chance, before a forward or a backward
-    F0 -------- B0 --------    slowed by a factor of 2: the op lasts twice as long
-    F0 ---- B0 ----|           the pipeline's machine is taken away, and comes back some minutes later
+    F0 ---- zzz B0 ----        a random pause before a forward or a backward
+    F0 -------- B0 --------    slowed by a factor of 2
+    F0 ---- B0 ----|           the pipeline is preempted, and returns some minutes later
 
-Each rule may name a pipeline, a stage and a host; what it does not name it does not ask for. Factors that meet
-multiply, pauses add up, and of several bandwidths the least one holds. `parse_profile.py` says how they are written.
+A rule may select a pipeline, a stage and a host; an omitted selector matches everything. Overlapping factors multiply,
+pauses add up, and the lowest bandwidth applies. `parse.py` has the syntax.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from pipeline.errors import UserError
 from pipeline.placement import Place
 
 SLOWED = tuple(op for op in Op if op.traits.slowed)
-_ONE = 1 << 63  # draws are below
-_PAUSES, _SPELLS, _LENGTHS, _LIVES = 0x5D31, 0x5D32, 0x5D33, 0x5D34  # keep draws that begin with the seed apart
-LAST = -1  # of the pipelines or stages of a layout, until `Slowdowns.on` knows it
+_ONE = 1 << 63  # the exclusive upper bound of `draw`
+_PAUSES, _SPELLS, _LENGTHS, _LIVES = 0x5D31, 0x5D32, 0x5D33, 0x5D34  # separate the random streams of one seed
+LAST = -1  # stands for the last pipeline or stage until `Slowdowns.on` resolves it
 AnyRule = TypeVar("AnyRule", bound="Rule")
 
 
 def _drawn(*numbers: int) -> float:
-    """A share from 0 to 1, the same for the same numbers."""
+    """Return a uniform random number in [0, 1) that depends only on the arguments."""
     return draw(*numbers) / _ONE
 
 
 class Interval(NamedTuple):
-    """A number between two others, by chance."""
+    """A range to draw from uniformly."""
 
     least: float
     most: float
@@ -51,7 +51,7 @@ class Interval(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Selector:
-    """Whom a rule concerns, and the words it was given in; None is anybody."""
+    """The workers that a rule applies to; None matches all. `text` is the rule as the user wrote it."""
 
     text: str
     pipeline: int | None = None
@@ -59,7 +59,7 @@ class Selector:
     host: str | None = None
 
     def with_last(self, pipeline: int, stage: int) -> Selector:
-        """The same, where these are the last ones."""
+        """Replace `LAST` by these numbers."""
         return replace(
             self,
             pipeline=pipeline if self.pipeline == LAST else self.pipeline,
@@ -74,30 +74,31 @@ class Selector:
         )
 
     def joins(self, source: Place, to: Place) -> bool:
-        """Whether a link between two stages is meant: one of its ends; of a host, only what enters or leaves it."""
+        """Return whether a link is selected: by one of its ends, and by host only if it crosses hosts."""
         inside = self.host is not None and source.host == to.host
         return not inside and (self.includes(source) or self.includes(to))
 
 
 @dataclass(frozen=True)
 class Pause:
-    """Before a forward or a backward, with this probability, wait that many seconds."""
+    """A pause of `seconds` before each forward and backward, with this probability."""
 
     selector: Selector
     probability: float
     seconds: float
 
     def before(self, where: Place, action: Action, *key: int) -> float:
-        """Seconds to wait before this op; `key`: the seed and others that keep draws apart."""
+        """Return the seconds to pause before this action; `key` selects the random stream."""
         which = (action.stage_on(where.stage), action.microbatch, SLOWED.index(action.op))
         return self.seconds if draw(*key, where.pipeline, *which) < self.probability * _ONE else 0.0
 
 
 @dataclass(frozen=True)
 class GcPause:
-    """A pause before a forward once in about `every` micro-batches, each worker by itself, as of a garbage collector.
+    """A pause before a forward about once in `every` micro-batches, independently per worker, like a garbage
+    collection.
 
-    every = 6    ..#... | ....#. | ...#..        between two of them lie 2/3 to 4/3 as many
+    every = 6    ..#... | ....#. | ...#..        the gaps are 2/3 to 4/3 of `every`
     """
 
     selector: Selector
@@ -105,16 +106,16 @@ class GcPause:
     seconds: Interval
 
     def before(self, where: Place, action: Action, *key: int) -> float:
-        """As of `Pause`."""
+        """Return the seconds to pause before this action."""
         block, place = divmod(action.microbatch, self.every)
-        own = (*key, where.pipeline, action.stage_on(where.stage), block)
-        due = draw(*own) % max(1, self.every // 3)
-        return self.seconds.at(_drawn(*own, 1)) if action.op is Op.FORWARD and place == due else 0.0
+        stream = (*key, where.pipeline, action.stage_on(where.stage), block)
+        due = draw(*stream) % max(1, self.every // 3)
+        return self.seconds.at(_drawn(*stream, 1)) if action.op is Op.FORWARD and place == due else 0.0
 
 
 @dataclass(frozen=True)
 class Slow:
-    """From `start_s` to `stop_s` of training an op lasts `factor` times as long."""
+    """A slowdown by a constant factor from `start_s` to `stop_s` of training."""
 
     selector: Selector
     slowdown: float
@@ -125,13 +126,13 @@ class Slow:
         return self.slowdown if self.start_s <= at_s < self.stop_s else 1.0
 
     def first_s(self) -> float:
-        """When it slows anybody down for the first time."""
+        """Return when the slowdown first applies."""
         return self.start_s
 
 
 @dataclass(frozen=True)
 class Trace:
-    """From each time (in seconds of training) to the next one this speed, of a full speed of 1; full speed before."""
+    """Piecewise constant speeds (1 is full speed) from the given times of training; full speed before the first."""
 
     selector: Selector
     times: tuple[float, ...]
@@ -142,15 +143,15 @@ class Trace:
         return 1.0 if index < 0 else 1.0 / self.speeds[index]
 
     def first_s(self) -> float:
-        """As of `Slow`."""
+        """Return when the slowdown first applies."""
         return next((at_s for at_s, speed in zip(self.times, self.speeds, strict=True) if speed < 1), math.inf)
 
 
 @dataclass(frozen=True)
 class SlowPeriods:
-    """Slow spells that come by chance: in each stretch of `every_s`, with this probability, one that lasts a while.
+    """Random slow periods: each interval of `every_s` has one with this probability, independently per pipeline.
 
-    |    #####      |               |        ###### |        a pipeline has its own
+    |    #####      |               |        ###### |
     """
 
     selector: Selector
@@ -160,36 +161,36 @@ class SlowPeriods:
     slowdown: Interval
 
     def factor(self, at_s: float, pipeline: int, *key: int) -> float:
-        """How many times as long an op lasts that begins at this time."""
+        """Return the slowdown of an operation that begins at `at_s`."""
         spell = self._spell(math.floor(at_s / self.every_s), pipeline, *key)
         return 1.0 if spell is None else spell.factor(at_s)
 
     def first_s(self, pipeline: int, *key: int) -> float:
-        """When the first one begins; of those that hardly ever come, never."""
+        """Return when the first slow period begins; inf if there is none in 1,000 intervals."""
         spells = (self._spell(stretch, pipeline, *key) for stretch in range(1000))
         return next((spell.start_s for spell in spells if spell is not None), math.inf)
 
     def _spell(self, stretch: int, pipeline: int, *key: int) -> Slow | None:
-        own = (*key, pipeline, stretch)
-        if _drawn(*own) >= self.probability:
+        stream = (*key, pipeline, stretch)
+        if _drawn(*stream) >= self.probability:
             return None
-        lasts_s = min(self.every_s, self.lasts_s.at(_drawn(*own, 1)))
-        start_s = stretch * self.every_s + _drawn(*own, 2) * (self.every_s - lasts_s)
-        return Slow(self.selector, self.slowdown.at(_drawn(*own, 3)), start_s, start_s + lasts_s)
+        lasts_s = min(self.every_s, self.lasts_s.at(_drawn(*stream, 1)))
+        start_s = stretch * self.every_s + _drawn(*stream, 2) * (self.every_s - lasts_s)
+        return Slow(self.selector, self.slowdown.at(_drawn(*stream, 3)), start_s, start_s + lasts_s)
 
 
 @dataclass(frozen=True)
 class Lengths:
-    """Micro-batches that differ in length, log-normally, for all stages of their pipeline alike.
+    """Log-normal micro-batch lengths, the same for all stages of a pipeline.
 
-    The shortest run at full speed: exp(spread (z + 2)), z normal, and 1 or more.
+    The slowdown is max(1, exp(spread (z + 2))) for a standard normal z.
     """
 
     selector: Selector
     spread: float
 
     def factor(self, pipeline: int, microbatch: int, *key: int) -> float:
-        """How many times as long as the shortest this micro-batch takes."""
+        """Return this micro-batch's time relative to the shortest."""
         first, second = (_drawn(*key, pipeline, microbatch, which) for which in (0, 1))
         z = math.sqrt(-2.0 * math.log(1.0 - first)) * math.cos(2.0 * math.pi * second)  # Box and Muller
         return max(1.0, math.exp(self.spread * (z + 2.0)))
@@ -197,22 +198,19 @@ class Lengths:
 
 @dataclass(frozen=True)
 class Link:
-    """A link between two stages of a pipeline carries so many bytes per second in each direction.
-
-    spells: in which it carries less.
-    """
+    """A bandwidth limit in bytes per second, per direction, on links between stages; `spells` lowers it at times."""
 
     selector: Selector
     bandwidth: float
     spells: SlowPeriods | None = None
 
     def rate(self, at_s: float, pipeline: int, *key: int) -> float:
-        """What it carries at this time."""
+        """Return the bandwidth at `at_s`."""
         return self.bandwidth / (1.0 if self.spells is None else self.spells.factor(at_s, pipeline, *key))
 
 
 class Lifetime(NamedTuple):
-    """Of a pipeline: how long its machine is away before it begins, and how long it then stays."""
+    """One incarnation of a pipeline: how long its machine is away before it starts, and how long it then runs."""
 
     away_s: float
     stays_s: float
@@ -220,9 +218,9 @@ class Lifetime(NamedTuple):
 
 @dataclass(frozen=True)
 class Preemption:
-    """A pipeline's machine is taken away after `stays_s` on average, at any time alike, and comes back after a while.
+    """Preemption after an exponentially distributed time with mean `stays_s`, for a duration drawn from `away_s`.
 
-    Pipeline 0 stays, unless it is named.
+    Pipeline 0 is exempt unless it is selected explicitly.
     """
 
     selector: Selector
@@ -233,20 +231,17 @@ class Preemption:
         return self.selector.includes(where) and (where.pipeline > 0 or self.selector.pipeline is not None)
 
     def life(self, pipeline: int, number: int, *key: int) -> Lifetime:
-        """The life of this number; before the first one nobody is away."""
-        own = (*key, pipeline, number)
-        away_s = self.away_s.at(_drawn(*own, 1)) if number else 0.0
-        return Lifetime(away_s, -self.stays_s * math.log(1.0 - _drawn(*own)))
+        """Return the lifetime of incarnation `number`; the first starts at once."""
+        stream = (*key, pipeline, number)
+        away_s = self.away_s.at(_drawn(*stream, 1)) if number else 0.0
+        return Lifetime(away_s, -self.stays_s * math.log(1.0 - _drawn(*stream)))
 
 
 Rule = Pause | GcPause | Slow | Trace | SlowPeriods | Lengths | Link | Preemption
 
 
 def time_scaled(rule: Rule, by: float) -> Rule:
-    """The rule on a clock that runs so many times as fast: what takes hours of training then takes minutes.
-
-    Single ops, and pauses between them, last as long as they do.
-    """
+    """Return the rule with its times divided by `by`. The durations of operations and pauses stay."""
     if isinstance(rule, Slow):
         return replace(rule, start_s=rule.start_s / by, stop_s=rule.stop_s / by)
     if isinstance(rule, Trace):
@@ -263,7 +258,7 @@ def time_scaled(rule: Rule, by: float) -> Rule:
 
 @dataclass(frozen=True, kw_only=True)
 class Slowdowns:
-    """Everything that slows a job down; without rules, nothing. `seed`: of all that comes by chance, but pauses."""
+    """All rules of a --hetero profile. `seed` seeds everything random except pauses."""
 
     pauses: tuple[Pause | GcPause, ...] = ()
     slowdowns: tuple[Slow | Trace, ...] = ()
@@ -274,7 +269,7 @@ class Slowdowns:
     seed: int = 0
 
     def on(self, places: Sequence[Place], *, seed: int) -> Slowdowns:
-        """For this layout, in which the last pipeline and the last stage have numbers."""
+        """Return the profile for a layout, with `LAST` resolved."""
         pipeline, stage = max(place.pipeline for place in places), max(place.stage for place in places)
 
         def known(rules: tuple[AnyRule, ...]) -> tuple[AnyRule, ...]:
@@ -291,41 +286,38 @@ class Slowdowns:
         )
 
     def pause_before(self, where: Place, action: Action, seed: int) -> float:
-        """Seconds to wait before a forward or a backward; the same for the same arguments, in every run."""
+        """Return the seconds to pause before a forward or a backward; deterministic in its arguments."""
         rules = enumerate(self.pauses)
         return sum(rule.before(where, action, seed, _PAUSES, i) for i, rule in rules if rule.selector.includes(where))
 
     def stretch(self, where: Place, took_s: float, now_s: float, *, microbatch: int = 0) -> float:
-        """Seconds to wait after an op that took `took_s` and ended at `now_s`, both without this wait.
+        """Return the extra seconds to wait after an operation that took `took_s` and ended at `now_s`.
 
-        The speed at its beginning holds for the whole op. Times count from the beginning of training.
+        The speed at its start applies to the whole operation. Times count from the start of training.
         """
         return took_s * (self.factor(where, now_s - took_s) * self.length(where, microbatch) - 1.0)
 
     def length(self, where: Place, microbatch: int) -> float:
-        """How many times as long as the shortest a micro-batch takes."""
+        """Return a micro-batch's time relative to the shortest."""
         rules = [(i, rule) for i, rule in enumerate(self.lengths) if rule.selector.includes(where)]
         return math.prod(rule.factor(where.pipeline, microbatch, self.seed, _LENGTHS, i) for i, rule in rules)
 
     def factor(self, where: Place, at_s: float) -> float:
-        """How many times as long an op lasts that begins at this time."""
+        """Return the slowdown of an operation that begins at `at_s`."""
         spells = [(i, spell) for i, spell in enumerate(self.spells) if spell.selector.includes(where)]
-        by_chance = math.prod(spell.factor(at_s, where.pipeline, self.seed, _SPELLS, i) for i, spell in spells)
-        return by_chance * math.prod(slow.factor(at_s) for slow in self.slowdowns if slow.selector.includes(where))
+        random_factor = math.prod(spell.factor(at_s, where.pipeline, self.seed, _SPELLS, i) for i, spell in spells)
+        return random_factor * math.prod(slow.factor(at_s) for slow in self.slowdowns if slow.selector.includes(where))
 
     def bandwidth(self, source: Place, to: Place, at_s: float | None = None) -> float | None:
-        """Bytes per second from one stage to another of its pipeline, at this time, or at the best of times.
-
-        None where nothing limits them.
-        """
+        """Return a link's bytes per second at `at_s`, or its peak without a time; None if it is not limited."""
         links = [(i, link) for i, link in enumerate(self.links) if link.selector.joins(source, to)]
         if at_s is None:
             return min((link.bandwidth for _, link in links), default=None)
-        own = (self.seed, _SPELLS, source.stage)
-        return min((link.rate(at_s, source.pipeline, *own, i) for i, link in links), default=None)
+        stream = (self.seed, _SPELLS, source.stage)
+        return min((link.rate(at_s, source.pipeline, *stream, i) for i, link in links), default=None)
 
     def life(self, where: Place, number: int) -> Lifetime | None:
-        """The life of a pipeline that was started again so often; None where its machine stays."""
+        """Return the lifetime of a pipeline's incarnation `number`, or None if it is never preempted."""
         lives = [
             rule.life(where.pipeline, number, self.seed, _LIVES, i)
             for i, rule in enumerate(self.leaving)
@@ -334,37 +326,37 @@ class Slowdowns:
         return min(lives, key=lambda life: life.stays_s, default=None)
 
     def first_s(self, places: Sequence[Place]) -> float:
-        """After how many seconds of training anything happens in this layout, by any of the rules."""
+        """Return the time of training at which any rule first takes effect in this layout."""
         if self.pauses or self.lengths or any(link.spells is None for link in self.links):
             return 0.0
         firsts = [slow.first_s() for slow in self.slowdowns]
         for where in places:
-            life, own = self.life(where, 0), (self.seed, _SPELLS)
+            life, stream = self.life(where, 0), (self.seed, _SPELLS)
             firsts += [] if life is None else [life.stays_s]
             spells = enumerate(self.spells)
-            firsts += [each.first_s(where.pipeline, *own, i) for i, each in spells if each.selector.includes(where)]
+            firsts += [each.first_s(where.pipeline, *stream, i) for i, each in spells if each.selector.includes(where)]
             links = [
                 (i, link.spells) for i, link in enumerate(self.links) if link.spells and link.selector.includes(where)
             ]
-            firsts += [each.first_s(where.pipeline, *own, where.stage, i) for i, each in links]
+            firsts += [each.first_s(where.pipeline, *stream, where.stage, i) for i, each in links]
         return min(firsts, default=math.inf)
 
     def stretches(self, where: Place) -> bool:
-        """Whether ops of this worker are ever made longer, so that they have to be timed."""
+        """Return whether this worker's operations are ever slowed, and so have to be timed."""
         return any(rule.selector.includes(where) for rule in (*self.slowdowns, *self.spells, *self.lengths))
 
     def slows(self, where: Place) -> bool:
-        """Whether this worker ever waits for our sake."""
+        """Return whether this worker is ever slowed or paused."""
         return self.stretches(where) or any(pause.selector.includes(where) for pause in self.pauses)
 
     def edges(self, row: Sequence[Place]) -> dict[tuple[int, int], float]:
-        """(source stage, other stage) -> bytes per second, of the limited links of a pipeline with these stages."""
+        """Return (source stage, target stage) -> bytes per second for a pipeline's limited links."""
         limits = {(a.stage, b.stage): self.bandwidth(a, b) for a in row for b in row if a is not b}
         return {edge: limit for edge, limit in limits.items() if limit is not None}
 
 
 def check_places(profile: Slowdowns, places: Sequence[Place]) -> None:
-    """UserError if a rule concerns nothing in this layout: a wrong number or name would silently do nothing."""
+    """Raise `UserError` if a rule selects nothing in this layout, since a typo would silently have no effect."""
     rows = defaultdict[int, list[Place]](list)
     for place in places:
         rows[place.pipeline].append(place)
@@ -375,7 +367,7 @@ def check_places(profile: Slowdowns, places: Sequence[Place]) -> None:
     idle += [link.selector for link in profile.links if not any(link.selector.joins(a, b) for a, b in pairs)]
     if idle:
         raise UserError(
-            f"--hetero {idle[0].text}: concerns nothing in this layout, which has pipelines "
+            f"--hetero {idle[0].text}: selects nothing in this layout, which has pipelines "
             f"{_range(place.pipeline for place in places)}, stages {_range(place.stage for place in places)} "
             f"and hosts {', '.join(dict.fromkeys(place.host for place in places))}"
         )

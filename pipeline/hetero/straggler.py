@@ -1,10 +1,10 @@
-"""The straggler at work: waits where a profile (`profile.py` beside it) says so, around the ops of one worker.
+"""Inject the pauses and slowdowns of a profile (`slowdowns.py`) around one worker's operations.
 
-    SA3 |  zzz  | F4 | ..... | SA4         what was finished before has left already: sends do not wait
+    SA3 |  zzz  | F4 | ..... | SA4         earlier results have already been sent: sends do not block
          before        after
 
-Only the handlers of training are wrapped, so a validation runs at full speed. A GPU runs behind its host: before a
-pause, and around every op that is to be made longer, the host waits for it, or the pause would vanish in its queue.
+Only training is slowed; validation runs at full speed. On a GPU the host synchronises before a pause and around each
+slowed operation, or queued work would hide the delay.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ class Straggler:
     """Slows one worker down.
 
     Args:
-        seed: of the pauses.
-        synchronize: waits for the compute stream, not for transfers beside it; None where the host computes.
-        began: when training began, on `clock`; by default at the first op.
-        waited: seconds that the op under way has waited for weights: a slow worker waits no longer.
+        seed: seeds the pauses.
+        synchronize: waits for the compute stream, not for concurrent transfers; None on a CPU.
+        began: when training began on `clock`; by default at the first operation.
+        waited: returns how long the current operation has waited for weights, which is not slowed.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Straggler:
         self._stretches = profile.stretches(place)
 
     def before(self, action: Action) -> None:
-        """Waits before an op, if its turn has come to be paused."""
+        """Pause before an operation if the profile says so."""
         if self._began is None:
             self._began = self._clock.now()
         pause_s = self._profile.pause_before(self._place, action, self._seed)
@@ -59,14 +59,14 @@ class Straggler:
             self._clock.wait(pause_s)
 
     def after(self, action: Action, took_s: float) -> None:
-        """Waits after an op, so that it lasts as long as a slow worker would have taken."""
+        """Wait after an operation for as long as a slow worker would have needed in addition."""
         now_s = self._clock.now() - (self._began or 0.0)
         extra_s = self._profile.stretch(self._place, took_s, now_s, microbatch=action.microbatch)
         if extra_s > 0:
             self._clock.wait(extra_s)
 
     def carry_out(self, action: Action, handler: Callable[[Action], object]) -> None:
-        """An op with what comes before and after it."""
+        """Run an operation with its pause and slowdown."""
         self.before(action)
         start = self._clock.now()
         handler(action)
@@ -76,7 +76,7 @@ class Straggler:
 
 
 def slowed(handlers: Handlers, straggler: Straggler) -> Handlers:
-    """The same handlers, with forwards and backwards slowed down."""
+    """Return the handlers with forwards and backwards slowed down."""
     return handlers | {op: _slowed(handlers[op], straggler) for op in SLOWED}
 
 
@@ -94,7 +94,7 @@ def make_straggler(
     clock: Clock | None = None,
     waited: Callable[[], float] = lambda: 0.0,
 ) -> Straggler | None:
-    """The straggler of this worker; None if the profile leaves it alone."""
+    """Return this worker's straggler, or None if the profile does not affect it."""
     if not profile.slows(place):
         return None
     synchronize = None

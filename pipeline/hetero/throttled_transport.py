@@ -1,14 +1,13 @@
-"""Links with little bandwidth, over any transport: a message is handed out when its last byte would have arrived.
+"""Bandwidth limits on top of any transport: a message is delivered when its last byte would have arrived.
 
     stage 0    send A0, A1, compute ...             sending never blocks
     link       [ A0 ....... ][ A1 ....... ]         bytes / bandwidth each, one after another in each direction
     stage 1                  A0            A1       recv waits for that moment
 
-Messages travel at once, as fast as the transport below can, and carry the time at which they are due in a stamp of two
-numbers; the receiver waits for it. The other way, a thread that holds messages back in the sender, would call the
-transport below while the stage's own thread waits in its `recv`, and none of them allows for that: MPI's and Gloo's
-ends are not locked, and a `recv` that held a lock would keep back the very message its peer waits for. So all calls
-stay on one thread. Stamps are times of day: exact on one host, and between hosts as good as their clocks agree.
+Messages are sent at once with a timestamp of their due time, and the receiver waits for it. Delaying them in a sender
+thread instead would call the inner transport concurrently with the stage's `recv`, which the MPI and Gloo transports do
+not allow; a lock would block the very message that the peer waits for. Timestamps are wall-clock times: exact on one
+host, and between hosts as good as their clocks agree.
 """
 
 from __future__ import annotations
@@ -29,16 +28,17 @@ HOST = torch.device("cpu")
 
 
 class ThrottledTransport:
-    """Wraps `inner`; both ends of a limited link must be wrapped with the same limits.
+    """Wraps `inner`. Both ends of a limited link must be wrapped with the same limits.
 
     Args:
-        stage: whose transport this is.
-        limits: (source, to) -> bytes per second; links that are not named are left alone.
-        rate: (to, seconds since this began) -> bytes per second, where they change; else as in `limits`.
-        device: where `inner` wants its tensors. synchronize: waits until what is about to be sent has been computed.
+        stage: this worker's stage.
+        limits: (source, to) -> bytes per second; other links are not limited.
+        rate: (to, seconds since construction) -> bytes per second, for limits that vary.
+        device: where `inner` expects its tensors.
+        synchronize: waits until the tensors to send have been computed.
 
     Attributes:
-        limited: whether messages sent from now on take their time; not inside `unlimited`.
+        limited: whether new messages are delayed; False inside `unlimited`.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class ThrottledTransport:
         self._inner, self._device = inner, device or HOST
         self._outgoing = {to: rate for (source, to), rate in limits.items() if source == stage}
         self._incoming = frozenset(source for source, to in limits if to == stage)
-        self._free_ns = dict.fromkeys(self._outgoing, 0)  # when a link will have carried what it was given
+        self._free_ns = dict.fromkeys(self._outgoing, 0)  # when each link's queue will be empty
         self._stamp_bytes = 0
         self._synchronize, self._now_ns, self._wait = synchronize, now_ns, wait
         self._rate, self._began_ns = rate or (lambda to, at_s: self._outgoing[to]), now_ns()
@@ -81,7 +81,7 @@ class ThrottledTransport:
         self._inner.send(to, channel, microbatch, tensors)
 
     def _stamp(self, to: int, nbytes: int, device: torch.device) -> torch.Tensor:
-        """When the message is due, and how long it is on its way: (2,) int64, in nanoseconds."""
+        """Return the message's due time and delay in nanoseconds, as int64 of shape (2,)."""
         now_ns = self._now_ns()
         due_ns = now_ns
         if self.limited:
@@ -96,8 +96,8 @@ class ThrottledTransport:
         tensors = self._inner.recv(source, channel, microbatch)
         if source not in self._incoming:
             return tensors
-        due_ns, way_ns = tensors[-1].tolist()
-        self._wait_ns(min(due_ns - self._now_ns(), way_ns))  # clocks that disagree cannot make it longer than its way
+        due_ns, delay_ns = tensors[-1].tolist()
+        self._wait_ns(min(due_ns - self._now_ns(), delay_ns))  # clock skew cannot make the wait longer than the delay
         return tensors[:-1]
 
     def _wait_ns(self, left_ns: int) -> None:
@@ -137,11 +137,11 @@ def throttled(
     device: torch.device | None = None,
     waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> Transport:
-    """`inner` with the limits of `profile` on the links of a pipeline; `inner` itself where there are none.
+    """Wrap `inner` with the profile's limits on this stage's links, or return it if there are none.
 
     Args:
-        row: the stages of this pipeline, in order; the same on all of them.
-        device: where the stage computes, and `inner` takes tensors.
+        row: the pipeline's stages in order; the same on all of them.
+        device: the stage's device, where `inner` expects tensors.
     """
     limits = profile.edges(row)
     if not any(stage in edge for edge in limits):

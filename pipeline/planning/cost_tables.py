@@ -1,9 +1,9 @@
-"""What any stage would cost, as arrays over its ends: [i, j] is that of the blocks i to j - 1.
+"""The cost of every possible stage as arrays: entry [i, j] is for the blocks i to j - 1.
 
-      j  0   1   2   3        seconds of a batch, on a device:
-i 0      ∞   2   5   6          steps x forward and backward of a micro-batch, or of its messages, if longer
-  1      ∞   ∞   3   4          or the time in which replicas add up their weights (PipeDream's max, section 3.1)
-  2      ∞   ∞   ∞   1          ∞ where it does not fit into the device's memory
+      j  0   1   2   3        seconds per batch on a device:
+i 0      ∞   2   5   6          steps x a micro-batch's forward and backward, or its messages if they take longer,
+  1      ∞   ∞   3   4          or the time to average the weights (the max of PipeDream, section 3.1);
+  2      ∞   ∞   ∞   1          ∞ if the stage does not fit into the device's memory
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from pipeline.schedules.program import peak_versions, updates_of
 
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
-LARGE_BYTES = 1 << 24  # of the message that tells a link's bandwidth
+LARGE_BYTES = 1 << 24  # the message size from which a link's bandwidth is derived
 
 
 class CostTables:
-    """Costs of all stages that there could be, for one way to train.
+    """The costs of all possible stages under one strategy.
 
     Attributes:
-        seconds: (kind, i, j) of a micro-batch, ∞ where i is not before j. weights, kept: (i, j), bytes.
-        entering: (i,) bytes that a micro-batch brings to block i; 0 behind the last. room: (kind,) bytes of memory.
+        seconds: (kind, i, j) per micro-batch; ∞ unless i < j.
+        weights, kept: (i, j) bytes of the parameters, and of the activations kept for the backward.
+        entering: (i,) bytes of a micro-batch's input to block i; 0 after the last block.
+        memory_limit: (kind,) bytes.
     """
 
     def __init__(self, problem: Problem, strategy: Strategy) -> None:
@@ -53,7 +55,7 @@ class CostTables:
         self._needs: dict[tuple[int, bool], Floats] = {}
 
     def needs(self, stages: int, *, replicas: int) -> Floats:
-        """(stage, i, j) -> bytes on a device at its worst moment, at most; `stage.memory` knows more of a given cut."""
+        """Return (stage, i, j) upper bounds of the peak memory; `stage.memory_estimate` is exact for a partition."""
         key = stages, replicas > 1
         if key not in self._needs:
             versions, in_flight = np.array(self.held(stages), np.float64).T[:, :, None, None]
@@ -71,12 +73,12 @@ class CostTables:
         return self._needs[key]
 
     def held(self, stages: int) -> list[tuple[int, int]]:
-        """By stage: versions of the weights, and micro-batches between forward and backward, as programs have them."""
+        """Return each stage's peak number of weight versions and of micro-batches in flight."""
         shape = PipelineSpec(stages=stages, microbatches=self.strategy.microbatches)
         return [_held_by(self.strategy, shape, worker) for worker in range(stages)]
 
     def stage_times(self, assignment: Assignment) -> Floats:
-        """(stage, i, j, pipeline) -> seconds of a batch, on these devices and with the links between them."""
+        """Return (stage, i, j, pipeline) seconds per batch on the assigned devices, with their links."""
         stages, devices = len(assignment), self.problem.devices
         hosts = [[devices[number][0].host for number in row] for row in assignment]
         kinds = np.array([[devices[number][1] for number in row] for row in assignment])
@@ -96,35 +98,29 @@ class CostTables:
         return by_cut
 
     def _message_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
-        """(boundary, pipeline, i) -> seconds of a micro-batch's message, if the boundary is before block i.
+        """Return (boundary, pipeline, i) seconds of a micro-batch's message if the boundary lies before block i.
 
-        Pipelines that cross between the same two hosts share the link; there is nothing before the first stage.
+        Pipelines that cross between the same two hosts share the link. The outer boundaries cost nothing.
         """
-        strategies = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
-        sharing = Counter(strategy for row in strategies for strategy in row if strategy[0] != strategy[1])
-        times = {
-            strategy: self._sent(*strategy, self.entering * max(1, sharing[strategy]))
-            for row in strategies
-            for strategy in row
-        }
+        links = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
+        sharing = Counter(link for row in links for link in row if link[0] != link[1])
+        times = {link: self._sent(*link, self.entering * max(1, sharing[link])) for row in links for link in row}
         nothing = [np.zeros_like(self.entering)] * len(hosts[0])
-        return np.array([nothing, *([times[strategy] for strategy in row] for row in strategies), nothing])
+        return np.array([nothing, *([times[link] for link in row] for row in links), nothing])
 
     def _exchange_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
-        """(stage, i, j) -> seconds in which replicas in a ring send 2 (P - 1) / P of their weights each."""
+        """Return (stage, i, j) seconds of a ring all-reduce: each replica sends 2 (P - 1) / P of its weights."""
         replicas = len(hosts[0])
         if replicas == 1:
             return np.zeros((len(hosts), *self.weights.shape))
         rings = [{(row[at - 1], row[at]) for at in range(replicas)} for row in hosts]
-        sharing = Counter(strategy for ring in rings for strategy in ring if strategy[0] != strategy[1])
+        sharing = Counter(link for ring in rings for link in ring if link[0] != link[1])
         share = self.weights * (2 * (replicas - 1) / replicas)
-        times = {
-            strategy: self._sent(*strategy, share * max(1, sharing[strategy])) for ring in rings for strategy in ring
-        }
-        return np.stack([np.max([times[strategy] for strategy in ring], axis=0) for ring in rings])
+        times = {link: self._sent(*link, share * max(1, sharing[link])) for ring in rings for link in ring}
+        return np.stack([np.max([times[link] for link in ring], axis=0) for ring in rings])
 
     def _sent(self, source: str, to: str, num_bytes: Floats) -> Floats:
-        """Seconds of messages of so many bytes; links are straight lines, so two points are enough."""
+        """Return the transfer times of these sizes. The link model is linear, so two samples determine it."""
         if (source, to) not in self._lines:
             first, large = self.problem.message_s(source, to, 1), self.problem.message_s(source, to, LARGE_BYTES)
             self._lines[source, to] = first, max(0.0, large - first) / LARGE_BYTES
@@ -133,15 +129,15 @@ class CostTables:
         return found
 
 
-def _spans(values: Sequence[float], nothing: float = 0.0) -> Floats:
-    """(i, j) -> sum of the values i to j - 1; `nothing` where there is none."""
+def _spans(values: Sequence[float], empty: float = 0.0) -> Floats:
+    """Return the (i, j) sums of the values i to j - 1, with `empty` for empty ranges."""
     sums = np.array([*accumulate(values, initial=0.0)])
     spans = sums[None, :] - sums[:, None]
-    return np.where(_before(len(sums)), spans, nothing)
+    return np.where(_before(len(sums)), spans, empty)
 
 
 def _largest(values: Sequence[float]) -> Floats:
-    """(i, j) -> largest of the values i to j - 1."""
+    """Return the (i, j) maxima of the values i to j - 1."""
     found = np.zeros((len(values) + 1, len(values) + 1))
     for i in range(len(values)):
         found[i, i + 1 :] = np.maximum.accumulate(values[i:])
@@ -160,27 +156,27 @@ def _held_by(strategy: Strategy, shape: PipelineSpec, worker: int) -> tuple[int,
 
 
 def remaining_seconds(tables: CostTables) -> Floats:
-    """(i,) -> seconds of a micro-batch with the blocks from i on, each on the device that is best at it."""
+    """Return (i,) lower bounds of a micro-batch's time in the blocks from i on, each on its fastest device."""
     blocks = _of_blocks(tables).min(0)
     return np.append(np.cumsum(blocks[::-1])[::-1], 0.0)
 
 
 def relative_speeds(tables: CostTables) -> Floats:
-    """(kind,) -> at most so many times as fast as the best device at each block; no one is above 1."""
+    """Return (kind,) upper bounds of a device's speed relative to the fastest device at each block; at most 1."""
     blocks = _of_blocks(tables)
     found: Floats = np.max(blocks.min(0) / np.maximum(blocks, 1e-300), axis=1)
     return found
 
 
 def _of_blocks(tables: CostTables) -> Floats:
-    """(kind, block) seconds."""
+    """Return (kind, block) seconds."""
     return np.diagonal(tables.seconds, offset=1, axis1=1, axis2=2)
 
 
 def speeds_of(pipelines: int, *, shared: bool) -> Callable[[Floats], Floats]:
-    """(..., pipeline) seconds of a batch -> batches a second of all.
+    """Return a function from (..., pipeline) seconds per batch to the job's batches per second.
 
-    shared: they go at the pace of the slowest, and its seconds are given alone, (..., 1).
+    With `shared`, all pipelines run at the speed of the slowest, whose time is given alone, (..., 1).
     """
 
     def speeds(times: Floats) -> Floats:

@@ -1,4 +1,4 @@
-"""From devices that are offered, and what was measured, to their kinds and the costs of blocks on each."""
+"""Group the available devices into kinds, and scale measured block costs to each kind."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from pipeline.placement import AvailableDevice, Device
 from pipeline.planning.problem import DeviceKind
 
 GB = 1e9
-CPU = "cpu"  # as a profile calls it
+CPU = "cpu"  # its name in profiles
 
 
 def kinds_of(
     offers: Sequence[AvailableDevice], measured: Sequence[DeviceCosts], *, batch: int, parts: Collection[int]
 ) -> tuple[tuple[DeviceKind, ...], tuple[tuple[Device, int], ...]]:
-    """The kinds, and every device with the number of its own.
+    """Return the device kinds, and each device with the index of its kind.
 
-    batch: samples of a pipeline's batch, which may be split into so many `parts`. Costs are those measured with the
-    nearest number of samples, in proportion.
+    `batch` is a pipeline's batch size, and `parts` the candidate numbers of micro-batches. Costs are scaled linearly
+    from the nearest measured batch size.
 
     Raises:
-        UserError: nobody says how fast a device is.
+        UserError: a device has neither a measurement nor a speed.
     """
     kinds: list[DeviceKind] = []
     devices = []
     for offer in offers:
-        like, speed = _like(offer, measured)
+        like, speed = _measurements_for(offer, measured)
         kind = DeviceKind(
             name=offer.name or like[0].conditions.device,
             costs={each: _scaled(like, max(1, batch // each), speed) for each in sorted(parts)},
@@ -37,14 +37,14 @@ def kinds_of(
             cores=None if offer.name else like[0].cores,
         )
         kinds += [] if kind in kinds else [kind]
-        # a cluster file need not say which hosts have GPUs: then whoever measured there has found them
+        # A cluster file may omit a host's GPUs; a profile measured there shows them.
         device = offer.device if offer.name or like[0].conditions.device == CPU else replace(offer.device, kind="gpu")
         devices.append((device, kinds.index(kind)))
     return tuple(kinds), tuple(devices)
 
 
 def _memory(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequence[AvailableDevice]) -> float:
-    """As its owner says, else as measured on its host, or of such a card elsewhere; workers on cores share theirs."""
+    """Return a device's memory: as configured, or as measured. CPU workers share their host's."""
     if offer.memory_gb is not None:
         return offer.memory_gb * GB
     host, on_cores = offer.device.host, like[0].conditions.device == CPU
@@ -54,8 +54,8 @@ def _memory(offer: AvailableDevice, like: Sequence[DeviceCosts], offers: Sequenc
     return min(known) / (sum(each.device.host == host for each in offers) if on_cores else 1)
 
 
-def _like(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -> tuple[list[DeviceCosts], float]:
-    """What was measured of such a device, or of another, and how many times as fast this one is."""
+def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -> tuple[list[DeviceCosts], float]:
+    """Return the measurements to use for a device, and its speed relative to them."""
     host = offer.device.host
     for fits in (
         [each for each in measured if each.conditions.device == offer.name and each.host == host],
@@ -68,7 +68,7 @@ def _like(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -> tuple[list
     if offer.name and offer.speed is None:
         known = ", ".join(dict.fromkeys(each.conditions.device for each in measured))
         raise UserError(
-            f"{offer.device} is a {offer.name}, and the profile knows {known}; give it a speed: {{speed: 2}}"
+            f"{offer.device} is a {offer.name}, but the profile has only {known}; give it a speed: {{speed: 2}}"
         )
     return like, offer.speed or 1.0
 
@@ -87,7 +87,7 @@ def _scaled(measured: Sequence[DeviceCosts], samples: int, speed: float) -> tupl
             backward_s=cost.backward_s * share / speed,
             output_bytes=round(cost.output_bytes * share),
             activation_bytes=size(cost.activation_bytes),
-            workspace_bytes=size(cost.workspace_bytes, fixed=cost.parameter_bytes),  # gradients are among it
+            workspace_bytes=size(cost.workspace_bytes, fixed=cost.parameter_bytes),  # includes the gradients
             update_s=cost.update_s / speed,
         )
         for cost in nearest.costs

@@ -1,11 +1,11 @@
-"""Cutting a chain of blocks into stages and giving each its devices, by dynamic programming over partial plans.
+"""Partition a chain of blocks into stages and assign devices to them, by dynamic programming over partial plans.
 
     stage 0          stage 1               a partial plan: where its last stage ends, which devices it has used,
-    0 ─► 3, AAB      3 ─► 7, ABB           and how long every pipeline takes at least
+    0 ─► 3, AAB      3 ─► 7, ABB           and a lower bound of each pipeline's time
     0 ─► 4, AAA      4 ─► 7, BBB     ...
 
-Of the devices of a stage, the slowest is best put where the slowest of other stages are: with every other way to pair
-them, the n-th slowest pipeline is as slow or slower, for every n. So times are kept in order, and no pairing is tried.
+It is optimal to put the slowest devices of all stages into the same pipeline: any other pairing makes the n-th slowest
+pipeline no faster, for every n. So times are kept sorted, and pairings are not enumerated.
 """
 
 from __future__ import annotations
@@ -19,10 +19,13 @@ from pipeline.planning.cost_tables import Floats, Indices
 
 
 class Options(NamedTuple):
-    """What one stage could be, one in a row, in the order of `starts`.
+    """The candidates for one stage, one per row, sorted by `starts`.
 
-    starts, ends: of its blocks. choices: a number of whose devices. taken: (row, kind) devices. times: (row, pipeline)
-    seconds of a batch, or (row, 1) where only the slowest pipeline counts.
+    Attributes:
+        starts, ends: the range of blocks.
+        choices: the index of the choice of devices.
+        taken: (row, kind) devices used.
+        times: (row, pipeline) seconds per batch, or (row, 1) if only the slowest pipeline counts.
     """
 
     starts: Indices
@@ -33,7 +36,7 @@ class Options(NamedTuple):
 
 
 class StageChain(NamedTuple):
-    """A plan: how good it is, and where each stage ends and which choice it is."""
+    """A complete plan: its speed, and each stage's end and choice of devices."""
 
     speed: float
     ends: tuple[int, ...]
@@ -52,25 +55,25 @@ class _PartialPlans(NamedTuple):
 def best_chain(
     stages: Sequence[Options],
     num_blocks: int,
-    there: Indices,
+    available: Indices,
     *,
     speed: Callable[[Floats], Floats],
     at_most: Callable[[Indices, Indices], Floats],
     above: float,
     max_pairs: int,
 ) -> StageChain | None:
-    """The fastest choice of an option for every stage, if it is faster than `above`.
+    """Return the fastest choice of one option per stage, or None if it is not faster than `above`.
 
-    max_pairs: of a partial plan and an option that are looked at for a stage. Where there are more, the least
-    promising plans are dropped, and what is found may not be the best.
-
-    there: devices of each kind. speed: times of pipelines (row, ...) -> batches a second, of all together. at_most:
-    (devices used, end of the last stage) -> a speed that nobody can pass who goes on from there.
+    Args:
+        available: the available devices of each kind.
+        speed: (row, ...) times of the pipelines -> the job's batches per second.
+        at_most: (devices used, end of the last stage) -> an upper bound of the speed of any completion.
+        max_pairs: the beam width, in (partial plan, option) pairs per stage. Beyond it the result may not be optimal.
     """
     pipelines = stages[0].times.shape[1]
     plans = _PartialPlans(
         np.zeros(1, np.int64),
-        np.zeros((1, len(there)), np.int64),
+        np.zeros((1, len(available)), np.int64),
         np.zeros((1, pipelines)),
         np.zeros((1, 0, 2), np.int64),
     )
@@ -78,7 +81,7 @@ def best_chain(
         plan, option = _pairs(plans.ends, options, max_pairs)
         used, ends = plans.used[plan] + options.taken[option], options.ends[option]
         left = len(stages) - 1 - number
-        fits = (used <= there).all(1) & (ends <= num_blocks - left if left else ends == num_blocks)
+        fits = (used <= available).all(1) & (ends <= num_blocks - left if left else ends == num_blocks)
         plan, option, used, ends = plan[fits], option[fits], used[fits], ends[fits]
         times = np.maximum(plans.times[plan], options.times[option])
         speeds = speed(times)
@@ -87,7 +90,7 @@ def best_chain(
         best = best[: np.searchsorted(-promise[best], -above * (1 + 1e-9))]
         if not len(best):
             return None
-        best = _different(best, ends, used, times)
+        best = _deduplicate(best, ends, used, times)
         steps = np.stack([ends[best], options.choices[option[best]]], axis=1)
         path = np.concatenate([plans.path[plan[best]], steps[:, None]], axis=1)
         plans = _PartialPlans(ends[best], used[best], times[best], path)
@@ -96,7 +99,7 @@ def best_chain(
 
 
 def _pairs(ends: Indices, options: Options, most: int) -> tuple[Indices, Indices]:
-    """Every plan with every option that begins where it ends: the numbers of both."""
+    """Return the indices of all (plan, option) pairs in which the option starts where the plan ends."""
     first, last = np.searchsorted(options.starts, ends, "left"), np.searchsorted(options.starts, ends, "right")
     many = last - first
     tried = max(1, int(np.searchsorted(np.cumsum(many), most)))
@@ -106,8 +109,8 @@ def _pairs(ends: Indices, options: Options, most: int) -> tuple[Indices, Indices
     return plan, np.arange(len(plan)) + np.repeat(first - before, many)
 
 
-def _different(order: Indices, ends: Indices, used: Indices, times: Floats) -> Indices:
-    """Of plans that end alike, with the same devices and times, the first; of those that have one time, the best."""
+def _deduplicate(order: Indices, ends: Indices, used: Indices, times: Floats) -> Indices:
+    """Drop duplicate plans (same end, devices and times); with a single time, keep only the best of them."""
     same = [ends[order], *used[order].T]
     if times.shape[1] > 1:
         same += [*times[order].T]
@@ -119,7 +122,7 @@ def _different(order: Indices, ends: Indices, used: Indices, times: Floats) -> I
 
 
 def balanced_partition(times: Floats) -> tuple[int, ...] | None:
-    """Where each stage ends, if the slowest is to be as fast as it can: times (stage, i, j); None if none is finite."""
+    """Return the stage ends that minimise the slowest stage, from times (stage, i, j); None if none is finite."""
     best, came = np.full(times.shape[1], np.inf), []
     best[0] = 0.0
     for stage in times:

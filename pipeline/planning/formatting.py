@@ -1,4 +1,4 @@
-"""What is said of plans: a table, why the first one wins, the file of their layouts, and the options of a run."""
+"""Format plans: the ranking, why the best one wins, a device list, and the options of a run."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from pipeline.planning.problem import Problem, Proposal
 
 @dataclass(frozen=True, kw_only=True)
 class SimulatedPlan:
-    """A proposal that was simulated.
+    """A proposal with its simulated results.
 
-    busy: the mean share of time in which devices compute. memory_bytes: by stage.
-
-    memory: the same as a table, by what it is for.
+    Attributes:
+        busy: the mean fraction of time in which the devices compute.
+        memory_bytes: the estimate for each stage.
+        memory: the same as a table, broken down by purpose.
     """
 
     proposal: Proposal
@@ -26,29 +27,29 @@ class SimulatedPlan:
 
 
 def options_of(proposal: Proposal, *, placement: str) -> list[str]:
-    """What makes a training script do it."""
+    """Return the training script's arguments for a proposal."""
     strategy = proposal.strategy
-    words = ["--placement", placement, "--pipeline", strategy.schedule, "--sync", strategy.synchroniser]
-    words += ["--microbatches", str(strategy.parts)] if strategy.parts else []
-    return words + (["--partition", ",".join(map(str, proposal.counts))] if proposal.num_stages > 1 else [])
+    argv = ["--placement", placement, "--pipeline", strategy.schedule, "--sync", strategy.synchroniser]
+    argv += ["--microbatches", str(strategy.parts)] if strategy.parts else []
+    return argv + (["--partition", ",".join(map(str, proposal.counts))] if proposal.num_stages > 1 else [])
 
 
-def without(words: Sequence[str], names: Sequence[str]) -> list[str]:
-    """The words but for these options and their values.
+def without(argv: Sequence[str], names: Sequence[str]) -> list[str]:
+    """Return the arguments without these options and their values.
 
     >>> without(["--a", "1", "--b=2", "--c"], ["--a", "--b"])
     ['--c']
     """
     left, skipped = [], False
-    for word in words:
-        if not skipped and word.partition("=")[0] not in names:
-            left.append(word)
-        skipped = not skipped and word in names
+    for argument in argv:
+        if not skipped and argument.partition("=")[0] not in names:
+            left.append(argument)
+        skipped = not skipped and argument in names
     return left
 
 
 def table(plans: Sequence[SimulatedPlan]) -> str:
-    """A line per plan."""
+    """Format the plans as a table, one per line."""
     lines = [
         f"{'':>2} {'samples/s':>10} {'busy':>5} {'memory':>9}  stages x pipelines, blocks per stage, schedule, sync"
     ]
@@ -65,17 +66,17 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
 
 
 def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
-    """Why the first is better than the second: how much of all devices' speed each uses, and how busy it keeps them."""
-    used = f"1 uses {_used(problem, plans[0]):.0%} of the speed there is"
+    """Compare the two best plans: the share of all devices' speed that each uses, and how busy it keeps them."""
+    used = f"plan 1 uses {_used(problem, plans[0]):.0%} of the available compute"
     first = f"{used}, and its devices compute {plans[0].busy:.0%} of the time"
     if len(plans) == 1:
         return f"{first}; nothing else fits into memory"
     ahead = plans[0].samples_per_s / plans[1].samples_per_s - 1
-    return f"{first}; of 2 it is {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%}: 1 is {ahead:.1%} faster"
+    return f"{first} (plan 2: {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%}); it is {ahead:.1%} faster"
 
 
 def left_out(problem: Problem, plan: SimulatedPlan) -> str:
-    """Which devices have nothing to do, or "" where there are none."""
+    """Name the devices that a plan does not use, or return ""."""
     used = {number for row in plan.proposal.assignment for number in row}
     names = [str(device) for number, (device, _) in enumerate(problem.devices) if number not in used]
     return f"left out, since it is faster without: {', '.join(names)}" if names else ""
@@ -87,7 +88,7 @@ def _used(problem: Problem, plan: SimulatedPlan) -> float:
 
 
 def device_list(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
-    """The layouts as a file of Python that --placement reads."""
+    """Return the plans' layouts as a Python file for --placement."""
     lines = ['"""Layouts that heturun plan has made, the fastest first: a row is a stage, a column a pipeline."""', ""]
     lines += ["from pipeline.placement import rcpu, rgpu", ""]
     for number, plan in enumerate(plans, 1):

@@ -1,4 +1,4 @@
-"""Any devices for any stage: what a layout could be if nobody had drawn one."""
+"""Search over arbitrary assignments of devices to stages, beyond the regular layouts."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from pipeline.planning.dp_partition import Options, StageChain, best_chain
 from pipeline.planning.layouts import groups_of, multisets
 from pipeline.planning.problem import Assignment
 
-MAX_CHOICES = 200  # of devices for a stage
+MAX_CHOICES = 200  # choices of devices per stage
 
 
 class FreeAssignment:
-    """Every choice of devices for every stage of so many pipelines, with links that cost nothing.
+    """All choices of devices for each stage of a stages x pipelines layout, ignoring link costs.
 
-    shared: whether pipelines go at the pace of the slowest.
+    With `shared`, all pipelines run at the speed of the slowest.
     """
 
     def __init__(self, tables: CostTables, stages: int, pipelines: int, *, shared: bool) -> None:
@@ -27,28 +27,28 @@ class FreeAssignment:
         problem = self._problem = tables.problem
         self._groups = groups_of(problem, pipelines, most=MAX_CHOICES)
         kinds = Counter(kind for _, kind in problem.devices)
-        self._there = np.array([sum(kinds[kind] for kind in group) for group in self._groups])
-        self._choices = np.array(list(multisets(pipelines, self._there.tolist())), np.int64)
+        self._available = np.array([sum(kinds[kind] for kind in group) for group in self._groups])
+        self._choices = np.array(list(multisets(pipelines, self._available.tolist())), np.int64)
         seconds = np.stack([tables.seconds[group].max(0) for group in self._groups])
         self._times = seconds * tables.strategy.steps(stages)  # (group, i, j)
 
     def best(self, *, above: float, max_pairs: int) -> StageChain | None:
-        """The fastest choice for every stage, if it is faster than `above`."""
+        """Return the fastest choice for every stage, or None if it is not faster than `above`."""
         every = self._options(above)
         pace = np.array([relative_speeds(self._tables)[group].max() for group in self._groups])
         least = remaining_seconds(self._tables) * self._tables.strategy.steps(self._stages)
 
         def at_most(used: Indices, ends: Indices) -> Floats:
-            left: Floats = (self._there - used) @ pace / least[ends]
+            left: Floats = (self._available - used) @ pace / least[ends]
             return left
 
         return best_chain(
-            self._that_fit(every), self._problem.num_blocks, self._there, speed=self._speed, at_most=at_most,
+            self._that_fit(every), self._problem.num_blocks, self._available, speed=self._speed, at_most=at_most,
             above=above, max_pairs=max_pairs,
         )  # fmt: skip
 
     def _options(self, above: float) -> Options:
-        """Of any stage, if memory did not matter."""
+        """Return the options of a stage, ignoring memory."""
         with np.errstate(divide="ignore"):
             starts, ends = np.nonzero(self._pipelines / self._times.min(0) > above)
         times = self._times[:, starts, ends]  # (group, stage)
@@ -62,7 +62,7 @@ class FreeAssignment:
         return Options(starts[stage], ends[stage], choice, self._choices[choice], of_pipelines[stage, choice])
 
     def _that_fit(self, every: Options) -> list[Options]:
-        """Those that each stage can be."""
+        """Return, for each stage, the options that fit into memory."""
         memory_limit = np.array([self._tables.memory_limit[group].min() for group in self._groups])
         if not np.isfinite(memory_limit).any():
             return [every] * self._stages
@@ -72,7 +72,7 @@ class FreeAssignment:
         return [Options(*(column[mine] for column in every)) for mine in fits]
 
     def assignment(self, chain: StageChain) -> Assignment:
-        """Devices for a chain: the fastest pipeline has the fastest of each stage, on one host if possible."""
+        """Pick the devices for a plan: each stage's fastest go to the same pipeline, on one host if possible."""
         pools = [
             [number for number, (_, kind) in enumerate(self._problem.devices) if kind in group]
             for group in self._groups
@@ -85,7 +85,7 @@ class FreeAssignment:
         return tuple(rows)
 
     def _row(self, groups: Sequence[int], pools: list[list[int]], before: Sequence[int] | None) -> tuple[int, ...]:
-        """A device of each of these groups, out of their pools: where the pipeline is, else where many are left."""
+        """Take one device per group from `pools`: on its pipeline's previous host, else on the host with most left."""
         row = []
         for pipeline, group in enumerate(groups):
             left = Counter(self._host(number) for pool in pools for number in pool)

@@ -1,6 +1,7 @@
-"""Which devices could stand where: all choices for a stage, and the regular layouts that people draw up by hand.
+"""Enumerate the choices of devices for a stage, and the regular layouts.
 
-HetPipe (Park et al., ATC 2020, section 8.1) calls them policies, of four hosts with four alike devices each:
+The regular layouts are the allocation policies of HetPipe (Park et al., ATC 2020, section 8.1). For four hosts with
+four identical devices each:
 
                     node            equal           hybrid
     pipeline 0      A A A A         A B C D         A A D D         a row here is a pipeline
@@ -18,25 +19,25 @@ from math import comb
 from pipeline.planning.problem import Assignment, Problem
 
 
-def multisets(number: int, there: Sequence[int]) -> Iterator[tuple[int, ...]]:
-    """All ways to take so many devices of those that are there of each kind.
+def multisets(number: int, available: Sequence[int]) -> Iterator[tuple[int, ...]]:
+    """Yield every way to take `number` devices, as counts per kind, from the `available` ones.
 
     >>> list(multisets(2, (2, 1)))
     [(2, 0), (1, 1)]
     """
-    if not there:
+    if not available:
         if number == 0:
             yield ()
         return
-    for first in range(min(number, there[0]), -1, -1):
-        if number - first <= sum(there[1:]):
-            yield from ((first, *others) for others in multisets(number - first, there[1:]))
+    for first in range(min(number, available[0]), -1, -1):
+        if number - first <= sum(available[1:]):
+            yield from ((first, *others) for others in multisets(number - first, available[1:]))
 
 
 def groups_of(problem: Problem, pipelines: int, *, most: int) -> list[list[int]]:
-    """The numbers of the kinds, in groups that are taken for alike: as many as have at most `most` choices of devices.
+    """Merge device kinds into groups that are treated as equal, until a stage has at most `most` choices.
 
-    Neighbours by speed go together, those first that have the fewest devices.
+    Kinds of adjacent speed are merged, those with the fewest devices first.
     """
     groups = [[number] for number in sorted(range(len(problem.kinds)), key=lambda each: problem.kinds[each].batch_s)]
     sizes = [sum(kind == group[0] for _, kind in problem.devices) for group in groups]
@@ -48,7 +49,7 @@ def groups_of(problem: Problem, pipelines: int, *, most: int) -> list[list[int]]
 
 
 def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[Assignment]:
-    """Regular layouts of the fastest devices: by node, equal, hybrid."""
+    """Yield the node, equal and hybrid layouts of the fastest devices."""
     fastest = sorted(range(len(problem.devices)), key=lambda number: problem.kind_of(number).batch_s)
     by_host = defaultdict[str, list[int]](list)
     for number in fastest[: stages * pipelines]:
@@ -61,7 +62,7 @@ def regular_layouts(problem: Problem, stages: int, pipelines: int) -> Iterator[A
 
 
 def _paired(hosts: Sequence[Sequence[int]], stages: int) -> list[int]:
-    """The fastest host with the slowest, half a pipeline of each at a time; one in the middle by itself."""
+    """Pair the fastest host with the slowest, half a pipeline from each; an odd host in the middle stays alone."""
     half, found = max(1, stages // 2), list[int]()
     for at in range(-(-len(hosts) // 2)):
         pair = [list(hosts[-1 - at]), list(hosts[at]) if at < len(hosts) // 2 else []]
@@ -73,10 +74,10 @@ def _paired(hosts: Sequence[Sequence[int]], stages: int) -> list[int]:
 
 
 def in_pipelines(numbers: Sequence[int], stages: int) -> Assignment:
-    """Devices in a row are a pipeline."""
+    """Assign consecutive devices to the same pipeline."""
     return tuple(tuple(numbers[stage::stages]) for stage in range(stages))
 
 
 def in_stages(numbers: Sequence[int], pipelines: int) -> Assignment:
-    """Devices in a row are a stage."""
+    """Assign consecutive devices to the same stage."""
     return tuple(tuple(numbers[first : first + pipelines]) for first in range(0, len(numbers), pipelines))

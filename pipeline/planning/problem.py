@@ -1,4 +1,4 @@
-"""What a plan is looked for among, and what one is: devices, ways to train, and who does what."""
+"""The input and the result of the planner's search."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ MessageTime = Callable[[str, str, float], float]  # (from this host, to that one
 
 
 def free_links(source: str, to: str, num_bytes: float) -> float:
-    """Links that cost nothing."""
+    """Return 0: the link model that ignores communication."""
     return 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class DeviceKind:
-    """Devices that are alike.
+    """A set of identical devices.
 
-    costs: of each block, by the number of micro-batches that a batch is split into. memory_bytes: inf if nobody said.
-    cores: what they lose side by side, if they are a host's.
+    Attributes:
+        costs: the number of micro-batches per batch -> each block's cost.
+        memory_bytes: inf if unknown.
+        cores: the slowdown of CPU workers that share a host.
     """
 
     name: str
@@ -34,18 +36,19 @@ class DeviceKind:
 
     @property
     def batch_s(self) -> float:
-        """Seconds of a whole batch on one of them alone."""
+        """The seconds per batch on one such device alone."""
         parts = min(self.costs)
         return parts * sum(block.forward_s + block.backward_s for block in self.costs[parts])
 
 
 @dataclass(frozen=True, order=True)
 class Strategy:
-    """How pipelines work, and what keeps them together.
+    """A schedule and a synchroniser.
 
-    shared: gradients are added up over all before an update, so that everybody goes at the pace of the slowest; else
-    each goes at its own, and what counts is the sum of their speeds. footprint: the synchroniser's memory, where
-    there are replicas.
+    Attributes:
+        shared: gradients are reduced before each update, so all pipelines run at the speed of the slowest. Otherwise
+            their speeds add up.
+        footprint: the synchroniser's memory, if there are replicas.
     """
 
     schedule: str
@@ -56,13 +59,13 @@ class Strategy:
 
     @property
     def parts(self) -> int | None:
-        """What --microbatches has to say; None where batches stay whole."""
+        """The value of --microbatches, or None if the schedule does not split batches."""
         return self.microbatches if SCHEDULES[self.schedule].splits_batches else None
 
     def steps(self, stages: int) -> int:
-        """How many times as long as its slowest stage with a micro-batch a pipeline takes for a batch.
+        """Return a batch's time in units of the slowest stage's time per micro-batch.
 
-        M where the pipe stays full; M + S - 1 where it runs empty after each (Huang et al., 2019).
+        That is M if the pipeline stays full, and M + S - 1 if it is flushed after each batch (Huang et al., 2019).
         """
         flushed = SCHEDULES[self.schedule].splits_batches
         return self.microbatches + (stages - 1) * flushed
@@ -70,10 +73,13 @@ class Strategy:
 
 @dataclass(frozen=True, kw_only=True)
 class Problem:
-    """Everything that a search is told.
+    """The input of the search.
 
-    kinds: of devices; devices: each with the number of its kind. moments: that the optimiser keeps of every weight.
-    input_bytes: of a whole batch, as the first stage gets it. recompute: micro-batches wait with their inputs alone.
+    Attributes:
+        devices: each device with the index of its kind.
+        moments: the optimiser's state tensors per parameter.
+        input_bytes: of a whole batch at the first stage.
+        recompute: whether micro-batches in flight keep only their inputs.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -91,16 +97,16 @@ class Problem:
         return len(next(iter(self.kinds[0].costs.values())))
 
     def kind_of(self, number: int) -> DeviceKind:
-        """Of the device of this number."""
+        """Return the kind of the device with this index."""
         return self.kinds[self.devices[number][1]]
 
 
-Assignment = tuple[tuple[int, ...], ...]  # [stage][pipeline] -> number of a device
+Assignment = tuple[tuple[int, ...], ...]  # [stage][pipeline] -> device index
 
 
 @dataclass(frozen=True)
 class Proposal:
-    """Who does what: `counts` blocks to each stage; and how many batches a second that is, by the slowest stages."""
+    """A plan: strategy, devices, blocks per stage (`counts`), and its estimated throughput."""
 
     strategy: Strategy
     assignment: Assignment

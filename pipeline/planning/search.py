@@ -1,12 +1,12 @@
-"""The search for the fastest way to train on devices that are not alike.
+"""Search for the fastest way to train on heterogeneous devices.
 
-    every way to train x stages x pipelines
-        1  layouts as people draw them ─► even cut ─► a speed; the fastest of these go first in
-        2  any devices for any stage   ─► chain.py ─► seats, hosts together ─► best cut of that, with its links
+    for every strategy x stages x pipelines:
+        1  regular layouts ─► balanced partition ─► a speed, which orders step 2
+        2  any devices for any stage ─► dp_partition.py ─► assignment by host ─► best partition, with link costs
 
-A slow device that holds up others is left out. For up to FEW devices, with links that cost nothing, nobody finds a
-faster plan. In large clusters the least promising partial plans are dropped, and devices that are nearly alike count as
-alike; with slow links the seats are good ones, and not proven to be the best.
+A slow device that would hold up others is left out. For up to FEW devices and free links the result is optimal. In
+large clusters the least promising partial plans are dropped and similar devices are treated as equal; with slow links
+the assignment is heuristic.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from pipeline.planning.layouts import regular_layouts
 from pipeline.planning.problem import Assignment, Problem, Proposal, Strategy
 
 KEPT = 8  # proposals
-FEW = 8  # devices of which nothing is left out
-MAX_PAIRS = 1 << 12  # of partial plans and options that are looked at for a stage where there are more devices
-MAX_TASKS = 60  # that are looked at closely then
+FEW = 8  # up to this many devices, the search is exhaustive
+MAX_PAIRS = 1 << 12  # the beam width for more devices
+MAX_TASKS = 60  # layout sizes searched in step 2 for more devices
 
 
 class _LayoutSize(NamedTuple):
-    """Layouts of so many stages and pipelines that train in one way; none is faster than `limit`."""
+    """The layouts of one strategy and size; `limit` bounds their speed."""
 
     limit: float
     tables: CostTables
@@ -39,12 +39,12 @@ class _LayoutSize(NamedTuple):
 
     @property
     def group(self) -> tuple[Strategy, int]:
-        """Of which one proposal is made."""
+        """The key under which one proposal is kept."""
         return self.tables.strategy, self.stages
 
 
 class _Best:
-    """The fastest proposal for every way and number of stages."""
+    """The fastest proposal for each strategy and number of stages."""
 
     def __init__(self, kept: int) -> None:
         self._found: dict[tuple[Strategy, int], Proposal] = {}
@@ -55,12 +55,12 @@ class _Best:
             self._found[proposal.strategy, proposal.num_stages] = proposal
 
     def to_beat(self, task: _LayoutSize) -> float:
-        """What is slower than this changes nothing."""
+        """Return the speed that a proposal must exceed to be kept."""
         speeds = [each.batches_per_s for each in self.sorted()]
         return max(self._speed_of(task.group), speeds[-1] if len(speeds) == self._kept else 0.0)
 
     def sorted(self) -> list[Proposal]:
-        """The fastest first, and of equally fast ones that with the fewest stages."""
+        """Return the kept proposals, the fastest first; ties go to fewer stages."""
         return sorted(self._found.values(), key=lambda each: (-each.batches_per_s, each.num_stages))[: self._kept]
 
     def _speed_of(self, group: tuple[Strategy, int]) -> float:
@@ -68,9 +68,9 @@ class _Best:
 
 
 def search(problem: Problem, *, kept: int = KEPT) -> list[Proposal]:
-    """The best proposals, the fastest first: at most one for every way to train and number of stages.
+    """Return the best proposals, the fastest first, at most one per strategy and number of stages.
 
-    None at all: the model does not fit into these devices' memory.
+    The list is empty if the model does not fit into the devices' memory.
     """
     best, promising = _Best(kept), list[tuple[float, _LayoutSize]]()
     for task in _tasks(problem):
@@ -85,23 +85,23 @@ def search(problem: Problem, *, kept: int = KEPT) -> list[Proposal]:
     promising.sort(key=lambda each: (-each[0], -each[1].limit))
     few = len(problem.devices) <= FEW
     for _, task in promising if few else promising[:MAX_TASKS]:
-        for assignment in _freely(task, best, max_pairs=1 << 20 if few else MAX_PAIRS):
+        for assignment in _free_assignments(task, best, max_pairs=1 << 20 if few else MAX_PAIRS):
             best.take(even(task.tables, assignment))
-            best.take(_best_cut(task.tables, assignment, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
+            best.take(_best_partition(task.tables, assignment, above=best.to_beat(task), max_pairs=MAX_PAIRS * 4))
     return best.sorted()
 
 
 def best_partition(problem: Problem, strategy: Strategy, assignment: Assignment) -> Proposal | None:
-    """The fastest cut for devices that already have their places; None if the model does not fit into them."""
-    return _best_cut(CostTables(problem, strategy), assignment, above=0.0, max_pairs=1 << 20)
+    """Return the fastest partition for a given assignment of devices, or None if the model does not fit."""
+    return _best_partition(CostTables(problem, strategy), assignment, above=0.0, max_pairs=1 << 20)
 
 
 def _tasks(problem: Problem) -> list[_LayoutSize]:
-    """All there are, the highest limits and the fewest stages first."""
+    """Return all layout sizes, the highest bounds and the fewest stages first."""
     number, tasks = len(problem.devices), []
     alone = {
         (strategy.schedule, strategy.microbatches): strategy for strategy in reversed(problem.strategies)
-    }.values()  # others do the same
+    }.values()  # with one pipeline, synchronisers do not differ
     for strategy in problem.strategies:
         tables = CostTables(problem, strategy)
         pace = sorted(relative_speeds(tables)[[kind for _, kind in problem.devices]], reverse=True)
@@ -114,10 +114,10 @@ def _tasks(problem: Problem) -> list[_LayoutSize]:
     return sorted(tasks, key=lambda task: (-task.limit, task.stages))
 
 
-def _freely(task: _LayoutSize, best: _Best, *, max_pairs: int) -> Iterator[Assignment]:
-    """Any devices for any stage, if that may be faster than what there is.
+def _free_assignments(task: _LayoutSize, best: _Best, *, max_pairs: int) -> Iterator[Assignment]:
+    """Yield free assignments that may beat the best proposal so far.
 
-    Pipelines of even speed are sooner found, and good for those too that need not be even.
+    Assignments with equally fast pipelines come first: they are quicker to find, and suit the other strategies too.
     """
     for shared in dict.fromkeys([True, task.tables.strategy.shared]):
         above = best.to_beat(task)
@@ -129,14 +129,14 @@ def _freely(task: _LayoutSize, best: _Best, *, max_pairs: int) -> Iterator[Assig
 
 
 def even(tables: CostTables, assignment: Assignment) -> Proposal | None:
-    """The cut whose slowest stage, of all pipelines, is the fastest; None if the model does not fit."""
+    """Return the proposal that minimises the slowest stage of all pipelines, or None if the model does not fit."""
     times = tables.stage_times(assignment)
     ends = balanced_partition(times.max(3))
     return None if ends is None else _proposal(tables.strategy, assignment, ends, times)
 
 
-def _best_cut(tables: CostTables, assignment: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
-    """The fastest cut, if it is faster than `above`: another than the even one where pipelines need not be even."""
+def _best_partition(tables: CostTables, assignment: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
+    """Return the fastest partition if it beats `above`. It may be unbalanced if pipelines run independently."""
     times, speed = tables.stage_times(assignment), speeds_of(len(assignment[0]), shared=tables.strategy.shared)
     compared = times.max(3, keepdims=True) if tables.strategy.shared else times
     found = best_chain(
@@ -148,14 +148,14 @@ def _best_cut(tables: CostTables, assignment: Assignment, *, above: float, max_p
 
 
 def _rows_of(times: Floats, wanted: NDArray[np.bool_]) -> Options:
-    """(i, j, pipeline) -> options without a choice."""
+    """Convert (i, j, pipeline) times to options without a choice of devices."""
     starts, ends = np.nonzero(wanted)
     nothing = np.zeros(len(starts), np.int64)
     return Options(starts, ends, nothing, np.zeros((len(starts), 0), np.int64), times[starts, ends])
 
 
 def _proposal(strategy: Strategy, assignment: Assignment, ends: tuple[int, ...], times: Floats) -> Proposal:
-    """What this cut comes to: times (stage, i, j, pipeline)."""
+    """Build the proposal of a partition from (stage, i, j, pipeline) times."""
     starts = (0, *ends[:-1])
     slowest = times[np.arange(len(ends)), starts, ends].max(0)
     speed = len(slowest) / slowest.max() if strategy.shared else (1 / slowest).sum()

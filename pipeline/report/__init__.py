@@ -1,1 +1,1 @@
-"""Logs, metrics, and the summary and pictures of a run."""
+"""A run's logs, metrics, summary and plots."""

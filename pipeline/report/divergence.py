@@ -1,7 +1,7 @@
-"""A loss that is not a number any more does not heal: whether to go on, decided from one loss after the other.
+"""Detect divergence from consecutive non-finite losses.
 
-update   11    12    13    14    15
-loss     2.1   nan   2.0   inf   nan   nan      three in a row: --nan stop ends the run, warn says so once
+update   11    12    13    14    15    16
+loss     2.1   nan   2.0   inf   nan   nan      three in a row: --nan stop ends the run, --nan warn warns once
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ import math
 
 from pipeline.errors import UserError
 
-MAX_NON_FINITE = 3  # losses that are not finite before anything is done about it
+MAX_NON_FINITE = 3  # consecutive non-finite losses that count as divergence
 
 
 class DivergenceCheck:
-    """Looks at the losses of a run in order; `policy` is "stop", "warn" or "off"."""
+    """Checks a run's losses in order; `policy` is "stop", "warn" or "off"."""
 
     def __init__(self, policy: str) -> None:
         self._policy = policy
-        self._first = 0.0  # the first update of the row
-        self._bad = 0  # how many in a row
+        self._first = 0.0  # the update of the first of them
+        self._bad = 0  # consecutive non-finite losses
 
     def see(self, update: float, loss: float) -> str | None:
-        """Takes the loss of an update in; a warning, if there is one.
+        """Check an update's loss, and return a warning or None.
 
         Raises:
             UserError: --nan stop, and too many losses in a row are not finite.
@@ -38,6 +38,6 @@ class DivergenceCheck:
         if self._policy == "stop":
             raise UserError(
                 f"{text}: the training has diverged; give a lower --learning-rate, a longer warm-up or "
-                "--clip-grad-norm, or go on all the same with --nan warn"
+                "--clip-grad-norm, or continue with --nan warn"
             )
-        return f"warning: {text}; the run goes on (--nan warn)"
+        return f"warning: {text}; the run continues (--nan warn)"

@@ -1,10 +1,10 @@
-"""A worker's diary: one JSON line per event with the time of day, for looking back at what faults did to a job.
+"""A worker's event log, one timestamped JSON line per event, for analysing a job after faults.
 
-    HETURUN_DIARY=FOLDER heturun ...        FOLDER/p2.s0.i1.jsonl: stage 0 of pipeline 2, started again once;
-                                            FOLDER/server0.i0.jsonl: a server, which notes its ledger at the end
-    {"event": "update", "time": 1754.25, "k": 40, "ticket": 113, "mixed": 37}
+    HETURUN_DIARY=DIR heturun ...           DIR/p2.s0.i1.jsonl: stage 0 of pipeline 2, after one restart;
+                                            DIR/server0.i0.jsonl: a parameter server, with its ledger at the end
+    {"event": "update", "time": 1754.25, "k": 40, "ticket": 113, "mixed": 37}       "ticket" is the global batch index
 
-Lines reach the system one by one, so that a killed process leaves all it wrote. Without the variable nothing is kept.
+The file is line-buffered, so a killed process loses nothing. Without the variable nothing is written.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ VARIABLE = "HETURUN_DIARY"
 
 
 class EventLog:
-    """Writes events down; `open` says whether anybody reads them, and so whether hashes are worth their time."""
+    """Appends events to a file; `open` is False if there is none, so that callers can skip expensive values."""
 
     def __init__(self, path: Path | None) -> None:
         self.open = path is not None
@@ -32,12 +32,12 @@ class EventLog:
 
     @classmethod
     def of(cls, *, pipeline: int, stage: int, incarnation: int) -> EventLog:
-        """This worker's, in the folder that the environment names."""
+        """Open a worker's log in the directory that the environment names."""
         return cls.named(f"p{pipeline}.s{stage}.i{incarnation}")
 
     @classmethod
     def named(cls, name: str) -> EventLog:
-        """That of another process, there."""
+        """Open the log of any process by name, in that directory."""
         folder = os.environ.get(VARIABLE)
         if not folder:
             return cls(None)
@@ -47,18 +47,18 @@ class EventLog:
         return event_log
 
     def note(self, event: str, **values: Any) -> None:
-        """Writes one line."""
+        """Write one event."""
         if self._file is not None:
             self._file.write(json.dumps({"event": event, "time": time(), **values}) + "\n")
 
     def note_state(self, event: str, tensors: Mapping[str, Tensor], **values: Any) -> None:
-        """Writes one line with the hash of these tensors, by which two replicas can be compared bit for bit."""
+        """Write one event with a hash of these tensors, so that replicas can be compared bit for bit."""
         if self.open:
             self.note(event, state=digest(tensors), **values)
 
 
 def digest(tensors: Mapping[str, Tensor]) -> str:
-    """A hash of names, shapes and bits."""
+    """Return a hash of the tensors' names, types, shapes and bytes."""
     found = hashlib.sha256()
     for name, tensor in sorted(tensors.items()):
         found.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())

@@ -1,8 +1,8 @@
-"""How fast a worker is of late, and where its time goes: what it says of itself when somebody looks at the job.
+"""A worker's recent throughput and time shares, for `heturun top`.
 
-update  │ │ │ │ │ │ │ │ │  stop  │ │ │ │ │ │
-mark    ▼   ▼   ▼   ▼   ▼        ▼   ▼   ▼        all counts, at most every EVERY_S; the clock stands still at a stop
-        └──────── the last MARKS of them ┘        speed and shares are what happened between the oldest and the newest
+update  │ │ │ │ │ │ │ │ │  sync  │ │ │ │ │ │
+mark    ▼   ▼   ▼   ▼   ▼  point ▼   ▼   ▼        counters, sampled at most every EVERY_S; sync points do not count
+        └──────── the last MARKS of them ┘        rates are computed between the oldest and the newest mark
 """
 
 from __future__ import annotations
@@ -16,10 +16,7 @@ MARKS = 20
 
 
 class Mark(NamedTuple):
-    """What a worker had done at a time: everything since it began.
-
-    busy_s: spent computing. waited_s: spent waiting for replicas.
-    """
+    """A sample of a worker's cumulative counters; `busy_s` is computing, `waited_s` waiting for replicas."""
 
     time: float
     updates: int
@@ -29,10 +26,12 @@ class Mark(NamedTuple):
 
 
 class RecentThroughput(NamedTuple):
-    """What a worker does of late.
+    """A worker's recent rates.
 
-    own_s: seconds of its own computing for an update. busy, waits: the shares of time in which it computes and in which
-    it waits for replicas; what is left went into waiting for the other stages of its pipeline, for data, and mixing.
+    Attributes:
+        own_s: compute seconds per update.
+        busy, waits: the fractions of time spent computing and waiting for replicas. The rest is waiting for other
+        stages and for data, and mixing.
     """
 
     samples_per_s: float
@@ -42,9 +41,9 @@ class RecentThroughput(NamedTuple):
 
 
 def throughput_of(marks: Sequence[Mark], now: float) -> RecentThroughput | None:
-    """What happened between these marks; None where nothing did.
+    """Return the rates between these marks, or None if there was no update.
 
-    An update that takes more than twice as long as any before it makes the pace slower already now.
+    If the next mark is overdue by twice the longest interval so far, the time since the last one counts too.
 
     >>> throughput_of([Mark(0, 0, 0, 0, 0), Mark(2, 4, 32, 1.5, 0.25)], now=2)
     RecentThroughput(samples_per_s=16.0, own_s=0.375, busy=0.75, waits=0.125)
@@ -68,47 +67,48 @@ def throughput_of(marks: Sequence[Mark], now: float) -> RecentThroughput | None:
 
 
 class LiveStats:
-    """Counts for the thread that trains, and tells any other.
+    """Counters that the training thread updates and any thread may read.
 
     Args:
-        spent: seconds that went into computing, and into waiting for replicas; called by the thread that trains.
-        now: the time in seconds.
+        spent: returns the seconds spent computing and waiting for replicas; called by the training thread.
+        now: the clock, in seconds.
 
     Attributes:
-        trains: whether it does, and is not at a stop or yet to begin. updates: made so far.
+        trains: whether the worker is training, as opposed to starting or at a sync point.
+        updates: the updates so far.
     """
 
     def __init__(self, spent: Callable[[], tuple[float, float]], *, now: Callable[[], float]) -> None:
         self._spent, self._now = spent, now
-        self._marks: tuple[Mark, ...] = ()  # replaced as a whole, so that another thread may look at any time
+        self._marks: tuple[Mark, ...] = ()  # replaced as a whole, so that other threads can read it without a lock
         self._stopped_at, self._stood_s = now(), 0.0
         self._due = 0.0
         self.trains, self.updates = False, 0
 
     def begin(self, samples: int) -> None:
-        """Training begins, or goes on after a stop; `samples` were trained so far."""
+        """Start or resume the clock; `samples` is the total so far."""
         self._stood_s += self._now() - self._stopped_at
         self.trains = True
         if not self._marks:
             self._mark(self._time(), samples)
 
     def stop(self) -> None:
-        """Training stands still: to validate, to save."""
+        """Pause the clock for a sync point."""
         self._stopped_at, self.trains = self._now(), False
 
     def updated(self, samples: int) -> None:
-        """An update was made; `samples` were trained so far."""
+        """Count an update; `samples` is the total so far."""
         self.updates += 1
         now = self._time()
         if now >= self._due:
             self._mark(now, samples)
 
     def pace(self) -> RecentThroughput | None:
-        """What it does of late; None before its first updates."""
+        """Return the recent rates, or None before the first updates."""
         return throughput_of(self._marks, self._time())
 
     def _time(self) -> float:
-        """Of training."""
+        """Return the time spent training."""
         return (self._now() if self.trains else self._stopped_at) - self._stood_s
 
     def _mark(self, now: float, samples: int) -> None:

@@ -1,10 +1,10 @@
-"""What a run says while it trains: each event once, as a line and to every writer; sums that wait on the device.
+"""Log each training event once, to the console and to every writer; collect metric sums without waiting for the device.
 
     window = Window();  window.add(loss=loss_sum, correct=hits, samples=64)        # in the hot path: no .item()
     sums = window.take().sums()                                                    # when a line is due
     log.window(epoch=0, batch=20, update=20, sums=..., samples=1280, seconds=1.5, lr=0.1)
 
-Sums, not means, are collected and added over replicas, so uneven shards and short last batches weigh what they hold.
+Sums, not means, are added over replicas, so unequal shards and short last batches are weighted correctly.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ class WindowValues(NamedTuple):
     columns: Mapping[str, list[float]]
 
     def sums(self) -> dict[str, float]:
-        """The sum of every column, exactly rounded."""
+        """Return the correctly rounded sum of each column."""
         return {name: math.fsum(column) for name, column in self.columns.items()}
 
     def each(self) -> list[dict[str, float]]:
-        """The rows one by one."""
+        """Return one dict per `Window.add`."""
         return [dict(zip(self.columns, row, strict=True)) for row in zip(*self.columns.values(), strict=True)]
 
 
@@ -61,7 +61,7 @@ class Window:
             self._read_waiting()
 
     def take(self) -> WindowValues:
-        """Everything added since the last `take`, as numbers; waits for the device once per name."""
+        """Return everything added since the last call. Waits for the device once per name."""
         self._read_waiting()
         read, self._read = self._read, {}
         return WindowValues(read)
@@ -73,17 +73,17 @@ class Window:
 
 
 def run_name(name: str, *, now: datetime) -> str:
-    """What a run is called, and its folder in --runs: as it was told, else by the time."""
+    """Return the name of the run's directory in --runs: the given name, or the time."""
     return name or now.strftime("%Y-%m-%d_%H-%M-%S")
 
 
-MAX_POINTS = 200_000  # of a curve: it goes into every checkpoint
+MAX_POINTS = 200_000  # of the loss curve, which every checkpoint stores
 
 
 class Losses:
-    """The loss of every update, from the sums of all pipelines that have said theirs; some say them a little later.
+    """The loss curve, from the sums of all pipelines, some of which report late.
 
-    Of a very long run every second point is forgotten now and then.
+    Beyond `MAX_POINTS`, every second point is dropped.
 
     >>> losses = Losses(lambda sums: {"loss": sums["loss"] / sums["samples"]})
     >>> losses.add(1, {"loss": 2.0, "samples": 1.0})
@@ -99,7 +99,7 @@ class Losses:
         self.last: float | None = None
 
     def add(self, update: float, sums: Sums) -> None:
-        """What one pipeline, or all, has done for this update."""
+        """Add the sums of one or more pipelines for this update."""
         self._open[update] = add_sums(self._open.get(update, {}), sums)
         self.last = self._means(self._open[update])["loss"]
         while len(self._open) > self._most:
@@ -109,17 +109,17 @@ class Losses:
             del self._settled[1::2]
 
     def points(self) -> list[tuple[float, float]]:
-        """(update, loss), in order."""
+        """Return (update, loss) pairs in order."""
         recent = [(update, self._means(sums)["loss"]) for update, sums in self._open.items()]
         return sorted((*self._settled, *recent), key=lambda point: point[0])
 
     def restore(self, points: Iterable[tuple[float, float]]) -> None:
-        """Goes on from the points of an earlier run."""
+        """Continue from the points of a checkpoint."""
         self._settled, self._open = list(points), {}
 
 
 class Traffic(NamedTuple):
-    """Between replicas, over all workers: bytes with all that is around them, those of numbers, until which update."""
+    """Bytes sent between replicas by all workers until `update`: in total, and the tensor payload alone."""
 
     bytes: float = 0.0
     payload_bytes: float = 0.0
@@ -127,10 +127,10 @@ class Traffic(NamedTuple):
 
 
 class MetricsLogger:
-    """Says each event once: a line on the console, the same numbers to every writer, the losses to `losses`.
+    """Logs each event as a console line and to every writer, and keeps the curves for the report.
 
-    `validations` holds (update, loss) for every validation, and `reached` (bytes sent between replicas until then,
-    accuracy): the report draws them, and the losses. `extra` values (bubble, memory_bytes ...) only go to the writers.
+    `validations` holds (update, loss), and `reached` (bytes sent between replicas, accuracy), for each validation.
+    `extra` values (bubble, memory_bytes ...) go only to the writers.
     """
 
     def __init__(
@@ -155,16 +155,16 @@ class MetricsLogger:
         return self.losses.points()
 
     def start(self, epochs: int, iterations: int, **extra: Any) -> None:
-        """The run begins."""
+        """Log the start of the run."""
         self.info(training_line(epochs, iterations))
         self._write("start", {"epochs": epochs, "iterations": iterations, **extra})
 
     def settings(self, values: Mapping[str, Any], *, batches: int) -> None:
-        """What the run was told, after `batches` batches; to the writers only."""
+        """Log the run's settings, at its start or resumption after `batches` batches, to the writers only."""
         self._write("settings", {"batches": batches, **values})
 
     def go_on(self, update: int) -> None:
-        """The run stands after `update` updates."""
+        """Set the update from which the next window is counted."""
         self._update = update
 
     def window(
@@ -179,9 +179,9 @@ class MetricsLogger:
         lr: float,
         **extra: Any,
     ) -> None:
-        """`batch` batches of the epoch and `update` updates of the run are done.
+        """Log a window that ends at `batch` of the epoch and `update` of the run.
 
-        All pipelines have trained `samples` in the `seconds` since the last window; `sums` are what was heard of them.
+        All pipelines together trained `samples` in its `seconds`; `sums` has the metrics reported so far.
         """
         means = self._criterion.means(sums)
         speed = samples / seconds if seconds > 0 else 0.0
@@ -189,19 +189,19 @@ class MetricsLogger:
         if shown:
             self.info(speed_line(epoch, batch, samples_per_s=speed, shown=shown))
         values = {"samples_per_s": speed, "step_s": seconds / max(1, update - self._update), **means, "lr": lr}
-        values["samples"] = sums.get("samples", 0.0)  # that the means are of
+        values["samples"] = sums.get("samples", 0.0)  # the samples behind the means
         self._write("window", {"epoch": epoch, "batch": batch, "update": update, **values, **extra})
         self._update = update
 
     def epoch(self, *, epoch: int, update: int, sums: Sums, lr: float, seconds: float, **extra: Any) -> None:
-        """An epoch is over; `sums` are those of all its batches, over all replicas."""
+        """Log the end of an epoch; `sums` covers all its batches on all replicas."""
         means = self._criterion.means(sums)
         self.info(self._criterion.wording.train.format(epoch=epoch, lr=lr, seconds=seconds, **means))
         values = {"epoch": epoch, "update": update, **means, "lr": lr, "seconds": seconds}
         self._write("train", {**values, "samples": sums.get("samples", 0.0), **extra})
 
     def traffic(self, *, epoch: int, update: int, more: Traffic) -> None:
-        """What all replicas have sent each other since the last time, over these updates."""
+        """Log the bytes that all replicas have sent each other since the last call."""
         if not more.bytes:
             return
         updates = max(1, update - self.sent.update)
@@ -210,7 +210,7 @@ class MetricsLogger:
         self._write("sent", {"epoch": epoch, **self.sent._asdict(), **each})
 
     def validation(self, *, epoch: int, update: int, sums: Sums, **extra: Any) -> None:
-        """A validation is over; `sums` are those of the whole validation set."""
+        """Log a validation; `sums` covers the whole validation set."""
         means = self._criterion.means(sums)
         self.info(self._criterion.wording.validation.format(epoch=epoch, **means))
         self.validations.append((update, means["loss"]))
@@ -226,7 +226,7 @@ class MetricsLogger:
             logger.info(line)
 
     def event(self, event: str, values: Mapping[str, Any]) -> None:
-        """Anything else, to the writers only."""
+        """Log any other event, to the writers only."""
         self._write(event, values)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The pictures of a run: the timeline of the last steps, the loss curve; and of gossip before there is one."""
+"""Plots: timelines, loss and accuracy curves, gossip convergence, and scaling."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from pipeline.core.trace import Span, format_stages, kind, number, stage_of, sta
 Curve = Sequence[tuple[float, float]]  # (update, loss)
 
 BOXES = {op.value: op.traits.box for op in Op}  # by the letters of an action
-PALEST = 0.6  # how far the colour of a worker's last stage is from that of its first, on the way to white
+PALEST = 0.6  # how far the colour of a worker's last stage is blended towards white
 _DPI = 110
 
 
 def draw_timeline(path: str | Path, spans: Sequence[Span]) -> None:
-    """A Gantt chart as a PNG: a row per worker of each pipeline, a box per action, its micro-batch in it if it fits.
+    """Write a Gantt chart as a PNG: a row per worker, a box per action, with its micro-batch number where it fits.
 
-    Where a worker holds several stages, the boxes of later ones are paler.
+    If a worker holds several stages, later ones are paler.
     """
     draw_timelines(path, {"Timeline of the last steps": spans})
 
 
 def draw_timelines(path: str | Path, jobs: Mapping[str, Sequence[Span]]) -> None:
-    """The same for several jobs, title -> spans, one below the other, each from its own beginning, on one scale."""
+    """Write the Gantt charts of several jobs (title -> spans) below each other, on one time scale."""
     length_ms = max(_length_ms(spans) for spans in jobs.values())
     rows = [len(stages_held(spans)) for spans in jobs.values()]
     figure, panels = _figure(width=14, height=1.6 * len(jobs) + 0.5 * sum(rows), rows=rows)
@@ -64,10 +64,10 @@ def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
 
 
 def draw_losses(path: str | Path, curve: Curve, validations: Curve) -> None:
-    """The training loss of every batch, its moving average, and the validations, as a PNG.
+    """Write a PNG of the training loss per batch, its moving average, and the validation losses.
 
-    Validations far above the training loss (early ones, while BatchNorm's statistics lag behind) are drawn at the upper
-    edge with their value beside them, so that the rest stays readable.
+    A validation loss far above the training loss (early on, while BatchNorm's statistics lag) is drawn at the upper
+    edge with its value, so that the rest stays readable.
     """
     figure, axes = _figure(width=8, height=4.5)
     updates = [update for update, _ in curve]
@@ -89,7 +89,7 @@ def draw_losses(path: str | Path, curve: Curve, validations: Curve) -> None:
 
 
 def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
-    """The accuracy of every validation against the megabytes that replicas had sent each other by then, as a PNG."""
+    """Write a PNG of each validation's accuracy against the megabytes sent between replicas until then."""
     figure, axes = _figure(width=8, height=4.5)
     axes.plot([sent / 1e6 for sent, _ in reached], [accuracy for _, accuracy in reached], "o-", color="#f58518")
     axes.set_xlabel("MB sent between replicas, all workers")
@@ -100,13 +100,13 @@ def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
 
 
 def draw_distances(path: str | Path, found: Mapping[float, Sequence[float]], *, best: float | None, title: str) -> None:
-    """How far replicas are apart after every round, of what they were at first, for each step size, as a PNG.
+    """Write a PNG of the relative consensus distance per gossip round, for each step size.
 
-    The best one is drawn thicker; those that diverge leave the picture at its upper edge.
+    The best one is drawn thicker; diverging ones leave the plot at the top.
     """
     names = {stepsize: f"{stepsize:.2g}" + (", the best" if stepsize == best else "") for stepsize in found}
     curves = {names[stepsize]: [1.0, *distances] for stepsize, distances in found.items()}
-    thick, measured = None if best is None else names[best], "distance to the mean, of that at first"
+    thick, measured = None if best is None else names[best], "consensus distance, relative to round 0"
     draw_convergence(path, curves, best=thick, title=title, names="step size", measured=measured)
 
 
@@ -120,9 +120,13 @@ def draw_convergence(
     names: str | None = None,
     lowest: float = 1e-7,
 ) -> None:
-    """Numbers that begin at about 1 and should go to 0 in rounds, a line for each name, as a PNG.
+    """Write a PNG of curves that start near 1 and should fall to 0 over rounds, on a log scale.
 
-    best: is drawn thicker. names: what they are names of. lowest: of what is shown.
+    Args:
+        measured: the label of the y axis.
+        best: the curve to draw thicker.
+        names: the legend's title.
+        lowest: the lower limit of the y axis.
     """
     figure, axes = _figure(width=8, height=4.5)
     for place, (name, curve) in enumerate(curves.items()):
@@ -138,7 +142,7 @@ def draw_convergence(
 
 
 def draw_scaling(path: str | Path, found: Mapping[str, Sequence[tuple[int, float]]], *, title: str) -> None:
-    """Samples per second against the number of pipelines, a line for each name, both axes in powers, as a PNG."""
+    """Write a log-log PNG of samples per second against the number of pipelines, one line per name."""
     figure, axes = _figure(width=9, height=5.5)
     for place, (name, curve) in enumerate(found.items()):
         style = ("-", "--", ":")[place // 10 % 3]
@@ -154,14 +158,14 @@ def draw_scaling(path: str | Path, found: Mapping[str, Sequence[tuple[int, float
 
 
 def _upper_edge(curve: Curve) -> float:
-    """Half as much again as the highest training loss; no edge where there is none."""
+    """Return 1.5 times the highest finite training loss, or inf without one."""
     return 1.5 * max((loss for _, loss in curve if math.isfinite(loss)), default=math.inf)
 
 
 def smooth(values: Sequence[float], *, window: int | None = None) -> list[float]:
-    """The mean of each value and its neighbours, `window` in all (by default a thirtieth of the values).
+    """Return the centred moving average over `window` values (by default a thirtieth of them).
 
-    NaN and infinity are left out; where only they are, the mean is NaN.
+    Non-finite values are skipped; a window without finite values gives NaN.
     """
     half = (window or max(1, len(values) // 30)) // 2
     finite = [math.isfinite(value) for value in values]
@@ -176,7 +180,7 @@ def smooth(values: Sequence[float], *, window: int | None = None) -> list[float]
 
 
 def _boxes(spans: Sequence[Span]) -> list[tuple[Box, list[Span]]]:
-    """The spans of each kind of box that occurs; the grey ones first, so that they lie below."""
+    """Group the spans by box style, the grey ones first so that they are drawn underneath."""
     found: dict[Box, list[Span]] = {box: [] for box in (OTHER, *BOXES.values())}
     for span in spans:
         found[BOXES.get(kind(span.action), OTHER)].append(span)
@@ -184,7 +188,7 @@ def _boxes(spans: Sequence[Span]) -> list[tuple[Box, list[Span]]]:
 
 
 def _paler(box: Box, stages: Sequence[int], stage: int | None) -> str:
-    """The colour of a box for one of its worker's stages: the first one has the box's own.
+    """Return a box's colour for one of its worker's stages; the first stage has the full colour.
 
     >>> _paler(Box("forward", "#4c78a8"), [0, 2], 0), _paler(Box("forward", "#4c78a8"), [0, 2], 2)
     ('#4c78a8', '#b7c9dc')
@@ -207,16 +211,13 @@ def _number_boxes(
 
 
 def _ink(colour: str) -> str:
-    """What can be read on it."""
+    """Return the text colour that is readable on this background."""
     red, green, blue = bytes.fromhex(colour[1:])
     return "black" if 0.299 * red + 0.587 * green + 0.114 * blue > 140 else "white"
 
 
 def _figure(*, width: float, height: float, rows: Sequence[int] = ()) -> tuple[Any, Any]:
-    """A figure that draws into memory, without pyplot's global state, and its axes.
-
-    rows: for several axes, one below the other, how high each is beside the others.
-    """
+    """Return a figure that does not use pyplot's global state, and its axes; `rows` gives several axes' heights."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 

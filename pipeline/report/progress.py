@@ -1,4 +1,4 @@
-"""How far the job is, as a live bar: the launcher's if there is one, else our own on a terminal, else nothing."""
+"""The live progress bar: drawn by the launcher if there is one, else on the terminal, else not at all."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Protocol, TextIO
 
 
 class ProgressSink(Protocol):
-    """The launcher's end: `pipeline.cluster.launcher_client.LauncherClient`."""
+    """The launcher's progress interface (`pipeline.cluster.launcher_client.LauncherClient`)."""
 
     def progress(self, done: int, total: int, text: str) -> None: ...
 
@@ -18,7 +18,7 @@ class Progress(Protocol):
 
 
 class NoProgress:
-    """Nobody looks."""
+    """Shows nothing."""
 
     def show(self, done: int, total: int, text: str) -> None:
         return None
@@ -28,7 +28,7 @@ class NoProgress:
 
 
 class LauncherProgress:
-    """The launcher draws."""
+    """Sends the progress to the launcher, which draws it."""
 
     def __init__(self, control: ProgressSink) -> None:
         self._control = control
@@ -41,7 +41,7 @@ class LauncherProgress:
 
 
 class BarProgress:
-    """A bar in the last line of a terminal."""
+    """Draws a bar in the terminal's last line."""
 
     def __init__(self, stream: TextIO) -> None:
         from rich.console import Console
@@ -65,14 +65,14 @@ class BarProgress:
 
 
 def make_progress(control: ProgressSink | None, stream: TextIO) -> Progress:
-    """Whichever there is to show it."""
+    """Return the progress display that suits this process."""
     if control is not None:
         return LauncherProgress(control)
     return BarProgress(stream) if stream.isatty() else NoProgress()
 
 
 class LiveProgress:
-    """Shows how far the job is, from the first call on: through the launcher, or here if stderr is a terminal."""
+    """Creates the progress display at the first call: through the launcher, or here if stderr is a terminal."""
 
     def __init__(self, control: ProgressSink | None) -> None:
         self._control = control

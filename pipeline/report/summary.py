@@ -40,11 +40,11 @@ logger = get_logger(__name__)
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RankReport:
-    """What one rank did.
+    """One rank's statistics and last spans.
 
-    `samples` were trained in `seconds`; `versions` is the most weight versions held at one time. `stretches` are the
-    (begin, end) of training between stops, the agreeing of replicas at their end included; `spans` are those of the
-    last steps. Both are on a clock that all ranks share (`trace.shift` moves spans to the time of day).
+    `samples` were trained in `seconds`; `versions` is the peak number of weight versions. `stretches` has the (begin,
+    end) of each segment, including its final average; `spans` covers the last steps. Both use a clock that all ranks
+    share (`trace.shift` converts spans to wall-clock time).
     """
 
     rank: int
@@ -57,14 +57,14 @@ class RankReport:
     versions: int
     peak_bytes: int
     bytes_sent: int
-    mixing: Mapping[str, Any] | None = None  # what was mixed with replicas: groups (size -> times), waited_s, ...
-    busy_s: float | None = None  # of `seconds`, spent computing; None: judged by the spans of the last steps
+    mixing: Mapping[str, Any] | None = None  # statistics of mixing: counts of group sizes, waited_s, ...
+    busy_s: float | None = None  # seconds spent computing; if None, estimated from `spans`
     stretches: tuple[tuple[float, float], ...] = ()
     spans: tuple[Span, ...] = ()
 
     @property
     def stages(self) -> list[int]:
-        """All that the worker holds, as far as its last steps tell; `stage` is the first."""
+        """The stages that the worker holds, according to its spans; `stage` is the first."""
         return stages_held(self.spans).get((self.pipeline, self.stage), [self.stage])
 
     @property
@@ -84,19 +84,19 @@ class RankReport:
         return self.samples / self.seconds if self.seconds > 0 else 0.0
 
     def to_values(self) -> dict[str, Any]:
-        """The report as JSON-able values."""
+        """Return the report as JSON values."""
         fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
         return {**fields, "spans": spans_to_values(self.spans)}
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RankReport:
-        """The inverse of `to_values`; actions of spans become text."""
+        """Rebuild a report from `to_values`; the spans' actions become strings."""
         stretches = tuple((begin, end) for begin, end in values.get("stretches", ()))
         return cls(**{**values, "stretches": stretches, "spans": tuple(spans_from_values(values["spans"]))})
 
 
 def peak_memory_bytes(device: str) -> int:
-    """The most memory this process has used: of the GPU it allocates on, else its resident set."""
+    """Return this process's peak memory: allocated on its GPU, or else its resident set."""
     if device.startswith("cuda"):
         import torch
 
@@ -106,7 +106,7 @@ def peak_memory_bytes(device: str) -> int:
 
 
 def totals(reports: Sequence[RankReport]) -> dict[str, float]:
-    """The whole job in numbers: every stage of a pipeline sees the same samples, so one of them is counted."""
+    """Return the job's totals. All stages of a pipeline see the same samples, so only one of them counts."""
     speeds: dict[int, float] = {}
     for report in reports:
         speeds[report.pipeline] = max(speeds.get(report.pipeline, 0.0), report.samples_per_s)
@@ -122,7 +122,7 @@ def totals(reports: Sequence[RankReport]) -> dict[str, float]:
 
 
 def summary_table(reports: Sequence[RankReport]) -> Table:
-    """A row per stage of each pipeline, and one for the whole job."""
+    """Return a table with a row per worker, and one for the whole job."""
     from rich.table import Table
 
     table = Table(title="Summary", title_justify="left", show_footer=True)
@@ -134,7 +134,7 @@ def summary_table(reports: Sequence[RankReport]) -> Table:
 
 
 def mixing_text(reports: Sequence[RankReport]) -> str:
-    """How the replicas were kept together, in a sentence; "" where they shared gradients or nothing."""
+    """Summarise the groups and traffic of model averaging in one line; "" if there was none."""
     mixed = [report.mixing for report in reports if report.mixing is not None]
     sizes: dict[int, int] = {}
     for mixing in mixed:
@@ -159,7 +159,7 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
 
 
 def staleness_text(reports: Sequence[RankReport]) -> str:
-    """How old weights were, where that was checked."""
+    """Report the largest staleness, if it was checked."""
     checked = [report.mixing for report in reports if report.mixing is not None and "lacked" in report.mixing]
     if not checked:
         return ""
@@ -168,7 +168,7 @@ def staleness_text(reports: Sequence[RankReport]) -> str:
 
 
 def summary_text(reports: Sequence[RankReport]) -> str:
-    """The table without colours, for a file or a log."""
+    """Return the table as plain text."""
     from rich.console import Console
 
     text = io.StringIO()
@@ -210,7 +210,7 @@ def write_reports(
 def _files(
     reports: Sequence[RankReport], text: str, curve: Curve, validations: Curve, reached: Curve
 ) -> dict[str, Callable[[Path], Any]]:
-    """What is to be written: the name of a file, and what writes it to a path."""
+    """Return the function that writes each output file, by file name."""
     spans = [span for report in _ordered(reports) for span in report.spans]
     values = {
         "format": SUMMARY_FORMAT,
@@ -235,7 +235,7 @@ def _files(
 
 
 def _write_files(out: Path, writers: Mapping[str, Callable[[Path], Any]]) -> tuple[list[Path], OSError | None]:
-    """The files that were written, and why the first other one was not."""
+    """Write the files; return those that were written, and the first error."""
     written: list[Path] = []
     failed: OSError | None = None
     for name, write in writers.items():

@@ -1,11 +1,11 @@
-"""What a run says while it goes on: log lines, scalars, the live progress bar, and the sums behind them.
+"""The training log of a last stage: console lines, scalars, the progress bar, and the metric sums behind them.
 
-Only last stages know losses. One of them speaks, the others let it know what they have done:
+Only last stages know losses. One of them, the logging rank, prints; the others send it their sums:
 
-    in step      all make the same updates: their sums are added up whenever a line is due, which all know
-    at will      whoever has done something tells it; a line has what was heard by then
+    synchronous      all make the same updates, so their sums are all-reduced whenever a line is due
+    asynchronous     each sends its sums when it has some; a line shows what has arrived by then
 
-How much the whole job has done is known without that: it has come to such a ticket (`data/batch_assignment.py`).
+The job's overall progress needs no exchange: it follows from the global batch index (`data/batch_assignment.py`).
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 
-Row = tuple[float, Mapping[str, float]]  # the update, counted from 1, and the sums of what went into it
-READ_EVERY = 64  # updates whose sums wait on the device at most
+Row = tuple[float, Mapping[str, float]]  # the update, counted from 1, and the metric sums of its batches
+READ_EVERY = 64  # the most updates whose sums stay on the device
 
 
 def line_due(before: int, after: int, *, every: int, per_epoch: int) -> bool:
-    """Whether a line falls due between two numbers of batches: one after every `every` batches of an epoch.
+    """Return whether a line is due between two batch counts; one is due every `every` batches of an epoch.
 
     >>> [line_due(n, n + 3, every=20, per_epoch=50) for n in (15, 18, 21)]
     [False, True, False]
@@ -55,30 +55,26 @@ def line_due(before: int, after: int, *, every: int, per_epoch: int) -> bool:
 
 
 class MetricsExchange(Protocol):
-    """The ways between the last stages of a job.
+    """The exchange of metric sums between a job's last stages.
 
     Attributes:
-        in_step: all of them make the same updates at the same time.
+        in_step: whether all of them make the same updates at the same time.
     """
 
     in_step: bool
 
     def share(self, own: list[Row]) -> list[Row]:
-        """Lets the others know what this one has done; all that is known here thereby, or is heard now."""
+        """Publish this pipeline's rows, and return all rows that are newly known here."""
 
     def total(self, sums: dict[str, float]) -> dict[str, float]:
-        """The sums over all last stages; all of them call it, and wait."""
+        """Return the sums over all last stages. Collective."""
 
     def total_at_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
-        """The same where they speak, {} elsewhere."""
+        """Return the sums over all last stages on the logging rank, and {} elsewhere. Collective."""
 
 
 class SynchronousExchange:
-    """Where all last stages have made the same updates.
-
-    Args:
-        add_up: the sum of each value over all last stages, who all call it.
-    """
+    """The exchange when all last stages make the same updates; `add_up` all-reduces a dict of sums among them."""
 
     in_step = True
 
@@ -95,20 +91,20 @@ class SynchronousExchange:
 
 
 class Reporter(Protocol):
-    """The way to the one that speaks, on which nobody waits."""
+    """A non-blocking channel to the logging rank, and blocking sums over pipelines."""
 
     def tell(self, value: Any) -> None:
-        """Sends a JSON-able value to whoever speaks."""
+        """Send a JSON value to the logging rank."""
 
     def told(self) -> list[Any]:
-        """What has come since the last call, if this is the one."""
+        """Return the values received since the last call, on the logging rank."""
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]: ...
     def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]: ...
 
 
 class AsynchronousExchange:
-    """Where every pipeline does as much as it can, and waits for nobody."""
+    """The exchange when pipelines run independently, and never wait to log."""
 
     in_step = False
 
@@ -126,15 +122,15 @@ class AsynchronousExchange:
 
 
 class TrainingLog:
-    """The log of one last stage. A window is what all pipelines have done since the last line.
+    """The log of one last stage. A window is what all pipelines have trained since the last line.
 
     Args:
-        is_logging_rank: whether this is the one that prints and writes; it may become so later.
-        length: samples that the whole job has in a ticket.
-        run_name: of TensorBoard's folder, the same whoever speaks.
-        own_writer: gets every event on this rank, whoever speaks, and of this pipeline alone `update`, whose sums may
-            still be on the device, and `pipeline`: the means of what it has trained in an epoch.
-        clock: the time in seconds.
+        is_logging_rank: whether this rank prints and writes; it may change during the run.
+        length: returns the number of samples of a global batch.
+        run_name: the name of TensorBoard's directory, the same on every rank.
+        own_writer: gets every event on this rank, and two of this pipeline alone: `update`, whose sums may still be on
+            the device, and `pipeline`, its means over an epoch.
+        clock: the clock, in seconds.
     """
 
     def __init__(
@@ -171,54 +167,54 @@ class TrainingLog:
             self._own_writer = LoggingRankWriter(lambda: True, lambda first: (own_writer,))
             writers.append(self._own_writer)
         self.log = MetricsLogger(criterion, is_logging_rank=is_logging_rank, writers=tuple(writers))
-        self._unread, self._updates = Window(), list[float]()  # sums on the device, and the updates they are of
-        self.own_loss: float | None = None  # of this pipeline, when it was read last
-        self._own: list[Row] = []  # read, and not yet told to the others
+        self._unread, self._updates = Window(), list[float]()  # sums still on the device, and their updates
+        self.own_loss: float | None = None  # this pipeline's last loss read from the device
+        self._own: list[Row] = []  # read from the device, not yet shared
         self._window: list[Row] = []  # of all pipelines, since the last line
         self._epoch_sums: dict[str, float] = {}  # of this pipeline
         self._window_start = self._epoch_start = clock()
         self._window_busy = 0.0
         self._batches = 0
-        self._said = 0  # the batch of the last line: the few that others finish after it are no window of their own
-        self._since: int | None = None  # the first ticket of the window; None: what the next update begins with
-        self._tickets = 0  # that the job is known to have come to
-        self._mixed: Mapping[str, float] = {}  # what mixing had done at the end of the last epoch
+        self._last_line_batch = 0  # the batch of the last line; batches that others finish just after it get no line
+        self._since: int | None = None  # the window's first global batch; None until the next update
+        self._reached_batch = 0  # global batches that the job is known to have reached
+        self._mixed: Mapping[str, float] = {}  # the mixing statistics at the end of the last epoch
 
     def begin(self, batches: int, batch_index: int | None) -> None:
-        """Training starts, or goes on, after `batches` batches, with this ticket; None: the others train already."""
+        """Start or resume after `batches` batches, at this global batch; None if the others are already training."""
         self.log.settings(self._settings.to_values(), batches=batches)
         if batches == 0:
             self.log.start(self._settings.epochs, self._step_schedule.batches_per_epoch)
         self._window_start = self._epoch_start = self._clock()
         self._batches = batches
         self._since = batch_index
-        self._tickets = batch_index or 0
+        self._reached_batch = batch_index or 0
         self.log.go_on(self._step_schedule.updates_after(batches))
 
     def joined(self) -> None:
-        """This pipeline has come (back) while the others went on: what they did meanwhile is nobody's speed."""
+        """Discard the open window after this pipeline has (re)joined, since its speed would be wrong."""
         self._since, self._window = None, []
 
     def paused(self, seconds: float) -> None:
-        """Time that was not training (validation, a checkpoint) does not count in any speed."""
+        """Exclude the time of a validation or checkpoint from all speeds."""
         self._window_start += seconds
         self._epoch_start += seconds
 
     def updated(self, batches: int, batch_index: int, sums: dict[str, Tensor]) -> None:
-        """An update is made; `sums` are of the batches in it.
+        """Record an update with the `sums` of its batches.
 
-        The whole job has come to `batch_index`, and so to the calendar's `batches`.
+        The job has reached the global batch `batch_index`, which is `batches` in the step schedule.
         """
         due = self._note(batches, sums)
-        self._tickets = max(self._tickets, batch_index + 1)
+        self._reached_batch = max(self._reached_batch, batch_index + 1)
         if self._since is None:
-            self._since, self._window_start = self._tickets, self._clock()
+            self._since, self._window_start = self._reached_batch, self._clock()
             self.log.go_on(self._step_schedule.updates_after(self._batches))
             self._window_busy = self._busy_s()
         ends = self._listeners.in_step and self._ends_epoch(batches)
         if due or ends or (len(self._own) >= READ_EVERY and not self._listeners.in_step):
             self._exchange()
-        if (due or ends) and self._tickets > self._since:
+        if (due or ends) and self._reached_batch > self._since:
             self._end_window(self._batches)
         if ends:
             self._close_epoch(batches)
@@ -226,19 +222,25 @@ class TrainingLog:
     def stopped(
         self, batches: int, batch_index: int, mixing: Mapping[str, float], *, pipeline: int, samples: float
     ) -> None:
-        """A segment, up to `batch_index`, is over at the calendar's `batches`; all last stages call this.
+        """Close a segment that ends at `batch_index`, or `batches` in the step schedule. Collective over last stages.
 
         Args:
-            mixing: what mixing did so far. samples: that this pipeline has trained so far.
+            mixing: the cumulative mixing statistics.
+            samples: the samples that this pipeline has trained so far.
         """
         if self._listeners.in_step:
-            return  # all was said at the last update
+            return  # the last update has logged everything
         self._exchange()
         done = self._listeners.total_at_logging_rank({f"samples_of_pipeline_{pipeline}": samples})
-        self._exchange()  # what the others have told came before their part of the sum
-        self._batches, self._tickets = batches, batch_index
+        self._exchange()  # the others' rows were sent before their part of the sum
+        self._batches, self._reached_batch = batches, batch_index
         if self._ends_epoch(batches):
-            if self._since is not None and batch_index > self._since and self._window and batches > self._said:
+            if (
+                self._since is not None
+                and batch_index > self._since
+                and self._window
+                and batches > self._last_line_batch
+            ):
                 self._end_window(batches)
             since, self._mixed = mixed_since(self._mixed, mixing), mixing
             self._close_epoch(batches, {**since, **dict(sorted(done.items()))})
@@ -247,7 +249,7 @@ class TrainingLog:
         return self._step_schedule.ends_epoch(batches) or batches == self._step_schedule.total_batches
 
     def _note(self, batches: int, sums: dict[str, Tensor]) -> bool:
-        """Keeps the sums of an update; whether a line is due."""
+        """Store an update's sums, and return whether a line is due."""
         self._unread.add(**sums)
         update = self._step_schedule.updates_after(batches)
         self._updates.append(float(update))
@@ -263,7 +265,7 @@ class TrainingLog:
         return line_due(before, self._batches, every=every, per_epoch=per_epoch)
 
     def _read(self) -> None:
-        """Takes what this pipeline has done from the device, for which it waits."""
+        """Read this pipeline's sums from the device, which waits for it."""
         rows = self._unread.take()
         sums_read = rows.sums()
         self._epoch_sums = add_sums(self._epoch_sums, sums_read)
@@ -280,7 +282,7 @@ class TrainingLog:
                 self.warning(warning)
 
     def _exchange(self) -> None:
-        """Adds what is known of all pipelines to the window."""
+        """Add the newly known rows of all pipelines to the window."""
         self._read()
         own, self._own = self._own, []
         for update, sums in self._listeners.share(own):
@@ -289,12 +291,12 @@ class TrainingLog:
 
     def _end_window(self, batches: int) -> None:
         assert self._since is not None
-        samples = sum(self._length(batch_index) for batch_index in range(self._since, self._tickets))
-        self._since, self._said = self._tickets, batches
+        samples = sum(self._length(batch_index) for batch_index in range(self._since, self._reached_batch))
+        self._since, self._last_line_batch = self._reached_batch, batches
         self._close_window(batches, samples)
 
     def _close_window(self, batches: int, samples: float) -> None:
-        """A line about all that was done since the last one: `samples`, of all pipelines."""
+        """Log the window, in which all pipelines together trained `samples`."""
         now, busy, rows = self._clock(), self._busy_s(), self._window
         seconds, update = now - self._window_start, self._step_schedule.updates_after(batches)
         names = dict.fromkeys(name for _, row in rows for name in row)
@@ -324,12 +326,12 @@ class TrainingLog:
             seconds=self._clock() - self._epoch_start,
             **extra,
         )
-        if self._step_schedule.ends_epoch(batches):  # else the run ends here, and a resumed one finishes the epoch
+        if self._step_schedule.ends_epoch(batches):  # otherwise the run ends here, and a resumed one finishes the epoch
             self._epoch_sums = {}
         self._epoch_start = self._clock()
 
     def sent(self, batches: int, more: Mapping[str, float]) -> None:
-        """What all workers have sent to other replicas since the last stop: `bytes`, and `payload_bytes` among them."""
+        """Log the `bytes` and `payload_bytes` that all workers have sent to replicas since the last sync point."""
         epoch, update = (
             (batches - 1) // self._step_schedule.batches_per_epoch,
             self._step_schedule.updates_after(batches),
@@ -337,7 +339,7 @@ class TrainingLog:
         self.log.traffic(epoch=epoch, update=update, more=Traffic(more["bytes"], more["payload_bytes"]))
 
     def validated(self, batches: int, sums: dict[str, float]) -> None:
-        """A validation is over; `sums` are those of this pipeline's share."""
+        """Log a validation; `sums` covers this pipeline's share. Collective over last stages."""
         total = self._listeners.total(sums)
         epoch = max(0, batches - 1) // self._step_schedule.batches_per_epoch  # --evaluate may come before any batch
         self.log.validation(epoch=epoch, update=self._step_schedule.updates_after(batches), sums=total)
@@ -351,7 +353,7 @@ class TrainingLog:
             self._progress(batches, self._step_schedule.total_batches, text)
 
     def gather_state(self) -> dict[str, Any]:
-        """What a resumed run needs to go on with the same epoch line and curve; all last stages call this, and wait."""
+        """Return the state for a checkpoint: the epoch's sums and the curves. Collective over last stages."""
         self._exchange()
         return {
             "epoch_sums": finite(self._listeners.total(self._epoch_sums)),
@@ -362,9 +364,9 @@ class TrainingLog:
         }
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Takes up what `gather_state` of the checkpointed run returned."""
+        """Restore the state that `gather_state` returned."""
         sums = {name: _number(value) for name, value in state["epoch_sums"].items()}
-        if sums:  # what was not measured from the beginning of the epoch says nothing of it
+        if sums:  # a metric that was not measured from the epoch's start is NaN for that epoch
             sums = dict.fromkeys(self._names, math.nan) | sums
         self._epoch_sums = sums if self._is_logging_rank() else {}
         self.log.losses.restore((x, _number(y)) for x, y in state["curve"])
@@ -413,7 +415,7 @@ class NullTrainingLog:
 
 
 def _number(value: float | None) -> float:
-    """What JSON had no word for is no number."""
+    """Turn JSON's null back into NaN."""
     return math.nan if value is None else value
 
 
@@ -425,11 +427,11 @@ CUMULATIVE = (
     "mixed_bytes",
     "payload_bytes",
     "broken",
-)  # how names begin of what only grows
+)  # prefixes of the cumulative statistics
 
 
 def mixed_since(before: Mapping[str, float], now: Mapping[str, float]) -> dict[str, float]:
-    """What mixing did in between, from what it had done in all; the mean size is that of these groups.
+    """Return the mixing statistics of an interval from the cumulative ones, with its mean group size as "partner".
 
     >>> mixed_since({"groups_of_2": 5, "waited_s": 1.0}, {"groups_of_2": 8, "waited_s": 1.5, "lost": 1})
     {'groups_of_2': 3, 'waited_s': 0.5, 'lost': 1, 'partner': 2.0}
@@ -441,10 +443,10 @@ def mixed_since(before: Mapping[str, float], now: Mapping[str, float]) -> dict[s
 
 
 class LoggingRankWriter:
-    """A writer that opens the real ones when this rank has something to write for the first time.
+    """A writer that opens the real ones when this rank first logs as the logging rank.
 
     Args:
-        open_writers: whether it is the first event of the run -> the writers.
+        open_writers: takes whether this is the run's first event, and returns the writers.
     """
 
     def __init__(
@@ -460,10 +462,10 @@ class LoggingRankWriter:
             if self._writers is None:
                 self._writers = self._open(self._events == 1)
             for writer in self._writers:
-                self._carefully(writer, lambda writer=writer: writer.write(event, values))  # type: ignore[misc]
+                self._guarded(writer, lambda writer=writer: writer.write(event, values))  # type: ignore[misc]
 
-    def _carefully(self, writer: ScalarWriter, act: Callable[[], object]) -> None:
-        """A log that cannot be written any more is no reason to end what it is about."""
+    def _guarded(self, writer: ScalarWriter, act: Callable[[], object]) -> None:
+        """Run `act`; drop a writer that fails with a warning, since a log must not end the training."""
         try:
             act()
         except OSError as error:
@@ -473,7 +475,7 @@ class LoggingRankWriter:
 
     def close(self) -> None:
         for writer in self._writers or ():
-            self._carefully(writer, writer.close)
+            self._guarded(writer, writer.close)
 
 
 def _writers(

@@ -1,4 +1,4 @@
-"""Where the numbers of a run go besides the console: JSON lines and TensorBoard's scalars."""
+"""Metric writers: JSON lines and TensorBoard."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from pipeline.errors import UserError
 
 
 class ScalarWriter(Protocol):
-    """Where scalars go besides the console."""
+    """A destination for a run's metrics."""
 
     def write(self, event: str, values: Mapping[str, Any]) -> None:
-        """Take the values of one event: settings, start, window, train, validation or a name of the caller's."""
+        """Write the values of one event: settings, start, window, train, validation, or a custom name."""
 
     def close(self) -> None:
-        """Leave nothing unwritten."""
+        """Flush and close."""
 
 
 class JsonLines:
-    """One flat JSON object per line, written through at once; NaN and infinity become null.
+    """Writes one flat JSON object per line, unbuffered; NaN and infinity become null.
 
     Raises:
         UserError: the file cannot be written.
@@ -47,13 +47,13 @@ class JsonLines:
 
 
 class TensorBoard:
-    """Scalars under the reference's tags (x = epoch), and the speed under Performance/ (x = update).
+    """Writes scalars under SDPipe's tags (x = epoch), and the speed under Performance/ (x = update).
 
     Args:
-        means: names of what the criterion measures; each gets a tag of its own wherever it is said.
+        means: the names of the criterion's metrics; each gets a tag in every group.
 
     Raises:
-        UserError: the folder cannot be written.
+        UserError: the directory cannot be written.
     """
 
     TAGS: Mapping[str, Mapping[str, str]] = MappingProxyType(
@@ -84,16 +84,17 @@ class TensorBoard:
             },
         }
     )
-    ROOMS: Mapping[str, str] = MappingProxyType(
-        {"train": "Train", "validation": "Validation", "window": "Performance"}  # of the means
+    TAG_GROUPS: Mapping[str, str] = MappingProxyType(
+        # event -> tag group of the criterion's metrics
+        {"train": "Train", "validation": "Validation", "window": "Performance"}
     )
 
     def __init__(self, directory: str | Path, *, means: Iterable[str] = ("loss",)) -> None:
         from torch.utils.tensorboard import SummaryWriter  # takes a second, and only one rank needs it
 
         self._tags = {event: dict(tags) for event, tags in self.TAGS.items()}
-        for event, room in self.ROOMS.items():
-            self._tags[event] |= {name: f"{room}/{name}" for name in means}
+        for event, group in self.TAG_GROUPS.items():
+            self._tags[event] |= {name: f"{group}/{name}" for name in means}
         try:
             self._writer: Any = SummaryWriter(str(directory))
         except OSError as error:
@@ -116,7 +117,7 @@ class TensorBoard:
             self._writer.flush()
 
     def _add_histogram(self, tag: str, counts: Mapping[int, float], step: int) -> None:
-        """A histogram of values that occurred so often; a bar per value, however often that was."""
+        """Write a histogram from value counts, with one bar per value."""
         self._writer.add_histogram_raw(
             tag,
             min=min(counts),
@@ -133,16 +134,16 @@ class TensorBoard:
         self._writer.close()
 
 
-GROUPS = "groups_of_"  # and a size: how many groups were of this size
+GROUPS = "groups_of_"  # followed by a size, the key of the number of groups of that size
 
 
 def group_sizes(values: Mapping[str, Any]) -> dict[int, float]:
-    """How often each size of a group occurs among the values of an event."""
+    """Return the number of groups of each size among an event's values."""
     sizes = {int(name.removeprefix(GROUPS)): times for name, times in values.items() if name.startswith(GROUPS)}
     return {size: times for size, times in sorted(sizes.items()) if times}
 
 
 def _table(values: Mapping[str, Any]) -> str:
-    """Settings as a table in Markdown, which TensorBoard draws."""
+    """Format the settings as a Markdown table for TensorBoard."""
     rows = (f"| {escape_markdown(name)} | {escape_markdown(str(value))} |" for name, value in values.items())
     return "\n".join(["| setting | value |", "|---|---|", *rows])

@@ -1,1 +1,1 @@
-"""What a job did and when: kept by every rank, put together, explained, and replayed with a part of it mended."""
+"""Recorded timelines of a job: merging the ranks' traces, wait analysis and what-if replay."""

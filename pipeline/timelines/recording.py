@@ -1,6 +1,6 @@
-"""What every rank leaves under --trace DIR, and the way back: the ranks of one run, on one clock.
+"""Write and read the per-rank files of --trace DIR, and align them on one clock.
 
-DIR/pipeline-0-stage-1.json     who it was, what it did when, and how its host's clock differs from the launcher's
+DIR/pipeline-0-stage-1.json     the rank, its spans, and its host's clock offset from the launcher
 """
 
 from __future__ import annotations
@@ -26,10 +26,7 @@ RECORDING_FORMAT = 1
 
 
 class Recording(NamedTuple):
-    """What one rank did, in the time of day of its host, and how well that host's clock goes.
-
-    settings: those of the run, as values.
-    """
+    """One rank's report in its host's wall-clock time, that clock's offset, and the run's settings as JSON values."""
 
     report: RankReport
     clock: HostClock = HostClock()
@@ -37,7 +34,7 @@ class Recording(NamedTuple):
 
 
 def write_recording(folder: str | Path, recording: Recording) -> Path:
-    """Writes the file of one rank, in place of one that an earlier run has left.
+    """Write one rank's file, replacing that of an earlier run.
 
     Raises:
         UserError: it cannot be written.
@@ -56,17 +53,17 @@ def write_recording(folder: str | Path, recording: Recording) -> Path:
 
 
 def read_recordings(folder: str | Path) -> list[Recording]:
-    """What the ranks of the last run have left in a folder, by pipeline and stage, in the launcher's time.
+    """Read the last run's recordings, sorted by pipeline and stage, on the launcher's clock.
 
     Raises:
-        UserError: there is nothing, or something else.
+        UserError: the directory has no trace, or an invalid one.
     """
     paths = sorted(Path(folder).glob(NAMES))
     if not paths:
-        raise UserError(f"{folder}: no run has left its trace there; give a folder that --trace has filled")
+        raise UserError(f"{folder}: no trace found; give a directory that a run with --trace has written")
     found = [recording for path in paths if (recording := _read(path)).report.spans]
     if not found:
-        raise UserError(f"{folder}: nothing was trained in that run, or not for one whole step")
+        raise UserError(f"{folder}: the traced run did not complete a training step")
     kept = of_last_run(align_clocks(found))
     return sorted(kept, key=lambda each: (each.report.pipeline, each.report.stage))
 
@@ -84,16 +81,18 @@ def _read(path: Path) -> Recording:
     except FormatError:
         raise
     except (OSError, ValueError, TypeError, KeyError) as error:
-        raise UserError(f"{path}: is not what --trace writes ({describe_parse_error(error)})") from None
+        raise UserError(f"{path}: not a file written by --trace ({describe_parse_error(error)})") from None
 
 
 def align_clocks(recordings: Sequence[Recording]) -> list[Recording]:
-    """The same in the launcher's time. Of the ranks of a host, the one that compared clocks best speaks for all."""
-    surest: dict[str, HostClock] = {}
+    """Shift recordings to the launcher's clock, using each host's most precise offset for all its ranks."""
+    best_clock: dict[str, HostClock] = {}
     for report, clock, _ in recordings:
-        surest[report.host] = min(surest.get(report.host, clock), clock, key=lambda each: each.within_s)
+        best_clock[report.host] = min(best_clock.get(report.host, clock), clock, key=lambda each: each.within_s)
     return [
-        each._replace(report=_moved(each.report, surest[each.report.host].behind_s), clock=surest[each.report.host])
+        each._replace(
+            report=_moved(each.report, best_clock[each.report.host].behind_s), clock=best_clock[each.report.host]
+        )
         for each in recordings
     ]
 
@@ -104,21 +103,18 @@ def _moved(report: RankReport, by_s: float) -> RankReport:
 
 
 def of_last_run(recordings: Sequence[Recording]) -> list[Recording]:
-    """Without files that an earlier run with more ranks has left: all of one run are at work at the same time."""
+    """Drop the files left by an earlier run with more ranks; the ranks of one run overlap in time."""
     last = max(recordings, key=lambda each: each.report.spans[-1].end)
     began = last.report.stretches[0][0] if last.report.stretches else last.report.spans[0].start
     return [each for each in recordings if each.report.spans[-1].end > began]
 
 
 def longest_segment(reports: Sequence[RankReport]) -> list[Span]:
-    """What all did between the same two stops, those between which there is most: a stop itself is no training.
-
-    Where nobody knows of stops, everything.
-    """
+    """Return all ranks' spans in the best-recorded segment, or all spans if no sync points were recorded."""
     starts = [[span.start for span in report.spans] for report in reports]
     whole = ((-math.inf, math.inf),)
     own = [report.stretches or whole for report in reports]
-    if len(set(map(len, own))) > 1:  # some were away meanwhile
+    if len(set(map(len, own))) > 1:  # some ranks missed segments
         own = own[:1] * len(own)
 
     def of(number: int) -> list[tuple[int, int]]:

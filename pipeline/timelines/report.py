@@ -1,4 +1,4 @@
-"""What is said of recorded runs, one or several in columns: how they went, what was waited for, what would help."""
+"""The report of `heturun trace` on one or more recorded runs: throughput, causes of waiting, and possible gains."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from pipeline.timelines.wait_analysis import (
 )
 from pipeline.timelines.what_if import Resimulate, gains, planned_bubble, speed
 
-BOXES = 20  # of computing that a row of the picture has; more could not be read
+BOXES = 20  # forwards per row of the timeline plot; more would be unreadable
 CAUSES = 3
 
 
 @dataclass(frozen=True, kw_only=True)
 class RecordedRun:
-    """One run as it is told."""
+    """One recorded run, analysed."""
 
     name: str
     reports: Sequence[RankReport]
-    within_s: float  # clocks of its hosts agree
-    spans: Sequence[Span]  # between two stops
+    within_s: float  # the error bound of the hosts' clock offsets
+    spans: Sequence[Span]  # of one segment
     history: History
-    settings: Mapping[str, Any] | None = None  # as values, if the run has left them
+    settings: Mapping[str, Any] | None = None  # as JSON values, if they were recorded
 
     @property
     def hosts(self) -> Mapping[WorkerId, str]:
@@ -44,7 +44,7 @@ class RecordedRun:
 
     @property
     def microbatches(self) -> int:
-        """That every worker has done, on average over the pipelines."""
+        """The mean number of analysed micro-batches per pipeline."""
         done = {
             (worker_id[0], entry.action.microbatch) for worker_id, entries in self.history.items() for entry in entries
         }
@@ -58,41 +58,41 @@ Resimulator = Callable[[RecordedRun], Resimulate | None]
 
 
 def tell(folders: Sequence[Path], *, resimulator: Resimulator = lambda run: None) -> str:
-    """Reads what --trace left in each folder, writes trace.json and timeline.png there, and says what was found.
+    """Read each directory's trace, write trace.json and timeline.png there, and return the report.
 
-    resimulator: what judges a change of pace in runs whose replicas mix weights (`gains`).
+    `resimulator` predicts the effect of speed changes in runs whose replicas average weights (see `gains`).
 
     Raises:
-        UserError: a folder has no trace, or cannot be written.
+        UserError: a directory has no trace, or cannot be written.
     """
     runs = [read_run(folder) for folder in folders]
-    pictures = {folder / "timeline.png": [run] for folder, run in zip(folders, runs, strict=True)}
+    plots = {folder / "timeline.png": [run] for folder, run in zip(folders, runs, strict=True)}
     if len(runs) > 1:
-        pictures[folders[-1] / "beside.png"] = runs
+        plots[folders[-1] / "beside.png"] = runs
     try:
         for folder, run in zip(folders, runs, strict=True):
             write_chrome_trace(folder / "trace.json", [span for report in run.reports for span in report.spans])
-        for path, shown in pictures.items():
+        for path, shown in plots.items():
             draw_timelines(path, {each.name: last_part(each.spans) for each in shown})
     except OSError as error:
         raise UserError(f"{error.filename}: cannot be written ({error.strerror or error})") from None
-    written = [*(folder / "trace.json" for folder in folders), *pictures]
+    written = [*(folder / "trace.json" for folder in folders), *plots]
     lines = [*_table(runs), *(line for run in runs for line in _explained(run, resimulator))]
     return "\n".join([*lines, "", f"written: {', '.join(map(str, written))} (trace.json is for ui.perfetto.dev)"])
 
 
 def read_run(folder: Path) -> RecordedRun:
-    """A run, as --trace has kept it.
+    """Read and analyse the run recorded in a directory.
 
     Raises:
-        UserError: nothing was kept, or too little.
+        UserError: the trace is missing or too short.
     """
     recordings = read_recordings(folder)
     reports = [recording.report for recording in recordings]
     spans = longest_segment(reports)
     history = analyse_spans(spans)
     if not history:
-        raise UserError(f"{folder}: there is no micro-batch that all stages have kept; train for some more steps")
+        raise UserError(f"{folder}: no micro-batch was recorded by all stages; train for more steps")
     within_s = max(recording.clock.within_s for recording in recordings)
     return RecordedRun(
         name=str(folder),
@@ -105,7 +105,7 @@ def read_run(folder: Path) -> RecordedRun:
 
 
 def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:
-    """The end of a run, with so many forwards in the row that has most of them in that time."""
+    """Return the end of a run, with at most `boxes` forwards per worker."""
     starts: dict[WorkerId, list[float]] = {}
     for span in spans:
         if kind(span.action) == "F":
@@ -115,7 +115,7 @@ def last_part(spans: Sequence[Span], boxes: int = BOXES) -> list[Span]:
 
 
 def _table(runs: Sequence[RecordedRun]) -> Iterator[str]:
-    """A line for everything that is a number, a column for every run; of two also how they compare."""
+    """Yield a row per metric, with a column per run, and the ratio if there are two runs."""
     rows: list[tuple[str, Callable[[RecordedRun], float | None], Callable[[float], str]]] = [
         ("micro-batches per second", lambda each: speed(recorded_spans(each.history)), "{:.1f}".format),
         ("bubble", lambda each: bubble_fraction(recorded_spans(each.history)), "{:.1%}".format),
@@ -123,7 +123,7 @@ def _table(runs: Sequence[RecordedRun]) -> Iterator[str]:
     ]
     for worker_id in sorted({worker_id for run in runs for worker_id in run.history}):
         name = f"pipeline {worker_id[0]} stage {worker_id[1]}"
-        rows.append((f"{name}: own ms per micro-batch", _of(worker_id, _own_ms), "{:.2f}".format))
+        rows.append((f"{name}: compute ms per micro-batch", _of(worker_id, _compute_ms), "{:.2f}".format))
         rows.append((f"{name}: waits", _of(worker_id, _waiting), "{:.1%}".format))
     width = max(12, *(len(run.name) + 2 for run in runs))
     yield " " * 48 + "".join(f"{run.name:>{width}}" for run in runs)
@@ -134,7 +134,7 @@ def _table(runs: Sequence[RecordedRun]) -> Iterator[str]:
 
 
 def _compared(found: Sequence[float | None]) -> str:
-    """How many times as much the second of two is."""
+    """Format the ratio of the second value to the first."""
     if len(found) != 2 or not found[0] or found[1] is None:
         return ""
     return f"{found[1] / found[0]:>9.2f}x"
@@ -144,28 +144,28 @@ def _of(worker_id: WorkerId, value: Callable[[Sequence[TimedAction]], float]) ->
     return lambda run: value(run.history[worker_id]) if worker_id in run.history else None
 
 
-def _own_ms(entries: Sequence[TimedAction]) -> float:
+def _compute_ms(entries: Sequence[TimedAction]) -> float:
     return 1e3 * sum(entry.compute_s for entry in entries) / len({entry.action.microbatch for entry in entries})
 
 
 def _waiting(entries: Sequence[TimedAction]) -> float:
-    """Of its time."""
+    """Return the fraction of time spent waiting."""
     return sum(entry.waited_s for entry in entries) / max(1e-9, entries[-1].over - entries[0].start)
 
 
 def _explained(run: RecordedRun, resimulator: Resimulator) -> Iterator[str]:
-    """What was waited for and what would help, in words."""
+    """Yield the lines on the causes of waiting and the possible gains."""
     all_s = sum(entries[-1].over - entries[0].start for entries in run.history.values())
-    agree = f"clocks agree to {1e3 * run.within_s:.2g} ms" if run.within_s < 1e3 else "clocks as hosts have them"
+    agree = f"clocks agree to {1e3 * run.within_s:.2g} ms" if run.within_s < 1e3 else "clocks not aligned"
     yield ""
     yield f"{run.name}: {run.microbatches} micro-batches of each pipeline; {agree}"
-    yield "of everybody's time was spent waiting while"
+    yield "share of all workers' time spent waiting while"
     for cause, seconds in list(causes_of_waiting(run.history).items())[:CAUSES]:
-        yield f"  {seconds / all_s:6.1%}  {_in_words(cause, run)}"
-    yield "faster it would be with"
-    for words, gain in gains(run.history, run.hosts, resimulator(run)).items():
-        yield f"  {gain:+6.1%}  {words}"
+        yield f"  {seconds / all_s:6.1%}  {_describe(cause, run)}"
+    yield "predicted speed-up with"
+    for label, gain in gains(run.history, run.hosts, resimulator(run)).items():
+        yield f"  {gain:+6.1%}  {label}"
 
 
-def _in_words(cause: Cause, run: RecordedRun) -> str:
+def _describe(cause: Cause, run: RecordedRun) -> str:
     return cause.what if cause.peer is None else f"{run.name_of(cause.peer)} {cause.what}"

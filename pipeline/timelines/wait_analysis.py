@@ -1,16 +1,15 @@
-"""Who waited for whom, and how long: read off what the workers of a job did, with what is known of their actions.
+"""Reconstruct from recorded spans which worker waited for which, and for how long.
 
-    worker 0   F4 ─── SA4 │                             own: from the moment an action could begin, until the next one
-    worker 1   RA4 ·······│····│ F4 ───                 RA4 waited: for worker 0 until that was through with SA4, then
-                        left  until                     for the message to arrive
+    worker 0   F4 ─── SA4 │                             compute time: from when an action could begin to the next one
+    worker 1   RA4 ·······│····│ F4 ───                 RA4 waited for worker 0 to finish SA4 (`left`), and then for
+                        left  until                     the message to arrive (`until`)
 
-Workers who wait for each other all need the same time for a step; whose own time is longest has made it last so long.
+Workers that wait for each other have the same step time; the one with the longest compute time determines it. So each
+wait is followed transitively to a worker that was working meanwhile:
 
-What others were waiting for: every wait is followed to whoever was at work meanwhile, and not waiting itself.
-
-stage 0   F5 | RG4 ··············· | B4           stage 0 waits for stage 1, and that for stage 2:
-stage 1   RG4 ··············· | B4 |              "stage 2 computes" has cost both of them this time
-stage 2   ───── F4 ───── B4 ─ |
+    stage 0   F5 | RG4 ··············· | B4           stage 0 waits for stage 1, which waits for stage 2:
+    stage 1   RG4 ··············· | B4 |              both waits are attributed to "stage 2 computes"
+    stage 2   ───── F4 ───── B4 ─ |
 """
 
 from __future__ import annotations
@@ -27,16 +26,18 @@ from pipeline.core.actions import Action, Op, parse
 from pipeline.core.trace import Span
 from pipeline.schedules.validator import MessageKey, WorkerId, collective_key, message_key, met
 
-MOST = 500  # micro-batches that are looked at; more would tell nothing new
-CHANCE = 0.01  # of all the time
+MAX_MICROBATCHES = 500  # micro-batches analysed
+NOISE = 0.01  # fraction of the total time attributed to clock error and noise
 
 
 class TimedAction(NamedTuple):
-    """One action as it was done, in seconds of a clock that all workers share.
+    """One executed action, in seconds on the common clock.
 
-    over: when the next action of this worker began; what its host did between them belongs to this one. whom: who had
-    to be waited for, until it had `left` its part of this. travel: seconds that a message needs from there.
-    until: the end of the waiting, where there was any.
+    Attributes:
+        over: when the worker's next action began; host time in between counts towards this one.
+        peer, left: the worker that it depended on, and when that finished its part.
+        travel: the transfer time from that worker.
+        until: when the waiting ended.
     """
 
     action: Action
@@ -47,7 +48,7 @@ class TimedAction(NamedTuple):
     until: float
     travel: float = 0.0
     peer: WorkerId | None = None
-    early: bool = False  # a sum that needed no more of the others than that they had opened it
+    early: bool = False  # an all-reduce that only needed the others to have started it
 
     @property
     def waited_s(self) -> float:
@@ -59,18 +60,15 @@ class TimedAction(NamedTuple):
 
     @property
     def cost_s(self) -> float:
-        """What it takes when all whom it depends on are there; a sum over replicas still has to be made then."""
+        """The duration once all dependencies are met; for an all-reduce, the reduction itself."""
         return max(0.0, self.over - max(self.start, self.left + self.travel))
 
 
-History = Mapping[WorkerId, Sequence[TimedAction]]  # what every worker did, in order
+History = Mapping[WorkerId, Sequence[TimedAction]]  # each worker's actions, in order
 
 
 def analyse_spans(spans: Iterable[Span]) -> History:
-    """The past of a job between two stops, as far as all workers of a pipeline have kept it.
-
-    It is made of whole micro-batches, the last `MOST` of them; empty where there are none.
-    """
+    """Build the history of one segment from the last `MAX_MICROBATCHES` micro-batches that all stages recorded."""
     done: defaultdict[WorkerId, list[Span]] = defaultdict(list)
     for span in spans:
         done[span[:2]].append(span._replace(action=parse(str(span.action))[0]))
@@ -90,10 +88,10 @@ def analyse_spans(spans: Iterable[Span]) -> History:
             TimedAction(action, start, end, over.get((worker_id, action), end), start, start),
         )
         if (worker_id, action) in sent:
-            peer, left, way = sent[worker_id, action]
+            peer, left, channel = sent[worker_id, action]
             travel = max(0.0, end - left)
-            if start >= left:  # it may have been there long before
-                travel = min(travel, typical[way])
+            if start >= left:  # the message may have arrived long before
+                travel = min(travel, typical[channel])
             early = action.op is Op.REDUCE
             return own._replace(peer=peer, left=left, travel=travel, until=min(end, left + travel), early=early)
         if traits.meets:
@@ -105,7 +103,7 @@ def analyse_spans(spans: Iterable[Span]) -> History:
 
 
 def recorded_spans(history: History) -> list[Span]:
-    """What was done, and when."""
+    """Return the history as spans."""
     return [
         Span(*worker_id, entry.action, entry.start, entry.end)
         for worker_id, entries in history.items()
@@ -114,15 +112,15 @@ def recorded_spans(history: History) -> list[Span]:
 
 
 class _Awaited(NamedTuple):
-    """What an action waits for that comes by itself: who has sent it last, when, and which way it comes."""
+    """The message that an action waits for: its last sender, the time of sending, and its channel."""
 
     peer: WorkerId
     left: float
-    way: object
+    channel: object
 
 
 def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Action], _Awaited]:
-    """By who receives it: messages, and sums that are under way since all have opened them."""
+    """Map each receive, and each early all-reduce, to what it waits for."""
     messages, opened = {}, defaultdict[object, list[tuple[float, WorkerId]]](list)
     for worker_id, span in _all(done):
         if span.action.op.traits.sends:
@@ -145,14 +143,14 @@ def _all(done: Mapping[WorkerId, Sequence[Span]]) -> Iterable[tuple[WorkerId, Sp
 
 
 def _sum_of(worker_id: WorkerId, action: Action) -> object:
-    """The meeting in which the gradients of an action's micro-batch are added up."""
+    """Return the key of the all-reduce of an action's micro-batch."""
     return collective_key(worker_id, action._replace(op=Op.REDUCE, stage=None))
 
 
 def _are_early(done: Mapping[WorkerId, Sequence[Span]]) -> bool:
-    """Whether sums over replicas did not wait for the backwards that they are of, as on emulated devices.
+    """Return whether all-reduces finished before the backwards that feed them, as on emulated devices.
 
-    Then they were there, by more than clocks and chance explain, while somebody still computed.
+    The lead must exceed what clock error and noise explain.
     """
     computed, there = defaultdict[object, float](lambda: -inf), defaultdict[object, float](lambda: inf)
     opened = False
@@ -165,18 +163,18 @@ def _are_early(done: Mapping[WorkerId, Sequence[Span]]) -> bool:
     if not opened or not there:
         return False
     spared_s = sum(max(0.0, computed[each] - end) for each, end in there.items())
-    return spared_s > CHANCE * (max(there.values()) - min(there.values()))
+    return spared_s > NOISE * (max(there.values()) - min(there.values()))
 
 
 def _message(worker_id: WorkerId, action: Action) -> tuple[MessageKey, int]:
-    """The same for a send and the receive that answers it."""
+    """Return a key that is equal for a send and its receive."""
     return message_key(worker_id, action), action.microbatch
 
 
 def _whole(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]]:
-    """What belongs to micro-batches that every worker of a pipeline has taken forward and back.
+    """Keep the micro-batches whose forward and backward every worker of a pipeline recorded.
 
-    Of every pipeline, if they meet in sums of gradients: they then count alike.
+    With all-reduce, the pipelines share micro-batch numbers, so all of them must have recorded it.
     """
     meeting = any(span.action.op.traits.meets == "replicas" for _, span in _all(done))
     common: dict[int, set[int]] = {}
@@ -185,7 +183,7 @@ def _whole(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]
         ended = {span.action.microbatch for span in spans if span.action.op.traits.ends_graph}
         group = 0 if meeting else pipeline
         common[group] = common.get(group, begun) & begun & ended
-    last = {group: set(sorted(numbers)[-MOST:]) for group, numbers in common.items()}
+    last = {group: set(sorted(numbers)[-MAX_MICROBATCHES:]) for group, numbers in common.items()}
     return {
         worker_id: [span for span in spans if span.action.microbatch in last[0 if meeting else worker_id[0]]]
         for worker_id, spans in done.items()
@@ -194,7 +192,7 @@ def _whole(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]
 
 
 def _with_both_ends(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, list[Span]]:
-    """Without messages of which one end is missing, and meetings to which somebody did not come."""
+    """Drop the messages with a missing end, and the collectives with a missing member."""
     ends: dict[str, set[object]] = {"sends": set(), "receives": set()}
     came: defaultdict[object, set[WorkerId]] = defaultdict(set)
     for worker_id, span in _all(done):
@@ -218,43 +216,43 @@ def _with_both_ends(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, l
 def _typical_travel(
     done: Mapping[WorkerId, Sequence[Span]], sent: Mapping[tuple[WorkerId, Action], _Awaited]
 ) -> defaultdict[object, float]:
-    """Seconds on each way, by those times when somebody was waiting already when it was sent.
+    """Return each channel's median transfer time, from the messages that the receiver was already waiting for.
 
-    Where nobody ever was, as on the other ways.
+    A channel without such messages gets the median of all.
     """
     found: defaultdict[object, list[float]] = defaultdict(list)
     for worker_id, span in _all(done):
         if (worker_id, span.action) in sent:
-            _, left, way = sent[worker_id, span.action]
+            _, left, channel = sent[worker_id, span.action]
             if span.start < left:
-                found[way].append(max(0.0, span.end - left))
+                found[channel].append(max(0.0, span.end - left))
     anywhere = median([time for times in found.values() for time in times] or [0.0])
-    return defaultdict(lambda: anywhere, {way: median(times) for way, times in found.items()})
+    return defaultdict(lambda: anywhere, {channel: median(times) for channel, times in found.items()})
 
 
 class Cause(NamedTuple):
-    """What was waited for: what somebody did, or what is nobody's doing (`peer` is None)."""
+    """A cause of waiting: an activity of `peer`, or of the network if `peer` is None."""
 
     peer: WorkerId | None
     what: str
 
 
 def causes_of_waiting(history: History) -> Mapping[Cause, float]:
-    """Seconds that all workers together waited, by their cause, the largest first."""
+    """Return the total waiting time of all workers by cause, the largest first."""
     starts = {worker_id: [entry.start for entry in entries] for worker_id, entries in history.items()}
 
     def of_worker(worker_id: WorkerId, begin: float, end: float, depth: int) -> Iterator[tuple[Cause, float]]:
-        """What it did in that time."""
+        """Attribute an interval to the activities of a worker."""
         entries = history[worker_id]
         for place in range(max(0, bisect_right(starts[worker_id], begin) - 1), len(entries)):
             if entries[place].start >= end:
                 return
-            yield from of_deed(worker_id, entries[place], begin, end, depth)
+            yield from of_action(worker_id, entries[place], begin, end, depth)
 
-    def of_deed(
+    def of_action(
         worker_id: WorkerId, entry: TimedAction, begin: float, end: float, depth: int
     ) -> Iterator[tuple[Cause, float]]:
-        """Of one action, in that time: waiting for somebody, then for what is on its way, then its own work."""
+        """Split an action's part of an interval into waiting for a peer, the transfer, and its own work."""
         begin, end = max(begin, entry.start), min(end, entry.over)
         left, until = min(end, entry.left), min(end, entry.until)
         if entry.peer is not None and begin < left and depth:
@@ -268,19 +266,19 @@ def causes_of_waiting(history: History) -> Mapping[Cause, float]:
     for worker_id, entries in history.items():
         for entry in entries:
             if entry.waited_s:
-                for cause, seconds in of_deed(worker_id, entry, entry.start, entry.until, len(history)):
+                for cause, seconds in of_action(worker_id, entry, entry.start, entry.until, len(history)):
                     found[cause] += seconds  # type: ignore[assignment]  # a Counter of seconds
     return dict(found.most_common())
 
 
 def _on_the_way(action: Action) -> str:
-    """Of an action that waits, when all whom it waited for had done their part."""
+    """Describe what an action waits for after its peers have done their part."""
     if action.op.traits.receives:
-        return "messages between stages are on their way"
+        return "messages between stages are in transit"
     if action.op.traits.meets == "replicas":
         return "gradients are summed over the replicas"
     if action.op is Op.PACE:
-        return "others have to catch up, or weights to come"
+        return "the staleness bound holds a pipeline back, or weights are in transit"
     return (
         "replicas look for partners, or average weights" if action.op in (Op.WAIT, Op.MIX) else "stages agree on a norm"
     )
@@ -292,4 +290,4 @@ def _doing(action: Action) -> str:
         return "computes"
     if traits.sends:
         return "sends"
-    return "loads data" if action.op is Op.LOAD else "takes in what has come"
+    return "loads data" if action.op is Op.LOAD else "receives"

@@ -1,10 +1,10 @@
-"""What a job would gain if a part of it were mended: its past replayed by the simulator, with other costs.
+"""What-if analysis: replay a recorded run in the schedule simulator with changed costs, and report the speed-up.
 
-The method of Lin et al., "Understanding Stragglers in Large Model Training Using What-if Analysis" (OSDI 2025), on the
-programs of a pipeline: what an action depends on is known, and so is what it took when all that was there.
+This applies the method of Lin et al., "Understanding Stragglers in Large Model Training Using What-if Analysis" (OSDI
+2025), to a pipeline's programs: each action's dependencies are known, and so is its duration once they were met.
 
-Replicas that mix weights meet other partners, and do other shares of the work, when one of them is mended. A replay
-keeps to what was; so what a pace would change there is asked of whoever can let them `resimulate` anew.
+Replicas that average weights would get other partners and other shares of the work if one became faster. A replay
+cannot show that, so speed changes in such runs go to a `Resimulate` function.
 """
 
 from __future__ import annotations
@@ -22,15 +22,18 @@ from pipeline.timelines.wait_analysis import History, TimedAction
 REPLICA_OPS = frozenset(
     op for op in Op if op.traits.needs_others and not op.traits.receives and op.traits.meets != "pipeline"
 )
-SLOWER = 1.03  # than others; what is less is chance
+SLOWER = 1.03  # a worker counts as slower than others above this ratio
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """A part of a job that is mended.
+    """A hypothetical change of a run.
 
-    pace: worker -> how many times as long its forwards, backwards and updates usually last; a hiccup lasts as long as
-    it did. without: operations that fall away. at_once: messages need no time to arrive.
+    Attributes:
+        pace: worker -> a factor for the regular duration of its forwards, backwards and updates. Outliers keep their
+            excess.
+        without: operations to remove.
+        at_once: whether messages take no time.
     """
 
     pace: Mapping[WorkerId, float] = field(default_factory=dict)
@@ -39,11 +42,11 @@ class Scenario:
 
 
 BASELINE = Scenario()
-Resimulate = Callable[[Scenario], float]  # the speed of a job whose replicas find their partners anew
+Resimulate = Callable[[Scenario], float]  # simulates the job with the coordinator, and returns its speed
 
 
 def replay(history: History, scenario: Scenario = BASELINE) -> list[Span]:
-    """The same actions in the same order, with what a mended part makes of their times; from 0 s on."""
+    """Replay the same actions in the same order under a scenario, from time 0."""
     done = {(*worker_id, entry.action): entry for worker_id, entries in history.items() for entry in entries}
     costs = {
         worker_id: scaled_costs(entries, scenario.pace.get(worker_id, 1.0)) for worker_id, entries in history.items()
@@ -63,7 +66,7 @@ def replay(history: History, scenario: Scenario = BASELINE) -> list[Span]:
 
 
 def scaled_costs(entries: Sequence[TimedAction], pace: float) -> dict[Action, float]:
-    """Seconds of each action of a worker at that pace."""
+    """Return the duration of each action of a worker, with its computation scaled by `pace`."""
     costs = {entry.action: entry.cost_s for entry in entries}
     if pace == 1.0:
         return costs
@@ -77,7 +80,7 @@ def scaled_costs(entries: Sequence[TimedAction], pace: float) -> dict[Action, fl
 
 
 def planned(history: History) -> list[Span]:
-    """What the schedule itself makes of it: all workers equally fast, and nothing takes time but computing."""
+    """Return the ideal timeline of the schedule: equally fast workers and free communication."""
     times: defaultdict[Op, list[float]] = defaultdict(list)
     for entries in history.values():
         for entry in entries:
@@ -88,9 +91,9 @@ def planned(history: History) -> list[Span]:
 
 
 def planned_bubble(history: History) -> float:
-    """The share of time in which that leaves a worker idle while its own pipeline is at work.
+    """Return the ideal timeline's bubble fraction.
 
-    Pipelines that go on by themselves may do more micro-batches than others; that is no gap of the schedule.
+    It is computed per pipeline, since independent pipelines may run different numbers of micro-batches.
     """
     by_pipeline = defaultdict[int, list[Span]](list)
     for span in planned(history):
@@ -99,7 +102,7 @@ def planned_bubble(history: History) -> float:
 
 
 def speed(spans: Sequence[Span]) -> float:
-    """Micro-batches per second, of all pipelines together."""
+    """Return the micro-batches per second of all pipelines together."""
     by_pipeline: defaultdict[int, list[Span]] = defaultdict(list)
     for span in spans:
         by_pipeline[span.pipeline].append(span)
@@ -111,20 +114,20 @@ def speed(spans: Sequence[Span]) -> float:
 
 
 def gains(history: History, hosts: Mapping[WorkerId, str], resimulate: Resimulate | None = None) -> dict[str, float]:
-    """What could be mended, in words -> how much faster the job would be (0.09: by 9 %), the largest gain first.
+    """Return each scenario's description and relative speed-up (0.09 is 9 %), the largest first.
 
-    resimulate: of a job whose replicas mix weights.
+    `resimulate` is given for a job whose replicas average weights.
     """
 
     def replayed(scenario: Scenario) -> float:
         return speed(replay(history, scenario))
 
     scenarios = [
-        (words, scenario, resimulate if resimulate is not None and scenario.pace else replayed)
-        for words, scenario in _scenarios(history, hosts)
+        (label, scenario, resimulate if resimulate is not None and scenario.pace else replayed)
+        for label, scenario in _scenarios(history, hosts)
     ]
     was = {judge: judge(BASELINE) for judge in {judge for _, _, judge in scenarios}}
-    found = {words: judge(scenario) / was[judge] - 1 for words, scenario, judge in scenarios}
+    found = {label: judge(scenario) / was[judge] - 1 for label, scenario, judge in scenarios}
     return dict(sorted(found.items(), key=lambda item: -item[1]))
 
 
@@ -143,7 +146,7 @@ def _scenarios(history: History, hosts: Mapping[WorkerId, str]) -> Iterator[tupl
 
 
 def balanced_factors(history: History) -> dict[WorkerId, float]:
-    """The pace at which all workers of a pipeline compute for as long, and as long together as they did."""
+    """Return the factors that give all workers of a pipeline equal compute times with the same total."""
     work = _work(history)
     pipelines = {pipeline for pipeline, _ in history}
     mean = {
@@ -153,7 +156,7 @@ def balanced_factors(history: History) -> dict[WorkerId, float]:
 
 
 def factors_to_match_peers(history: History, group: Collection[WorkerId]) -> dict[WorkerId, float]:
-    """The pace at which these workers are as fast as others with the same stage; without those that are already."""
+    """Return the factors that make the slower of these workers as fast as the other replicas of their stage."""
     work, found = _work(history), {}
     for worker_id in group:
         others = [work[other] for other in history if other not in group and other[1] == worker_id[1]]
@@ -163,7 +166,7 @@ def factors_to_match_peers(history: History, group: Collection[WorkerId]) -> dic
 
 
 def _work(history: History) -> dict[WorkerId, float]:
-    """Seconds that each worker computes for a micro-batch; by medians, for a single hiccup is not its pace."""
+    """Return each worker's compute time per micro-batch, from medians so that outliers do not count."""
 
     def of(entries: Sequence[TimedAction]) -> float:
         numbers = {entry.action.microbatch for entry in entries}
@@ -173,7 +176,7 @@ def _work(history: History) -> dict[WorkerId, float]:
 
 
 def _times(entries: Sequence[TimedAction]) -> dict[tuple[Op, int | None], list[float]]:
-    """What a worker's forwards, backwards and updates took, of each stage that it holds."""
+    """Return the durations of a worker's computing actions, by operation and stage."""
     times: defaultdict[tuple[Op, int | None], list[float]] = defaultdict(list)
     for entry in entries:
         if entry.action.op.traits.computes:
@@ -182,6 +185,6 @@ def _times(entries: Sequence[TimedAction]) -> dict[tuple[Op, int | None], list[f
 
 
 def _regular_s(times: Sequence[float]) -> float:
-    """How long work may last that is only more than other; what goes beyond is a hiccup (Tukey's upper fence)."""
+    """Return the longest duration that is not an outlier (Tukey's upper fence)."""
     first, _, third = quantiles(times, n=4) if len(times) > 1 else (times[0],) * 3
     return third + 1.5 * (third - first)

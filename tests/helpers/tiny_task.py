@@ -110,7 +110,7 @@ def tiny_settings(folder: Path, **values: Any) -> Settings:
 
 def without_plots() -> AbstractContextManager[Any]:
     """Make the summary write empty files in place of its plots, which take longer to draw than these runs train."""
-    names = ("draw_timeline", "draw_losses", "draw_reached")
+    names = ("draw_timeline", "draw_losses", "draw_accuracy_over_bytes")
     return mock.patch.multiple(summary, **dict.fromkeys(names, lambda path, *_: path.touch()))
 
 

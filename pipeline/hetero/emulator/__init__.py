@@ -1,0 +1,1 @@
+"""Emulated devices (--emulate), which sleep instead of computing."""

@@ -1,12 +1,11 @@
-"""A device that is not there, and a clock: ops last so long on it, while its host does other things.
+"""An emulated asynchronous device: operations take fixed times on it, while the host runs ahead.
 
     device  |---- F4 ----|------ B4 ------|-X-|---- F5 ----|
     host    | F4 zzzzzzzzz | B4 zzzzzzzzzz |U4|X4|L5| F5 zzz |      a sleep ends late, loading takes time
 
-As with a real device, which has its next work before it is through, what the host does meanwhile costs nothing:
-updates (they are part of the backward's time), loading, being late. What counts is what a device waits for, which
-is messages and partners, and mixing, which works with its memory. A host that falls behind by more than a real one
-runs ahead holds its device up.
+As on a GPU with queued work, host time between operations is hidden: updates (counted in the backward's time), loading,
+oversleeping. The device is delayed by waiting for messages and partners, by mixing, which uses its memory, and by a
+host that falls more than `MAX_RUN_AHEAD_S` behind.
 """
 
 from __future__ import annotations
@@ -17,19 +16,19 @@ from math import inf
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 
-MAX_RUN_AHEAD_S = 0.01  # a host of its device, which hides what the host does between two ops
-NO_WAIT_S = 1e-4  # what comes in less time had not to be waited for
+MAX_RUN_AHEAD_S = 0.01  # host time between two operations that the device's queue hides
+NO_WAIT_S = 1e-4  # a shorter wait means that the message had already arrived
 
 
 class EmulatedDevice:
-    """A device that is not there, and a clock: its ops last so long, while its host does other things."""
+    """Stretches operations to the durations in `pace`. It is also the `Clock` of a simulated straggler."""
 
     def __init__(self, pace: Mapping[Op, float], clock: DeadlineClock) -> None:
         self._pace, self._clock = pace, clock
-        self._free_at = inf  # when the device was, or will be, through with everything; at first, not yet known
+        self._free_at = inf  # when the device finishes its queued work; unknown at first
 
     def wrap(self, handlers: Handlers) -> Handlers:
-        """The same handlers, with ops that last as long as they should."""
+        """Return the handlers with emulated timing."""
         return {op: self._wrapped(op, handler) for op, handler in handlers.items()}
 
     def _wrapped(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:
@@ -40,13 +39,13 @@ class EmulatedDevice:
         return self._holding(handler) if op.traits.holds_device else handler
 
     def now(self) -> float:
-        """When the device was, or will be, through with everything so far: its own time, for a simulated straggler."""
+        """Return the device's own time: when it finishes, or finished, its work so far."""
         now = self._clock.now()
         self._free_at = max(min(self._free_at, now), now - MAX_RUN_AHEAD_S)
         return self._free_at
 
     def wait(self, seconds: float) -> None:
-        """The device is busy for so long."""
+        """Keep the device busy for `seconds`."""
         self._free_at = self.now() + seconds
         self._clock.wait_until(self._free_at)
 

@@ -1,12 +1,11 @@
-"""A model that waits instead of computing, for comparing schedules and synchronisers on a small machine.
+"""The model of --emulate: almost no arithmetic, for comparing schedules and synchronisers on a small machine.
 
-    (number, loss so far)  ->  block 0  ->  (number, + share of block 0)  ->  block 1  ->  ...      (batch, 2)
+    (x, loss so far)  ->  block 0  ->  (x, + loss of block 0)  ->  block 1  ->  ...      shape (batch, 2)
 
-One block per stage. A sample is one number x, and what a block with weights w adds to the loss is half the mean over
-its first 4,096 weights of (w - x)^2, so the loss falls as the weights approach the mean of the samples. The gradient is
-that of the sum over all weights, w - x, which moves them at the same pace however many there are. Replicas see other
-samples: they drift apart, and averaging brings them together. This arithmetic takes a fraction of a millisecond, within
-the time that an op lasts.
+There is one block per stage, and a sample is a scalar x. A block with weights w adds half the mean of (w - x)^2 over
+its first 4,096 weights to the loss, which falls as the weights approach the samples' mean. The gradient is w - x for
+every weight, so they converge at the same rate whatever their number. Replicas see different samples, so they drift
+apart, and averaging brings them together. The arithmetic takes a fraction of a millisecond.
 """
 
 from __future__ import annotations
@@ -24,34 +23,34 @@ from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.transport.buffer_pool import BufferPool
 
 SPREAD = 0.5  # standard deviation of the samples
-MEASURED = 4096  # weights whose loss is shown
+MEASURED = 4096  # weights that enter the reported loss
 
 
 class _EmulatedOp(torch.autograd.Function):
-    """What a block does."""
+    """The forward and backward of an emulated block."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, memory: BufferPool) -> Tensor:
-        number, so_far = x.unbind(1)  # (batch,) each
+        sample, so_far = x.unbind(1)  # (batch,) each
         measured = weight[:MEASURED]
         square = torch.dot(measured, measured) / len(measured)
-        share = number * (number / 2 - measured.mean()) + square / 2
-        y = torch.stack((number, so_far + share), 1)
-        ctx.save_for_backward(number, weight)
+        share = sample * (sample / 2 - measured.mean()) + square / 2
+        y = torch.stack((sample, so_far + share), 1)
+        ctx.save_for_backward(sample, weight)
         ctx.memory = memory
         return y
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, Tensor, None]:
-        number, weight = ctx.saved_tensors
-        pull = gradient[:, 1]  # how much each sample's share counts in the loss
+        sample, weight = ctx.saved_tensors
+        pull = gradient[:, 1]  # each sample's weight in the loss
         of_weight = ctx.memory.like(weight) if weight.device.type == "cpu" else torch.empty_like(weight)
-        torch.add(-torch.dot(pull, number), weight, alpha=float(pull.sum()), out=of_weight)
+        torch.add(-torch.dot(pull, sample), weight, alpha=float(pull.sum()), out=of_weight)
         return gradient if ctx.needs_input_grad[0] else None, of_weight, None
 
 
 class EmulatedBlock(nn.Module):
-    """(batch, 2) -> (batch, 2)."""
+    """A block of `emulation.param_mb` megabytes of weights; (batch, 2) -> (batch, 2)."""
 
     def __init__(self, emulation: Emulation) -> None:
         super().__init__()
@@ -64,10 +63,9 @@ class EmulatedBlock(nn.Module):
 
 
 class EmulatedCriterion:
-    """The mean over the samples of what all blocks together have added.
+    """The mean of the loss that the blocks have accumulated; there is no accuracy.
 
-    outputs: ((batch, 2),) of the last block; targets: (anything (batch, ...),). There is nothing to be right about, so
-    no accuracy is said.
+    The outputs are ((batch, 2),); the targets only give the batch size.
     """
 
     names = ("loss", "samples")
@@ -90,16 +88,16 @@ class EmulatedCriterion:
 
 
 def emulated_model(stages: int, emulation: Emulation) -> LayeredModel:
-    """One block per stage, each of `emulation`'s size; `straggler.EmulatedDevice` makes their ops last long enough."""
+    """Return a model of one block per stage. `EmulatedDevice` gives its operations their duration."""
     build = partial(EmulatedBlock, emulation)
     blocks = tuple(Block(f"stage{stage}", f"stage{stage}.", build) for stage in range(stages))
     return LayeredModel("emulated", blocks, 0, 0, _sample, reference_cut=(1,) * stages)
 
 
 def samples(size: int, seed: int) -> Tensor:
-    """Inputs of the first block: (size, 2), numbers beside zeros."""
-    numbers = torch.randn(size, generator=torch.Generator().manual_seed(seed)).mul_(SPREAD)
-    return torch.stack((numbers, torch.zeros(size)), 1)
+    """Return `size` inputs of the first block, shape (size, 2): a random scalar and a zero loss."""
+    values = torch.randn(size, generator=torch.Generator().manual_seed(seed)).mul_(SPREAD)
+    return torch.stack((values, torch.zeros(size)), 1)
 
 
 def _sample(batch: int) -> Tensors:

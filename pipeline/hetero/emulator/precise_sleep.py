@@ -1,7 +1,6 @@
-"""Clocks to wait by. The system's sleep ends 50 to 200 us late, which would be several per cent of an emulated op.
+"""Clocks with precise waits. A system sleep ends 50 to 200 us late, which is several per cent of an emulated operation.
 
-sleep ............ late ....|        told to sleep for less, by as much as it is usually late,
-                            ^        and the rest is waited out by looking at the clock
+`SpinClock` shortens the sleep by its usual overshoot, and spins for the rest.
 """
 
 from __future__ import annotations
@@ -16,23 +15,23 @@ _PR_SET_TIMERSLACK = 29
 
 
 class Clock(Protocol):
-    """Seconds, and waiting for some."""
+    """A clock that can wait for a duration."""
 
     def now(self) -> float: ...
     def wait(self, seconds: float) -> None: ...
 
 
 class DeadlineClock(Protocol):
-    """Seconds, and waiting until so many."""
+    """A clock that can wait until a given time."""
 
     def now(self) -> float: ...
     def wait_until(self, moment: float) -> None: ...
 
 
 class SleepClock:
-    """Seconds since some moment, and waiting for one; may be used by several threads, and pickled.
+    """A clock that waits by sleeping. Thread-safe and picklable.
 
-    Every thread that waits must have been started after the first clock was made, or sleeps are a little less sharp.
+    Only threads started after the first clock inherit the reduced timer slack.
     """
 
     def __init__(self) -> None:
@@ -45,21 +44,21 @@ class SleepClock:
         self.wait_until(time.perf_counter() + seconds)
 
     def wait_until(self, moment: float) -> None:
-        """Returns a little after `moment` of `now`, at once if it is past."""
+        """Sleep until slightly after `moment`; return at once if it has passed."""
         left = moment - time.perf_counter()
         if left > 0:
             time.sleep(left)
 
 
 class SpinClock(SleepClock):
-    """Looks at the time until the moment has come, which costs a processor a fraction of a millisecond per wait."""
+    """A clock that spins at the end of each wait, at the cost of a fraction of a millisecond of CPU time."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._early_s = 1e-4  # how much earlier than wanted sleeps are told to end
+        self._early_s = 1e-4  # the estimated overshoot of a sleep
 
     def wait_until(self, moment: float) -> None:
-        """Returns at `moment` of `now`, at once if it is past, and never before."""
+        """Return at `moment`, never before it."""
         left = moment - time.perf_counter() - self._early_s
         if left > 0:
             time.sleep(left)
@@ -70,6 +69,6 @@ class SpinClock(SleepClock):
 
 
 def reduce_timer_slack() -> None:
-    """Linux ends sleeps up to 50 us late to save power; asks it not to, for this thread and those it starts."""
+    """Turn off Linux's 50 us timer slack for this thread and the threads that it starts."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)

@@ -1,4 +1,4 @@
-"""What --emulate asks for: how long a stage waits instead of computing, and how many weights it has to share."""
+"""Parse --emulate: each stage's forward and backward time, and the size of its weights."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pipeline.errors import UserError
 
 
 class Emulation(NamedTuple):
-    """Of each stage: milliseconds of a micro-batch's forward and backward, and megabytes (10^6) of weights."""
+    """A stage's milliseconds per micro-batch, and its megabytes (10^6 bytes) of weights."""
 
     forward_ms: float
     backward_ms: float
@@ -18,7 +18,7 @@ class Emulation(NamedTuple):
 
 
 def parse_emulate(text: str) -> Emulation:
-    """From 'FORWARD_MS,BACKWARD_MS' or 'FORWARD_MS,BACKWARD_MS,PARAMETERS_MB'; raises `UserError`.
+    """Parse 'FORWARD_MS,BACKWARD_MS[,PARAMETERS_MB]', or raise `UserError`.
 
     >>> parse_emulate("2,3")
     Emulation(forward_ms=2.0, backward_ms=3.0, param_mb=1.0)

@@ -77,7 +77,7 @@ def test_rates_tell_bits_from_bytes(text, expected):
         ("- link: {bandwidth: 100MBPS}", "may be bits or bytes"),
         ("- slow: {pipeline: 0, pipeline: 1, factor: 5}", "key 'pipeline' stands twice"),
         ("- slow:pipeline=0,pipeline=1,factor=5", "'pipeline' stands twice"),
-        ("- slow: {factor: 2,5}", "5 means nothing"),
+        ("- slow: {factor: 2,5}", "unknown argument 5"),
     ],
 )
 def test_a_hetero_file_that_would_be_misread_is_refused(save, text, expected):

@@ -159,10 +159,10 @@ def test_the_examples_are_good_for_two_by_four(file: Path) -> None:
         ("slow", "--hetero slow: factor is missing; expected something like slow:pipeline=3,factor=5"),
         ("slow:factor=0.5", "factor is 0.5, not 1 or more"),
         ("slow:factor=nan", "factor is nan, not 1 or more"),
-        ("slow:factor=2,pipe=3", "pipe means nothing to it"),
+        ("slow:factor=2,pipe=3", "unknown argument pipe"),
         ("slow:factor=2,pipeline=-1", "pipeline is '-1', not a whole number from 0"),
         ("slow:pipeline=3;factor=5", "pipeline=3;factor=5: factor is missing"),
-        ("slow:5", "'5' is no KEY=VALUE"),
+        ("slow:5", "'5' is not KEY=VALUE"),
         ("slwo:factor=2", "no profile is called 'slwo'; choose from away, collect, flap, lengths, link, random, slow"),
         ("random:probability=2,seconds=1", "probability is 2, not a number from 0 to 1"),
         ("window:factor=2,start=9,stop=3", "it stops at 3 and starts at 9"),
@@ -220,7 +220,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["slow:pipeline=4,factor=2", "slow:host=w9,factor=2", "link:stage=2,bandwidth=1e6"])
 def test_a_rule_that_concerns_nothing_is_refused(text: str) -> None:
-    with pytest.raises(UserError, match=r"concerns nothing in this layout, which has pipelines 0 to 3, stages 0 to 1"):
+    with pytest.raises(UserError, match=r"selects nothing in this layout, which has pipelines 0 to 3, stages 0 to 1"):
         check_places(profile(text), PLACES)
 
 

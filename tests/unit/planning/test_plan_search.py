@@ -140,7 +140,7 @@ def test_nobody_finds_a_faster_plan_by_trying_everything(
     assert (found[0].batches_per_s if found else 0.0) == pytest.approx(by_trying_everything(asked))
 
 
-@pytest.mark.parametrize("way", [FAIR, FREE])
+@pytest.mark.parametrize("strategy", [FAIR, FREE])
 def test_six_devices_and_eight_blocks_are_searched_exactly(strategy: Strategy) -> None:
     """Too small for the whole model, or for half of it: devices have to work together."""
     asked = problem([5, 1, 4, 2, 2, 7, 3, 3], [1, 1, 1.5, 2, 2, 2], [strategy], memory=[1400] * 3 + [2100] * 3)
@@ -174,7 +174,7 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
 
 
 @pytest.mark.parametrize(
-    "way",
+    "strategy",
     [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
 )
 @pytest.mark.parametrize("recompute", [False, True])
@@ -305,7 +305,7 @@ def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFix
 def test_a_device_that_nobody_knows_needs_a_speed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "c.yml").write_text(CLUSTER.replace(", speed: 1}", "}"))
     assert main(["plan", "-c", "c.yml", "--profile", "p.json", "--", "train_resnet.py", "--batch-size", "32"]) == 2
-    assert "w1:gpu0 is a old, and the profile knows cpu; give it a speed" in capsys.readouterr().err
+    assert "w1:gpu0 is a old, but the profile has only cpu; give it a speed" in capsys.readouterr().err
 
 
 def test_where_a_gpu_was_measured_a_plan_has_gpus_though_the_cluster_file_does_not_name_any() -> None:

@@ -129,7 +129,7 @@ def test_a_predicted_run_leaves_the_trace_that_a_real_one_does(
     said = capsys.readouterr().out
     (bubble,) = (float(line.split()[-1].rstrip("%")) / 100 for line in said.splitlines() if line.startswith("bubble  "))
     assert bubble == pytest.approx(found["makespan_bubble"], abs=0.02)
-    assert re.search(r"pipeline 1 stage 0: own ms per micro-batch +90.00\n", said) and "pipeline 1 as fast" in said
+    assert re.search(r"pipeline 1 stage 0: compute ms per micro-batch +90.00\n", said) and "pipeline 1 as fast" in said
 
 
 # --- links
@@ -249,7 +249,7 @@ def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.parametrize(
-    ("words", "complaint"),
+    ("words", "error"),
     [
         ("train_resnet.py --placement 2x2", "no block timings"),
         (

@@ -281,9 +281,9 @@ def test_between_the_same_two_stops_means_for_all_the_same() -> None:
 
 def test_a_folder_without_a_trace_is_told_in_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["trace", str(tmp_path)]) == 2
-    assert "give a folder that --trace has filled" in capsys.readouterr().err
+    assert "give a directory that a run with --trace has written" in capsys.readouterr().err
     (tmp_path / "pipeline-0-stage-0.json").write_text("[1]")
-    with pytest.raises(UserError, match="is not what --trace writes"):
+    with pytest.raises(UserError, match="not a file written by --trace"):
         read_recordings(tmp_path)
 
 
@@ -318,7 +318,7 @@ def test_a_job_is_recorded_and_explained(tmp_path: Path, capsys: pytest.CaptureF
     assert "clocks agree to " in text and "no wait for averages" in text
     assert from_values(Settings, read_recordings(tmp_path / "trace")[0].settings or {}).epochs == 4
     for worker_id in ("pipeline 0 stage 0", "pipeline 1 stage 1"):
-        assert f"{worker_id}: own ms per micro-batch" in text
+        assert f"{worker_id}: compute ms per micro-batch" in text
 
 
 # --- colours

@@ -32,7 +32,7 @@ SOURCES = ("safetensors", "torch", "mxnet", "folder", "hub", "export", "checkpoi
 
 @pytest.fixture(autouse=True)
 def no_pictures_and_one_pass(monkeypatch):
-    for name in ("draw_timeline", "draw_losses", "draw_reached"):
+    for name in ("draw_timeline", "draw_losses", "draw_accuracy_over_bytes"):
         monkeypatch.setattr(summary, name, lambda path, *_: path.touch())
     monkeypatch.setattr(measure, "PASSES", 1)
 
