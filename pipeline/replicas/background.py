@@ -1,6 +1,6 @@
-"""Doing something beside the training: in a thread of its own, or, where nothing else goes on, at once.
+"""Run communication jobs one after another: in a background thread, or inline.
 
-owner    start(work) ─► Future ....... result()        one thing after another, in the order of `start`
+caller   start(work) ─► Future ....... result()
 thread                  work ─────────┘
 """
 
@@ -16,17 +16,17 @@ from pipeline.coordination.rpc.future import DeadlineFuture
 
 
 class BackgroundRunner(Protocol):
-    """Does what it is given, one thing after another."""
+    """Runs jobs in the order in which they are started."""
 
     def start(self, work: Callable[[], None]) -> Future[None]:
-        """Returns at once; the future tells when it is done, or why it failed."""
+        """Queue a job; its future holds the outcome."""
 
     def close(self) -> None:
-        """Nothing more will be started."""
+        """Stop after the jobs that are queued."""
 
 
-class _GoneWell(Future[None]):
-    """Has ended before anybody looks, so that no look needs its lock."""
+class _Succeeded(Future[None]):
+    """A future that has already succeeded, and can be queried without taking a lock."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,15 +43,15 @@ class _GoneWell(Future[None]):
 
 
 class InlineRunner:
-    """Does it in `start`: for those who would wait for the end anyway."""
+    """Runs each job inside `start`, for callers that would wait for it anyway."""
 
     def __init__(self) -> None:
-        self._done = _GoneWell()  # the same for all that goes well
+        self._done = _Succeeded()  # shared by all jobs that succeed
 
     def start(self, work: Callable[[], None]) -> Future[None]:
         try:
             work()
-        except BaseException as error:  # handed to whoever asks
+        except BaseException as error:  # raised by the future
             failed: Future[None] = Future()
             failed.set_exception(error)
             return failed
@@ -62,31 +62,32 @@ class InlineRunner:
 
 
 class ThreadRunner:
-    """A thread that ends with the process.
+    """Runs jobs in a daemon thread.
 
     Args:
-        longest_s: how long anybody waits for one thing. what: it does, in words.
+        what: names the thread, and its job in timeout messages.
+        longest_s: how long a caller waits for one job.
     """
 
     def __init__(self, what: str, *, longest_s: float) -> None:
         self._what, self._longest_s = what, longest_s
-        self._given: SimpleQueue[tuple[Callable[[], None], Future[None]] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Callable[[], None], Future[None]] | None] = SimpleQueue()
         threading.Thread(target=self._run, daemon=True, name=what).start()
 
     def start(self, work: Callable[[], None]) -> Future[None]:
         done: Future[None] = DeadlineFuture(self._longest_s, f"{self._what} to end")
-        self._given.put((work, done))
+        self._queue.put((work, done))
         return done
 
     def close(self) -> None:
-        self._given.put(None)
+        self._queue.put(None)
 
     def _run(self) -> None:
-        while (given := self._given.get()) is not None:
-            work, done = given
+        while (job := self._queue.get()) is not None:
+            work, done = job
             try:
                 work()
-            except BaseException as error:  # handed to whoever asks
+            except BaseException as error:  # raised by the future
                 done.set_exception(error)
             else:
                 done.set_result(None)

@@ -1,11 +1,11 @@
-"""What a rank asks of all others of its job, by torch.distributed: sums, reports, decisions of one for all.
+"""Job-wide collectives for small values (metrics, reports, the leader's decisions), and their static implementation.
 
-    sum_over_pipelines   last stages: {"loss": 2.5} {"loss": 1.5}  ─►  {"loss": 4.0} for both
-    broadcast_from_zero  rank 0's value, or the UserError that it found, which is then raised on all ranks
-    gather_to_zero       everybody's value, on rank 0
+    sum_over_pipelines   last stages: {"loss": 2.5} {"loss": 1.5}  ─►  {"loss": 4.0} on both
+    broadcast_from_zero  rank 0's value; a UserError is raised on all ranks
+    gather_to_zero       every rank's value, on rank 0
 
-Values are JSON, so that tuples come back as lists. In a job that may lose pipelines the coordinator carries them
-(`coordinated.py`).
+Values travel as JSON, so tuples come back as lists. A static job uses torch.distributed, an elastic job the coordinator
+(`elastic_collectives.py`).
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from pipeline.report.training_log import MetricsExchange, SynchronousExchange
 
 
 class Collectives(Protocol):
-    """Ways of one rank to all others; every method is called by all of them, in the same order, and waits.
+    """Collectives over all ranks of a job. Unless noted, all ranks call each method in the same order, and it blocks.
 
     Attributes:
-        job: the same on all ranks of a job that may go on without some of them.
-        late: whether the others are already training; known after `connect`.
-        is_leader: whether this rank's is the value that `broadcast_from_zero` hands to all.
-        is_elastic: whether the job may go on when this process has ended.
+        job: an id of the job; in an elastic job the same on all ranks.
+        joined_late: whether the job was already training when this rank joined; known after `connect`.
+        is_leader: whether this rank is the source of `broadcast_from_zero`.
+        is_elastic: whether the job can continue without this process.
     """
 
     world: World
@@ -42,63 +42,63 @@ class Collectives(Protocol):
     def is_elastic(self) -> bool: ...
 
     def connect(self) -> None:
-        """Joins the others; a second call does nothing. Raises as `World.connect`."""
+        """Connect to the other ranks; a second call does nothing. Raises as `World.connect`."""
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
-        """The sum of each value over the last stages of all pipelines, who all call it; a missing key counts as 0."""
+        """Sum each value over the last stages, which alone call this; a missing key counts as 0."""
 
     def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
-        """The same over all ranks."""
+        """Sum each value over all ranks; a missing key counts as 0."""
 
     def from_last_stage(self, value: Any) -> Any:
-        """The last stage's `value`; called by all stages of a pipeline."""
+        """Return the last stage's `value`; called by all stages of one pipeline."""
 
     def broadcast_from_zero(self, value: Any) -> Any:
-        """Rank 0's `value`."""
+        """Return the leader's `value`, or raise it if it is a `UserError`."""
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
-        """Every rank's `value` in the order of ranks, on rank 0 (if that is lost, on the next); None on the others."""
+        """Return all ranks' values in rank order on the lowest live rank, and None on the others."""
 
-    def reference_value(self, mine: Any) -> Any:
-        """The value of one rank, the same for all; for use at the start. Ranks that join later get it, too."""
+    def reference_value(self, value: Any) -> Any:
+        """Return one rank's value, the same on all ranks, including those that join later; for use at start-up."""
 
-    def first_problem(self, mine: str | None) -> str | None:
-        """The message of the lowest rank that has one; for use at the start. A rank that joins later gets its own."""
+    def first_problem(self, value: str | None) -> str | None:
+        """Return the lowest rank's error message, if any; for use at start-up. A rank that joins late gets its own."""
 
-    def any_of(self, mine: bool) -> bool:
-        """Whether any rank says so, when all have come."""
+    def any_of(self, value: bool) -> bool:
+        """Return whether any rank passed True."""
 
     def barrier(self) -> None:
-        """Returns when all ranks have come."""
+        """Wait for all ranks."""
 
     def close(self) -> None:
-        """Leaves the others, at the end of a job that went well."""
+        """Disconnect at the end of a successful job."""
 
-    # what is said for all
+    # logging
 
     def is_logging_rank(self) -> bool:
-        """Whether the last stage of this pipeline logs for all; waits for nobody."""
+        """Return whether this pipeline's last stage logs for the job; does not block."""
 
     def metrics_channel(self) -> MetricsExchange:
-        """The ways between the last stages."""
+        """Return the channel through which the last stages exchange metrics."""
 
-    def agree_on_run_name(self, own: str) -> str:
-        """What the run is called, of what every last stage would call it."""
+    def agree_on_run_name(self, proposal: str) -> str:
+        """Return the run's name, given this last stage's proposal."""
 
-    # who writes for all; these wait for nobody
+    # checkpoint writers; these do not block
 
     def is_lead_pipeline(self) -> bool:
-        """Whether this pipeline acts for all at the start."""
+        """Return whether this pipeline does the job's one-time set-up, such as locking the checkpoint directory."""
 
     def is_writer_candidate(self) -> bool:
-        """Whether this pipeline is one of those that may come to write checkpoints."""
+        """Return whether this pipeline writes the checkpoints, or stands by to take that over."""
 
     def generations(self) -> tuple[int, Mapping[int, int]]:
-        """The generation of this pipeline, and those of all."""
+        """Return this pipeline's generation, and the generations of all pipelines."""
 
 
 class StaticCollectives:
-    """Of a job all of whose processes must live."""
+    """`Collectives` over torch.distributed, for a job that needs all its ranks."""
 
     joined_late = is_elastic = False
 
@@ -123,12 +123,12 @@ class StaticCollectives:
         self._last_row = world.group([world.rank_of(p, world.num_stages - 1) for p in pipelines])
 
     def column(self) -> dist.ProcessGroup:
-        """This stage of all pipelines, of which there are at least two; after `connect`."""
+        """Return the group of this stage's replicas; needs `connect` and at least two pipelines."""
         assert isinstance(self._column, dist.ProcessGroup)
         return self._column
 
     def last_row(self) -> dist.ProcessGroup:
-        """The last stages of all pipelines, of which there are at least two; after `connect`."""
+        """Return the group of all last stages; needs `connect` and at least two pipelines."""
         assert isinstance(self._last_row, dist.ProcessGroup)
         return self._last_row
 
@@ -158,19 +158,19 @@ class StaticCollectives:
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         return self.world.gather_to_zero(value)
 
-    def reference_value(self, mine: Any) -> Any:
-        return self.broadcast_from_zero(mine)
+    def reference_value(self, value: Any) -> Any:
+        return self.broadcast_from_zero(value)
 
-    def first_problem(self, mine: str | None) -> str | None:
+    def first_problem(self, value: str | None) -> str | None:
         with self.world.waiting("the checks at the start", range(self.world.size)):
-            problems: list[str | None] = gather_values(mine, self._everyone())
+            problems: list[str | None] = gather_values(value, self._everyone())
         return next((problem for problem in problems if problem is not None), None)
 
     def _everyone(self) -> dist.ProcessGroup | None:
         return None if self.world.size == 1 else dist.group.WORLD
 
-    def any_of(self, mine: bool) -> bool:
-        """Here all must live, so rank 0, who gathers, is among them."""
+    def any_of(self, value: bool) -> bool:
+        """Return True after a barrier: the only use is to ask whether rank 0 is alive, which it must be here."""
         self.barrier()
         return True
 
@@ -187,9 +187,9 @@ class StaticCollectives:
     def metrics_channel(self) -> MetricsExchange:
         return SynchronousExchange(self.sum_over_pipelines)
 
-    def agree_on_run_name(self, own: str) -> str:
-        """Only the one that speaks uses it."""
-        return own
+    def agree_on_run_name(self, proposal: str) -> str:
+        """Return the proposal itself: the logging rank never changes, and only it uses the name."""
+        return proposal
 
     def is_lead_pipeline(self) -> bool:
         return self.world.pipeline == 0
@@ -202,6 +202,6 @@ class StaticCollectives:
 
 
 def add_rows(rows: Collection[Mapping[str, float]]) -> dict[str, float]:
-    """The sum of each value over the rows; a missing key counts as 0."""
+    """Sum each value over the rows; a missing key counts as 0."""
     keys = dict.fromkeys(key for row in rows for key in row)
     return {key: float(sum(row.get(key, 0.0) for row in rows)) for key in keys}

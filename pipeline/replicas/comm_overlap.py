@@ -1,12 +1,14 @@
-"""Gradients that leave while the backward still runs: it finishes the last parameters first.
+"""Overlap communication with computation: send gradients during the backward, and use a vector while it arrives.
 
-parameters     0 1 2 3 4 5                  their gradients as one vector
-final so far         3 4 5                  from where 3 begins on it may leave; 2 may come before 3, and waits
+The backward finishes the last parameters first, so `EarlyGradients` sends the flat gradient from its end:
 
-A vector that comes from its first number on, while somebody uses what is there: `early_gradients` for the way back.
+    parameters     0 1 2 3 4 5
+    final so far         3 4 5        may be sent; 2 waits for 3 if it is final first
 
-x    | there | there | there | as it was ...      put(slice) ──►
-                             ^ wait(n) has returned for all n up to here
+The next forward needs the first parameters first, so `IncomingVector` is filled from its start:
+
+    x    | new | new | new | old ...      put(values) ──►
+                           ^ wait(n) has returned for all n up to here
 """
 
 from __future__ import annotations
@@ -22,15 +24,15 @@ from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.weights import Weights
 
-LEAST = 1 << 16  # numbers that are worth a message
+LEAST = 1 << 16  # the fewest elements that are worth a message
 
 
 class EarlyGradients:
-    """Hands over the end of the vector of gradients whenever enough more of it is final.
+    """Sends the tail of the flat gradient during the backward, whenever enough more of it is final.
 
     Args:
-        late: parameters that receive more gradient after the backward (tied ones). send: is called in the background
-            with the vector and the number from which on it is final.
+        late: names of the (tied) parameters that receive more gradient after the backward.
+        send: called in the background with the vector and the offset from which it is final.
     """
 
     def __init__(
@@ -45,13 +47,13 @@ class EarlyGradients:
         self._weights, self._vector, self._late, self._send = weights, vector, late, send
         self._background = background
         self._parts = vector.parts
-        self._places = {part.name: place for place, part in enumerate(self._parts)}
-        self._flat, self._last = vector.empty(), vector.empty()
+        self._indices = {part.name: place for place, part in enumerate(self._parts)}
+        self._flat, self._previous = vector.empty(), vector.empty()
         self._views = vector.parameters(self._flat)
         self._open = False
         self._missing: set[int] = set()
-        self._sent = 0  # from there on it has left
-        self._under_way: list[Future[None]] = []
+        self._sent = 0  # the offset from which the gradient has been sent
+        self._pending: list[Future[None]] = []
         weights.on_new_leaf(self._watch)
 
     def _watch(self, index: int, leaf: nn.Parameter) -> None:
@@ -62,12 +64,12 @@ class EarlyGradients:
             )
 
     def open(self) -> None:
-        """The next backward is the last one before the update: its gradients are final.
+        """Start sending: the next backward is the last before the update, so its gradients are final.
 
-        Of the update before this one there may be some left to use, but none of the one before that.
+        Two buffers alternate, because the previous update's gradient may still be in use.
         """
         self._open, self._missing = True, set(range(len(self._parts)))
-        self._flat, self._last = self._last, self._flat
+        self._flat, self._previous = self._previous, self._flat
         self._views = self._vector.parameters(self._flat)
         self._sent = self._flat.numel()
 
@@ -76,81 +78,83 @@ class EarlyGradients:
         if not self._open or gradient is None:
             return
         self._views[name].copy_(gradient)
-        self._missing.discard(self._places[name])
+        self._missing.discard(self._indices[name])
         last = max(self._missing, default=-1)
         start = self._parts[last + 1].start if last + 1 < len(self._parts) else self._flat.numel()
         if self._sent - start >= LEAST:
-            self._sent = start  # by its turn more may be final, and then leaves with it
-            self._under_way.append(self._background.start(lambda: self._send(self._flat, self._sent)))
+            self._sent = start  # more may be final when the job runs, and is sent along
+            self._pending.append(self._background.start(lambda: self._send(self._flat, self._sent)))
 
     @torch.no_grad()
     def finish(self) -> Tensor:
-        """All gradients, (weights,), when what was sent has arrived; raises what went wrong there."""
+        """Wait for the pending sends, and return the whole flat gradient, (weights,); raises their errors."""
         slots, gradients = self._weights.slots, self._weights.gradients
         for slot, gradient in zip(slots, gradients, strict=True):
-            if self._places[slot.name] in self._missing:
+            if self._indices[slot.name] in self._missing:
                 view = self._views[slot.name]
                 view.zero_() if gradient is None else view.copy_(gradient)
         self.wait()
         return self._flat
 
     def wait(self) -> None:
-        """The same for whoever has all gradients elsewhere."""
-        self._open, under_way, self._under_way = False, self._under_way, []
-        for sent in under_way:
+        """Wait for the pending sends, for callers that do not need the flat gradient."""
+        self._open, pending, self._pending = False, self._pending, []
+        for sent in pending:
             sent.result()
 
 
-EarlyGradientsFactory = Callable[[Callable[[Tensor, int], None]], EarlyGradients]  # of its `send`
+EarlyGradientsFactory = Callable[[Callable[[Tensor, int], None]], EarlyGradients]  # takes the `send` callback
 
 
 class IncomingVector:
-    """x, (n,), for one thread that fills it and others that read; what never comes stays as it was."""
+    """A vector `x`, (n,), that one thread fills from its start while others read; elements that never arrive stay."""
 
     def __init__(self, x: Tensor) -> None:
         self.x = x
-        self._at = 0  # where the next numbers go
-        self._there = 0
-        self._over = False
+        self._offset = 0  # the offset of the next values
+        self._arrived_count = 0
+        self._ended = False
         self._changed = Condition()
         self._work: Future[None]
 
     def fill_with(self, work: Callable[[], object], background: BackgroundRunner) -> None:
-        """Has it filled by `work`, whose waits have deadlines, before anybody waits for it."""
+        """Start `work`, which fills the vector, in the background; call this before `wait`. `work` must have a
+        deadline.
+        """
 
-        def carry_out() -> None:
+        def run() -> None:
             try:
                 work()
             finally:
                 with self._changed:
-                    self._over = True
+                    self._ended = True
                     self._changed.notify_all()
 
-        self._work = background.start(carry_out)
+        self._work = background.start(run)
 
     def begin(self) -> None:
-        """What comes next are the first numbers, perhaps once more."""
-        self._at = 0
+        """Restart at the first element, as when a request is retried."""
+        self._offset = 0
 
     @torch.no_grad()
-    def put(self, numbers: Tensor) -> None:
-        """The next numbers, (m,); those that were there already are left alone, since somebody may use them."""
-        start, self._at = self._at, self._at + numbers.numel()
-        if self._at > self._there:
-            self.x[start : self._at].copy_(numbers)
+    def put(self, values: Tensor) -> None:
+        """Append the next values, (m,). Elements that arrived before are not rewritten: they may be in use."""
+        start, self._offset = self._offset, self._offset + values.numel()
+        if self._offset > self._arrived_count:
+            self.x[start : self._offset].copy_(values)
             with self._changed:
-                self._there = self._at
+                self._arrived_count = self._offset
                 self._changed.notify_all()
 
     def complete(self, whole: Tensor | None) -> None:
-        """Takes what has not come this way from a vector that begins with all of x, if there is one."""
+        """Fill the elements that have not arrived from the start of `whole`, if it is given."""
         if whole is not None:
-            self._at = self._there
-            self.put(whole[self._there : self.x.numel()])
+            self._offset = self._arrived_count
+            self.put(whole[self._arrived_count : self.x.numel()])
 
     def wait(self, count: int) -> None:
-        """Returns when the first numbers, so many, are there, or nothing more will come; raises what went wrong."""
+        """Wait until the first `count` elements have arrived or the transfer has ended; raises its error."""
         with self._changed:
-            self._changed.wait_for(lambda: self._there >= count or self._over)
-        if self._there < count:
+            self._changed.wait_for(lambda: self._arrived_count >= count or self._ended)
+        if self._arrived_count < count:
             self._work.result()

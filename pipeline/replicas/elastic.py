@@ -1,12 +1,12 @@
-"""Replicas that do as much as they can, mix their weights, and may be lost and come back.
+"""Replicas of an elastic job: each trains at its own speed, and may be lost and rejoin.
 
-    hello ── copy the first pipeline's weights ──┐                     late or fenced: copy a live replica's
+    start ── copy the first pipeline's state ────┐            joining late, or fenced: copy a live replica's state
              ┌───────────────────────────────────┴───────────────┐
-    segment  │ tickets until there are none ── drain ── average  │ validate, checkpoint ── next segment ── ...
-             └────── mixing after every update ──────────────────┘
+    segment  │ take batches until none is left ─ drain ─ average │ validate, checkpoint ── next segment ── ...
+             └────── the synchroniser runs after updates ────────┘
 
-A segment ends for a pipeline when the coordinator has no more tickets for it, at the same batch on all its stages; then
-all live replicas of a stage average, and agree again.
+A pipeline's segment ends when the coordinator has no batch left for it, at the same batch on all its stages. All live
+replicas of each stage then average their weights.
 """
 
 from __future__ import annotations
@@ -39,15 +39,20 @@ from pipeline.sync.protocol import FullSynchroniser
 
 
 class ElasticReplicas:
-    """`Replicas` through the coordinator and the mesh.
+    """`Replicas` over the coordinator and the peer-to-peer transport.
 
     Args:
-        late: whether the others were training already when this worker came.
-        per_replica_momentum: whether each replica's optimiser remembers a way of its own.
-        follows_team_leader: whether it comes back as a copy of the first of its team, which waits for it.
-        plan: the order of all samples as one pipeline would read them: batch n of it is ticket n.
-        begin: tells the synchroniser from which weights all begin. returned: is called after every return.
-        timeout_s: how long a copy of a replica's state is tried for. now, pause: of the time.
+        late: whether the job was already training when this worker joined.
+        plan: the sampler that maps a global batch index to its samples.
+        begin: resets the synchroniser to the current weights.
+        on_rejoin: called whenever this pipeline has joined a running job.
+        timeout_s: how long to keep trying to copy a replica's state.
+        per_replica_momentum: whether the optimiser's state differs between replicas.
+        follows_team_leader: whether it rejoins as a copy of its team's first pipeline, which waits for it.
+        now, pause: the clock and its sleep; the simulators replace them.
+
+    Attributes:
+        k: the number of batches that this pipeline had done when the current segment began.
     """
 
     def __init__(
@@ -73,147 +78,143 @@ class ElasticReplicas:
         self.segment, self.k, self.writer_pipeline = 0, 0, 0
         self.reducer, self.mixer, self.sync = reducer, mixer, sync
         self.lost = elastic_group.lost
-        self.distance = 0.0  # between this replica and the mean, at the last stop
-        self._elastic_group, self._late = elastic_group, late
-        self._segments, self._plan, self._dispatcher, self._probe = segments, plan, dispatcher, probe
-        self._begin, self._returned, self._momenta_differ, self._follows = (
-            begin,
-            on_rejoin,
-            per_replica_momentum,
-            follows_team_leader,
-        )
+        self.distance = 0.0  # between this replica and the mean, at the last sync point
+        self._group, self._joined_late = elastic_group, late
+        self._segments, self._sampler, self._dispatcher, self._probe = segments, plan, dispatcher, probe
+        self._reset_sync, self._on_rejoin = begin, on_rejoin
+        self._per_replica_momentum, self._follows_team_leader = per_replica_momentum, follows_team_leader
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
-        self._held: ReplicaState
-        self._ticket = 0  # the last one that was begun here
+        self._state: ReplicaState
+        self._last_batch_index = 0  # the global index of the last batch trained here
         self._live: Sequence[int] = ()
-        self._own: Tensor | None = None  # weights that are kept while the mean is looked at
-        self._deserted = False  # whether the coordinator is gone
+        self._local_weights: Tensor | None = None  # this replica's weights, while the mean is swapped in
+        self._writes_alone = False  # whether the coordinator is gone
 
-    # --- the beginning, and the way back
+    # --- joining and rejoining
 
     def initial_sync(self, state: ReplicaState) -> None:
-        """Everybody takes the first pipeline's weights, or, when late, those of a live replica.
+        """Copy the state of the first live pipeline; a worker that joins late copies any live replica.
 
-        When the first pipeline is lost meanwhile, everybody takes those of the next one.
+        If the first pipeline is lost meanwhile, all start again with the next one.
         """
-        self._held, elastic_group = state, self._elastic_group
-        elastic_group.p2p.serve_state(self._give)
-        self._begin()
-        if self._late:
+        self._state, elastic_group = state, self._group
+        elastic_group.p2p.serve_state(self._serve_state)
+        self._reset_sync()
+        if self._joined_late:
             self._rejoin()
             return
         elastic_group.gather("serving", None, scope="stage", fold="nothing")
-        patience, copied = self._patience(), False
+        backoff, copied = self._backoff(), False
         while not copied:
-            refusal = self._copy_the_first()
+            failure = self._copy_first_replica()
             elastic_group.p2p.connect()
-            copied = elastic_group.gather("copied", refusal is None, scope="all", fold="all")
-            if refusal is not None:
-                self._pause(patience.pause_s(refusal, self._now()))
-        recalled = state.load_replica_checkpoint()
-        if not elastic_group.gather("recalled", recalled, scope="all", fold="all"):
-            self.sync.load_values({})  # not all know what they knew of each other
-        if recalled:
-            self._begin()
+            copied = elastic_group.gather("copied", failure is None, scope="all", fold="all")
+            if failure is not None:
+                self._pause(backoff.pause_s(failure, self._now()))
+        restored = state.load_replica_checkpoint()
+        if not elastic_group.gather("recalled", restored, scope="all", fold="all"):
+            self.sync.load_values({})  # some replicas have no checkpoint of their own, so all reset the shared counters
+        if restored:
+            self._reset_sync()
         self.mixer.step = self._steps_before(0)
         state.weights_replaced(0)
 
-    def _copy_the_first(self) -> str | None:
-        """Takes over the state of the first pipeline that is live, if that is another one; why that was impossible."""
-        first = min(self._elastic_group.live_pipelines())
-        address = self._elastic_group.client.peers.get(first)
-        if first == self._elastic_group.pipeline:
+    def _copy_first_replica(self) -> str | None:
+        """Copy the state of the first live pipeline, unless that is this one; return why that failed, or None."""
+        first = min(self._group.live_pipelines())
+        address = self._group.client.peers.get(first)
+        if first == self._group.pipeline:
             return None
         if address is None:
             return f"pipeline {first} has been lost since"
-        adopted = self._adopt(first, address)
+        adopted = self._pull_state(first, address)
         return adopted if isinstance(adopted, str) else None
 
-    def _patience(self) -> Backoff:
+    def _backoff(self) -> Backoff:
         return Backoff("copying a replica's state", limit_s=self._timeout_s, began=self._now())
 
     @contextmanager
     def rejoin_if_fenced(self) -> Iterator[None]:
-        """Whoever finds itself declared lost joins again, as often as it takes."""
+        """Catch `Fenced` in the body, and retry rejoining until it succeeds."""
         try:
             yield
             return
         except Fenced:
             pass
         while True:
-            self._elastic_group.event_log.note("fenced", segment=self.segment)
+            self._group.event_log.note("fenced", segment=self.segment)
             self._dispatcher.part(self.k)
             with suppress(Fenced):
                 self._rejoin()
                 return
 
     def _rejoin(self) -> None:
-        """Copies a live replica; when all stages have, the coordinator says where to go on.
+        """Copy a live replica; when all stages have done so, the coordinator tells them where to continue.
 
-        A copy made before a stop that the others have passed since is made again.
+        The copy is repeated if the job has passed a sync point since it was made.
         """
-        self.segment = copied = -1  # whoever copies this one now has to do it again
-        if not self._follows:
-            copied = self._copy_a_replica()
-        welcome = self._elastic_group.client.refreshed().result()
-        self._elastic_group.update_peers()
-        self._probe.begin_anew()
+        self.segment = copied = -1  # a replica that copies this one now has to retry
+        if not self._follows_team_leader:
+            copied = self._copy_live_replica()
+        welcome = self._group.client.refreshed().result()
+        self._group.update_peers()
+        self._probe.reset()
         self._dispatcher.life = welcome.generation
         if copied < welcome.segment < len(self._segments.sync_points):
             # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
             # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.
             with suppress(JobOver, *DEFERRED_ERRORS):
-                self._copy_a_replica(of_segment=welcome.segment)
+                self._copy_live_replica(of_segment=welcome.segment)
         self.segment, self.k = welcome.segment, welcome.k
-        self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # what comes next is due for all others
-        self._held.weights_replaced(self.k * self._plan.microbatches)
-        self._returned()
-        self._elastic_group.event_log.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
+        self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # in step with the other replicas
+        self._state.weights_replaced(self.k * self._sampler.microbatches)
+        self._on_rejoin()
+        self._group.event_log.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
 
-    def _copy_a_replica(self, *, of_segment: int = 0) -> int:
-        """Takes over the state of whoever can give it, in that segment or a later one; the segment it is of.
+    def _copy_live_replica(self, *, of_segment: int = 0) -> int:
+        """Copy the state of a replica that has reached segment `of_segment`; return the segment that it was in.
 
         Raises:
-            PeerTimeout: nobody could, for as long as this process waits for a peer.
+            PeerTimeout: no replica could provide one in time.
         """
-        patience = self._patience()
+        backoff = self._backoff()
         while True:
-            giver, address = self._elastic_group.client.state_source().result()
-            if giver == self._elastic_group.pipeline:  # whoever had newer weights is lost: others copy these
+            source, address = self._group.client.state_source().result()
+            if source == self._group.pipeline:  # all replicas with newer weights are lost
                 return of_segment
-            copied = self._adopt(giver, address)
+            copied = self._pull_state(source, address)
             if isinstance(copied, int) and copied >= of_segment:
                 return copied
-            refusal = f"pipeline {giver} is in segment {copied} still" if isinstance(copied, int) else copied
-            self._pause(patience.pause_s(refusal, self._now()))
+            failure = f"pipeline {source} is in segment {copied} still" if isinstance(copied, int) else copied
+            self._pause(backoff.pause_s(failure, self._now()))
 
-    def _give(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """What a joiner copies."""
+    def _serve_state(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the state for a replica that joins; called by a thread of the transport."""
         started = self._now()
-        tensors, values = self._held.state_dict()
+        tensors, values = self._state.state_dict()
         paused_s = self._now() - started
-        self._elastic_group.event_log.note_state("gave", _of_stage(tensors), paused_s=paused_s, segment=self.segment)
+        self._group.event_log.note_state("gave", _without_sync_state(tensors), paused_s=paused_s, segment=self.segment)
         return tensors, {"states": values, "segment": self.segment}
 
-    def _adopt(self, giver: int, address: str) -> int | str:
-        """Takes over a replica's state, bit for bit; the segment it was in, or why it cannot be had from there."""
+    def _pull_state(self, source: int, address: str) -> int | str:
+        """Pull and load a replica's state; return the segment that it was in, or why that failed."""
         try:
-            tensors, values = self._elastic_group.p2p.pull_state(giver, address)
+            tensors, values = self._group.p2p.pull_state(source, address)
         except GroupBroken:
-            return f"pipeline {giver} went away"
+            return f"pipeline {source} went away"
         except PeerLost as error:
             return str(error)
-        mine = self._held.load_state_dict(tensors, values["states"])
-        self._elastic_group.event_log.note_state("took", _of_stage(mine), giver=giver)
+        local = self._state.load_state_dict(tensors, values["states"])
+        self._group.event_log.note_state("took", _without_sync_state(local), giver=source)
         segment: int = values["segment"]
         return segment
 
     # --- a segment
 
     def begin_segment(self) -> BatchAssignment:
-        segment, dispatcher, plan = self.segment, self._dispatcher, self._plan
-        self._elastic_group.begin_segment(segment)
-        self._elastic_group.client.begin(segment, *self._segments.batch_indices(segment))
+        segment, dispatcher, plan = self.segment, self._dispatcher, self._sampler
+        self._group.begin_segment(segment)
+        self._group.client.begin(segment, *self._segments.batch_indices(segment))
         dispatcher.begin(segment, self.k)
         return BatchAssignment(
             segments=self._segments,
@@ -226,152 +227,154 @@ class ElasticReplicas:
         )
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
-        k = microbatch // self._plan.microbatches
-        batch_index = self._ticket = assignment.batch_index(k)
-        if self._elastic_group.stage == 0:
-            self._elastic_group.client.done(k)
-        if self._elastic_group.event_log.open:
-            mixed = self._elastic_group.stats.now().mixed
-            self._elastic_group.event_log.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
-        if self._probe.looks:
+        k = microbatch // self._sampler.microbatches
+        batch_index = self._last_batch_index = assignment.batch_index(k)
+        if self._group.stage == 0:
+            self._group.client.done(k)
+        if self._group.event_log.open:
+            mixed = self._group.stats.now().mixed
+            self._group.event_log.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
+        if self._probe.enabled:
             self._probe.updated(self._segments.update(batch_index) + 1)
 
     def final_sync(self) -> None:
-        """The mean over all live replicas, statistics of BatchNorm included; tried again when one is lost meanwhile."""
-        assert self._dispatcher.end is not None, "the work is done"
+        """Average weights and running statistics over all live replicas; retry if one is lost meanwhile."""
+        assert self._dispatcher.end is not None, "the segment has ended"
         self.k = self._dispatcher.end
         self.mixer.drain()
         first, stop = self._segments.batch_indices(self.segment)
-        if stop > first:  # the last probes are of all as well, whoever did the last tickets
+        if stop > first:  # every replica answers the last probes, whichever did the last batches
             self._probe.updated(self._segments.update(stop - 1) + 1)
         if self._dispatcher.abandoned:
-            raise self._elastic_group.client.failure or CoordinatorLost("the coordinator is gone")
-        self._elastic_group.p2p.memory.clear()  # buffers of updates do not fit a vector with statistics, nor the other way
-        mine = self._held.read()
-        mean, members = self._average(mine)
-        self._elastic_group.p2p.memory.clear()
-        self._held.write(mean)
-        self._held.weights_replaced(self.k * self._plan.microbatches)
-        self.mixer.step = self._steps_before(self.segment + 1)  # though some have made an update more than others
+            raise self._group.client.failure or CoordinatorLost("the coordinator is gone")
+        self._group.p2p.memory.clear()  # the buffers of updates and of this average differ in size
+        local = self._state.read()
+        mean, members = self._average(local)
+        self._group.p2p.memory.clear()
+        self._state.write(mean)
+        self._state.weights_replaced(self.k * self._sampler.microbatches)
+        # although some replicas have made more updates than others
+        self.mixer.step = self._steps_before(self.segment + 1)
         if self.sync.at_stops == "keep":
-            self._own = mine
-        self.distance = _distance(mine, mean)
-        self._elastic_group.event_log.note_state(
+            self._local_weights = local
+        self.distance = _distance(local, mean)
+        self._group.event_log.note_state(
             "averaged", {"x": mean}, segment=self.segment, members=members, **self.sync.notes()
         )
         try:
-            self._live = self._elastic_group.live_pipelines()
+            self._live = self._group.live_pipelines()
         except DEFERRED_ERRORS:  # the other stages may be past this point: all meet the error at the next final average
             self._live = members
         self.writer_pipeline = min(self._live, default=self.writer_pipeline)
 
     def _steps_before(self, segment: int) -> int:
-        """What every replica counts at the beginning of a segment, so that the same is due after the same step.
+        """Return the synchroniser's step count at the start of a segment, the same on all replicas.
 
-        That is of the whole run, whoever began it: schedules go on where they were, and chance draws other numbers.
+        It counts from the start of the whole run, so that after a resume periodic schedules continue and random draws
+        do not repeat.
         """
         step_schedule, sync_points = self._segments.step_schedule, self._segments.sync_points
         return step_schedule.updates_after(sync_points[segment - 1] if segment else step_schedule.start)
 
-    def _average(self, mine: Tensor) -> tuple[Tensor, Sequence[int]]:
-        """The mean, and over whom."""
-        client, segment = self._elastic_group.client, self.segment
+    def _average(self, local: Tensor) -> tuple[Tensor, Sequence[int]]:
+        """Return the mean of the live replicas' vectors, and the pipelines that took part."""
+        client, segment = self._group.client, self.segment
         for attempt in count():
             group = client.final(segment, attempt).result()
             lost = client.lost_servers
-            mean = drive_generator(
-                self.sync.settle(mine, group), self._elastic_group.comm_context
-            )  # None: the survivors try again
-            # copies on servers may differ in their last bits: all must have read the same ones
+            settle = self.sync.settle(local, group)
+            mean = drive_generator(settle, self._group.comm_context)  # None: the survivors try again
+            # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
+            # spans all stages: none begins the next segment while another still averages.
             read = None if mean is None or lost != client.lost_servers else sorted(lost)
             # of all stages: nobody begins the next segment while others still average
-            whole = client.gather(f"final/{segment}/{attempt}", read, "all", "alike").result()
-            if mean is not None and whole:
+            consistent = client.gather(f"final/{segment}/{attempt}", read, "all", "alike").result()
+            if mean is not None and consistent:
                 if lost and segment + 1 < len(self._segments.sync_points):
-                    self._fill_servers(group.members)
+                    self._restore_servers(group.members)
                 return mean, group.members
         raise AssertionError("count() has no end")
 
-    def _fill_servers(self, members: Sequence[int]) -> None:
-        """Lets lost servers that are there again have what others keep; nobody goes on, and changes it, before."""
-        if min(members) == self._elastic_group.pipeline:
-            self._elastic_group.restore_servers(self.sync.slices)
-        self._elastic_group.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
+    def _restore_servers(self, members: Sequence[int]) -> None:
+        """Restore restarted parameter servers from their peers, while all workers wait so that nothing changes."""
+        if min(members) == self._group.pipeline:
+            self._group.restore_servers(self.sync.slices)
+        self._group.client.gather(f"servers/{self.segment}", None, "all", "nothing").result()
 
     def next_segment(self) -> None:
-        own, self._own = self._own, None
+        local, self._local_weights = self._local_weights, None
         if self.segment + 1 < len(self._segments.sync_points):
-            if own is not None:
-                self._held.write(own)
-                self._held.weights_replaced(self.k * self._plan.microbatches)
+            if local is not None:
+                self._state.write(local)
+                self._state.weights_replaced(self.k * self._sampler.microbatches)
             if self._segments.step_schedule.checkpoints(self._segments.sync_points[self.segment]):
-                self._begin()  # as whoever goes on from there will
+                self._reset_sync()  # as a run that resumes from this checkpoint will
         self.segment += 1
 
     def close(self) -> None:
         self.mixer.close()
-        self._elastic_group.begin_segment(len(self._segments.sync_points))
+        self._group.begin_segment(len(self._segments.sync_points))
 
-    # --- who does what for all
+    # --- at a sync point
 
     @property
     def per_replica_kinds(self) -> tuple[str, ...]:
         if self.sync.at_stops == "keep":
             return "model", "optim", "sync"
-        momenta = ("optim",) if self._momenta_differ else ()
+        momenta = ("optim",) if self._per_replica_momentum else ()
         return (*momenta, *(f"sync.{name}" for name in sorted(self.sync.differs)))
 
     @contextmanager
     def local_weights(self) -> Iterator[None]:
-        if self._own is None:
+        if self._local_weights is None:
             yield
             return
-        mean = self._held.read()
-        self._held.write(self._own)
+        mean = self._state.read()
+        self._state.write(self._local_weights)
         yield
-        self._held.write(mean)
+        self._state.write(mean)
 
     def size_and_index(self) -> tuple[int, int]:
-        if self._elastic_group.pipeline not in self._live:
-            raise Fenced("the others agreed on going on without this pipeline")
-        return len(self._live), list(self._live).index(self._elastic_group.pipeline)
+        if self._group.pipeline not in self._live:
+            raise Fenced("the other pipelines have continued without this one")
+        return len(self._live), list(self._live).index(self._group.pipeline)
 
     def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
-        mine = self.writer_pipeline == self._elastic_group.pipeline
-        if self._deserted or not last:
-            if mine:
+        is_writer = self.writer_pipeline == self._group.pipeline
+        if self._writes_alone or not last:
+            if is_writer:
                 write()
             return
         written = False
         while not written:
-            mine = self.writer_pipeline == self._elastic_group.pipeline
-            if mine:
+            is_writer = self.writer_pipeline == self._group.pipeline
+            if is_writer:
                 write()
-            written = self._elastic_group.gather("written", mine, scope="all", fold="any")
+            written = self._group.gather("written", is_writer, scope="all", fold="any")
             if not written:
-                self.writer_pipeline = min(self._elastic_group.live_pipelines(), default=self.writer_pipeline)
+                self.writer_pipeline = min(self._group.live_pipelines(), default=self.writer_pipeline)
 
     def check_may_write(self) -> None:
-        if self._deserted:  # there is nobody to ask, and no other who would write
+        if self._writes_alone:  # there is no coordinator to ask, and no other writer
             return
-        self._elastic_group.gather("writes", None, scope="pipeline", fold="nothing")
-        if self._elastic_group.client.fenced:  # it knows already, and asked in its new life
-            raise Fenced(f"pipeline {self._elastic_group.pipeline} was declared lost before its checkpoint was written")
+        self._group.gather("writes", None, scope="pipeline", fold="nothing")
+        if self._group.client.fenced:  # the request above was made in its new generation
+            raise Fenced(f"pipeline {self._group.pipeline} was declared lost before its checkpoint was written")
 
     def emergency_checkpoint_step(self) -> int | None:
-        """The coordinator is gone: the calendar's batch that the run has come to, if this pipeline is to save it."""
-        client = self._elastic_group.client
-        if client.fenced or self._elastic_group.pipeline != min(client.live, default=0):
+        """Return the batches done if this is the lowest live pipeline, which then writes without the coordinator."""
+        client = self._group.client
+        if client.fenced or self._group.pipeline != min(client.live, default=0):
             return None
-        self.writer_pipeline, self._deserted = self._elastic_group.pipeline, True
+        self.writer_pipeline, self._writes_alone = self._group.pipeline, True
         step_schedule = self._segments.step_schedule
-        return step_schedule.batch_after(step_schedule.updates_after(self._segments.batch(self._ticket)))
+        return step_schedule.batch_after(step_schedule.updates_after(self._segments.batch(self._last_batch_index)))
 
-    # --- what it cost
+    # --- statistics
 
     def sync_stats(self) -> dict[str, float]:
-        """What mixing did so far, in numbers."""
-        stats = self._elastic_group.stats.now()
+        """Return cumulative statistics of the synchronisation, under the keys of the summary and the metrics."""
+        stats = self._group.stats.now()
         return {
             "partner": mean_of(stats.sizes),
             "waited_s": stats.waited_s,
@@ -379,8 +382,8 @@ class ElasticReplicas:
             "replicas_s": stats.blocked_s,
             "staleness": mean_of(stats.staleness),
             "distance": self.distance,
-            "mixed_bytes": self._elastic_group.p2p.sent.frames,
-            "payload_bytes": self._elastic_group.p2p.sent.payload,
+            "mixed_bytes": self._group.p2p.sent.frames,
+            "payload_bytes": self._group.p2p.sent.payload,
             "broken": stats.broken,
             "lost": len(self.lost),
             **{name: number for name, number in self.sync.notes().items() if name in ("lacked", "allowed")},
@@ -388,13 +391,13 @@ class ElasticReplicas:
         }
 
     def participants(self) -> Participants:
-        return Participants(tuple(self._elastic_group.client.live), self._elastic_group.stats.participants)
+        return Participants(tuple(self._group.client.live), self._group.stats.participants)
 
 
 def _distance(x: Tensor, y: Tensor) -> float:
-    """|x - y|, without memory for a third vector on a CPU."""
+    """Return the L2 distance of two vectors, without allocating a third on a CPU."""
     return hypot(*(float(torch.dist(a, b)) for a, b in zip(pieces(x), pieces(y), strict=True)))
 
 
-def _of_stage(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+def _without_sync_state(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     return {name: tensor for name, tensor in tensors.items() if not name.startswith("sync.")}

@@ -1,11 +1,10 @@
-"""The collectives of a job whose pipelines may come and go: a pipeline depends on nobody but its own stages.
+"""Collectives of an elastic job, in which a pipeline depends only on its own stages.
 
                  stage 0   stage 1   stage 2
     pipeline 0      0         1         2      within a row: MPI, or torch.distributed over this row alone
-    pipeline 1      3         4         5      within a column: the mesh; across everything: the coordinator
+    pipeline 1      3         4         5      within a column: peer-to-peer TCP; job-wide: the coordinator
 
-Whatever the others have to say (sums, reports) comes through the coordinator, which knows who is alive, so nobody
-waits for a pipeline that is gone.
+Metrics and reports go through the coordinator, which knows the live pipelines, so no rank waits for a lost one.
 """
 
 from __future__ import annotations
@@ -53,21 +52,21 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-MESSAGE_BYTES = FRAME_BYTES - (16 << 10)  # of a value, beside its key and its numbers
-RECEIVED_BYTES = 32 << 20  # of the values of all workers, which the coordinator passes on as one message
-NEWEST = ("spans",)  # lists whose end is wanted when they are too long; else entries from all over
+MESSAGE_BYTES = FRAME_BYTES - (16 << 10)  # limit of a value, leaving space for the message's header
+RECEIVED_BYTES = 32 << 20  # limit of all workers' values, which the coordinator forwards as one message
+NEWEST = ("spans",)  # lists that keep their end when too long; others are downsampled evenly
 
 
 def share_bytes(workers: int) -> int:
-    """How long the value may be that each of so many workers gives to one of them."""
+    """Return the size limit of each worker's value in a gather over `workers` workers."""
     return min(MESSAGE_BYTES, RECEIVED_BYTES // workers)
 
 
-MAX_WRITERS = 3  # pipelines that are ready to write for all: the lowest does, the others should it be lost
+MAX_WRITERS = 3  # pipelines that may write checkpoints: the lowest does, the others stand by
 
 
 def make_job_rules(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers: int) -> JobRules:
-    """What the coordinator is told of a job on hosts[stage][pipeline], with so many servers that were started."""
+    """Describe a job to the coordinator, given its hosts[stage][pipeline] and the number of servers started."""
     sync = make_synchroniser(settings)
     servers = max(1, servers) if sync.uses_servers else 0
     if servers:
@@ -92,7 +91,7 @@ def make_job_rules(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, se
 
 
 def _why_no_nccl(world: World) -> str:
-    """What keeps this worker from using NCCL with its replicas; "" for nothing."""
+    """Return why this worker cannot use NCCL with its replicas, or ""."""
     if world.uses_nccl:
         return ""
     if world.device.type != "cuda":
@@ -105,10 +104,11 @@ def _why_no_nccl(world: World) -> str:
 
 
 class ElasticCollectives:
-    """`Collectives` through the coordinator, and the other ways to the replicas.
+    """`Collectives` through the coordinator; also owns the connections to the other replicas.
 
     Attributes (after `connect`):
-        elastic_group: the live workers of the job. welcome: what the coordinator said at the start.
+        elastic_group: this worker's view of the live workers.
+        welcome: the coordinator's reply when this worker joined.
     """
 
     elastic_group: ElasticGroup
@@ -119,7 +119,7 @@ class ElasticCollectives:
         self.job = ""
         self.joined_late = False
         self.welcome = Welcome(generation=0, late=False, segment=0, k=0)
-        self._leader = 0  # the lowest rank of those that began; known after connect()
+        self._leader = 0  # the lowest rank at the start of the job; known after connect()
         self._joined = False
         self._closing = threading.Event()
         self._nccl: NcclCarrier | None = None
@@ -185,7 +185,7 @@ class ElasticCollectives:
         return make_job_rules(self.settings, by_stage, servers=len(world.identity.servers))
 
     def _find_servers(self, key: bytes) -> None:
-        """Those that keep this stage's weights."""
+        """Find the parameter servers, and decide which part of this stage each of them holds."""
         world, kind = self.world, self.settings.server_balance
         found, self._server = find_servers(world, key)
         stage = [place.host for place in world.places if place.stage == world.stage]
@@ -204,22 +204,21 @@ class ElasticCollectives:
         self.elastic_group.servers = {server(number): address for number, (_, address) in enumerate(found)}
 
     def _watch_servers(self) -> None:
-        """For those whose weights others have as well: their loss, and their return, is to be found out."""
+        """Start a health check of each replicated server, to detect its loss and its return."""
         world, limit_s = self.world, self.settings.heartbeat_timeout
-        returns = ServerRecovery(
+        recovery = ServerRecovery(
             self.elastic_group, lambda number: lookup_server(world, world.identity.servers[number][0])
         )
-        self.elastic_group.restore_servers = returns.fill
+        self.elastic_group.restore_servers = recovery.fill
         for number in range(len(self.elastic_group.servers)):
-            values = (self.elastic_group.p2p, returns, number)
+            values = (self.elastic_group.p2p, recovery, number)
             more = {"limit_s": limit_s, "pause": self._closing.wait}
             threading.Thread(target=watch, args=values, kwargs=more, name=f"watch-{number}", daemon=True).start()
 
     def _find_coordinator(self) -> tuple[str, bytes]:
-        """Its address and the job's key: from the launcher, which starts one; without it rank 0 does.
+        """Return the coordinator's address and the job's key. The launcher starts the coordinator, or else rank 0 does.
 
-        The key does not go through the store unless nobody has given one
-        (`pipeline.cluster.authenticated_store.job_key`).
+        The key goes through the store only if none was given (`pipeline.cluster.authenticated_store.job_key`).
         """
         world = self.world
         if world.control is not None:
@@ -235,12 +234,14 @@ class ElasticCollectives:
             self._coordinator, address = spawn_coordinator(key, world.address)
             world.store.set("coordinator", json.dumps([address, None if world.job_key else key.hex()]))
         world.store.wait(["coordinator"], timedelta(seconds=world.timeout_s))
-        told = read_value(world.store, "coordinator")
+        stored = read_value(world.store, "coordinator")
         try:
-            address, text = told
+            address, text = stored
             return str(address), world.job_key or bytes.fromhex(text)
         except (TypeError, ValueError):
-            raise UntrustedMessage(f"the store names {told!r:.60} as the coordinator, which no rank 0 would") from None
+            raise UntrustedMessage(
+                f"the store names {stored!r:.60} as the coordinator, which no rank 0 would"
+            ) from None
 
     def nccl_carrier(self) -> NcclCarrier:
         """The carrier of `--replica-transport nccl`; a worker that cannot use NCCL needs it to tell its peers so."""
@@ -256,13 +257,13 @@ class ElasticCollectives:
         return self._nccl
 
     def report_tcp_fallback(self, reason: str) -> None:
-        """Print one line for the whole job: that of the first worker that falls back."""
+        """Log one warning for the whole job: that of the first worker that falls back."""
         mine = [self.world.rank, self.world.incarnation]
         with suppress(*DEFERRED_ERRORS):
             if self.elastic_group.client.first("tcp fallback", mine).result() == mine:
                 logger.warning(f"--replica-transport nccl: falling back to TCP, because {reason}", extra=STDOUT)
 
-    # --- who writes for all
+    # --- checkpoint writers
 
     def is_lead_pipeline(self) -> bool:
         return not self.joined_late and self.is_logging_rank()
@@ -273,39 +274,38 @@ class ElasticCollectives:
     def generations(self) -> tuple[int, Mapping[int, int]]:
         return self.elastic_group.client.generation, self.elastic_group.client.generations
 
-    # --- values from and to others
+    # --- collectives
 
-    def agree_on_run_name(self, own: str) -> str:
-        """The run's name that was proposed first, so that whoever speaks later writes to the same folder."""
-        with suppress(Fenced):  # whoever was declared lost so early meets it again in the training loop
-            return self.elastic_group.agree("run name", own)
-        return own
+    def agree_on_run_name(self, proposal: str) -> str:
+        """Return the name that was proposed first, so that a later logging rank writes to the same directory."""
+        with suppress(Fenced):  # a fenced pipeline finds out again in the training loop
+            return self.elastic_group.agree("run name", proposal)
+        return proposal
 
     def is_logging_rank(self) -> bool:
-        """That of the lowest pipeline that is live."""
+        """Return whether this is the lowest live pipeline."""
         return self.world.pipeline == min(self.elastic_group.client.live, default=-1)
 
     def metrics_channel(self) -> MetricsExchange:
         return AsynchronousExchange(self, self.is_logging_rank)
 
     def tell(self, value: Any) -> None:
-        """Sends a value to the one that speaks; nobody waits for it."""
+        """Send a value to the logging rank without waiting."""
         self.elastic_group.client.tell(value)
 
     def told(self) -> list[Any]:
-        """What was told to this one since the last call."""
+        """Return the values that were sent to this rank since the last call."""
         return self.elastic_group.client.told()
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
-        """Alone, a pipeline that was declared lost, or that has lost the coordinator, has only its own.
+        """Sum over the live last stages; a pipeline that is fenced or has lost the coordinator gets its own values.
 
-        It does not fail here, since the other stages of its pipeline, which add up nothing, would not: the next ticket
-        ends the work of all of them alike.
+        It does not raise here, because its other stages would not. They all meet the error at the next batch request.
         """
         return self._sum(sums, "last")
 
     def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
-        """As `sum_over_pipelines`."""
+        """Sum over all live ranks; errors are deferred as in `sum_over_pipelines`."""
         return self._sum(sums, "all")
 
     def _sum(self, sums: dict[str, float], scope: str) -> dict[str, float]:
@@ -316,7 +316,7 @@ class ElasticCollectives:
         return added
 
     def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
-        """The same for the one that speaks, {} for the others: for sums whose names are many."""
+        """Like `sum_over_pipelines`, for sums with many keys: only the logging rank gets the result, the others {}."""
         try:
             rows = self.elastic_group.gather("sums to speaker", sums, scope="last", fold="rows to speaker")
         except (Fenced, CoordinatorLost, TooFewReplicas):
@@ -333,7 +333,7 @@ class ElasticCollectives:
         return self.elastic_group.gather("from last", mine, scope="pipeline", fold="given")
 
     def broadcast_from_zero(self, value: Any) -> Any:
-        """Rank 0's value, or the `UserError` that it found instead; one who joins later gets what was agreed then."""
+        """Return the leader's value, or raise its `UserError`; a rank that joins late gets the value of the start."""
         zero: Any = None
         if not self.joined_late:
             zero = self.elastic_group.gather(
@@ -341,36 +341,36 @@ class ElasticCollectives:
             )
             if zero is None:
                 raise PeerLost(
-                    f"rank {self._leader} was lost before it could say what all must know; start the job again"
+                    f"rank {self._leader} was lost during start-up, before its broadcast; start the job again"
                 )
         return from_envelope(self.elastic_group.agree("from zero", zero), f"rank {self._leader}")
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
-        """Every live rank's value, on the lowest of them; long lists in it are thinned, for it must fit a message."""
+        """Gather all live ranks' values on the lowest of them; long lists are downsampled to fit a message."""
         mine = fit(value, share_bytes(self.world.size), newest=NEWEST)
         rows: dict[int, Any] | None = self.elastic_group.gather("to zero", mine, scope="all", fold="rows to first")
         return None if rows is None else [rows[rank] for rank in sorted(rows)]
 
-    def reference_value(self, mine: Any) -> Any:
+    def reference_value(self, value: Any) -> Any:
         """The value that reached the coordinator first, so that no particular rank has to be alive."""
         with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
-            return self.elastic_group.agree("reference", mine)
-        return mine
+            return self.elastic_group.agree("reference", value)
+        return value
 
-    def first_problem(self, mine: str | None) -> str | None:
+    def first_problem(self, value: str | None) -> str | None:
         if not self.joined_late:
             with suppress(Fenced):
-                problem: str | None = self.elastic_group.gather("problem", mine, scope="all", fold="given")
-                return problem or mine
-        return mine
+                problem: str | None = self.elastic_group.gather("problem", value, scope="all", fold="given")
+                return problem or value
+        return value
 
-    def any_of(self, mine: bool) -> bool:
-        """Whether any rank says so, when all who are live have come."""
-        return bool(self.elastic_group.gather("any of", mine, scope="all", fold="any"))
+    def any_of(self, value: bool) -> bool:
+        """Return whether any live rank passed True."""
+        return bool(self.elastic_group.gather("any of", value, scope="all", fold="any"))
 
     def barrier(self) -> None:
-        if not self.joined_late or self.elastic_group.begun:
-            with suppress(Fenced):  # whoever was declared lost meets it again in the training loop
+        if not self.joined_late or self.elastic_group.has_begun:
+            with suppress(Fenced):  # a fenced pipeline finds out again in the training loop
                 self.elastic_group.gather("barrier", None, scope="all", fold="nothing")
 
     def close(self) -> None:

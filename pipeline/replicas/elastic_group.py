@@ -1,9 +1,9 @@
-"""The live workers of an elastic job, as one of them meets them: through the coordinator, and over the mesh.
+"""One worker's view of the live workers of an elastic job: membership, peer addresses and small collectives.
 
-    gather("sums", mine, scope="last", fold="sum")      one answer for all who are live when the first one asks
-    agree("live", mine)                                 whoever came first is right
+    gather("sums", value, scope="last", fold="sum")     one result for all that are live when the first one calls
+    agree("live", value)                                the value that reaches the coordinator first wins
 
-Keys are numbered within a segment, so that one who joins later counts alike.
+Calls are numbered within a segment, so that a worker that joins later uses the same keys.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ T = TypeVar("T")
 
 
 class ElasticGroup:
-    """One worker's place among the others; `client` is to be set before anything is asked.
+    """Keeps the peer-to-peer transport in step with the coordinator's membership; set `client` before any call.
 
     Attributes:
-        lost: pipelines, in the order of their losses.
-        servers: the addresses of those that keep weights. shares: the part of this stage that each of them keeps.
-        copies: of everything that they keep.
-        sought: where lost ones may be again, by number.
-        restore_servers: gives those that are there, at a stop, these slices as others keep them (`servers.returning_server`).
+        lost: the pipelines that were lost, in order.
+        servers: the addresses of the parameter servers.
+        shares: the fraction of this stage that each server holds.
+        copies: the number of servers that hold each slice.
+        sought: server number -> the address at which a lost server may have restarted.
+        restore_servers: copies the given slices to restarted servers from their peers, at a sync point.
     """
 
     client: ClientApi
@@ -44,11 +45,11 @@ class ElasticGroup:
         self.copies = 1
         self.sought: dict[int, str] = {}
         self.restore_servers: Callable[[Sequence[Slice]], object] = lambda slices: None
-        self._telling = threading.RLock()  # so that the mesh hears the newest last
+        self._peers_lock = threading.RLock()  # so that the transport gets the newest peers last
         self._stages = stages
         self.stats = MixStats()
         self.lost: list[int] = []
-        self._segment = -1  # the start
+        self._segment = -1  # before the first segment
         self._calls: Counter[str] = Counter()
 
     @property
@@ -64,10 +65,10 @@ class ElasticGroup:
             copies=self.copies,
         )
 
-    # --- who is there
+    # --- membership
 
     def on_lost(self, pipeline: int, generation: int) -> None:
-        """The coordinator's word."""
+        """Handle the coordinator's notification that a pipeline is lost."""
         self.lost.append(pipeline)
         self.update_peers()
         self.p2p.lost(pipeline, generation)
@@ -76,7 +77,7 @@ class ElasticGroup:
         self.update_peers()
 
     def on_server(self, number: int) -> None:
-        """It was lost, or counts again."""
+        """Handle the notification that a parameter server was lost or has returned."""
         lost = number in self.client.lost_servers
         self.event_log.note("server lost" if lost else "server returned", server=number)
         self.update_peers()
@@ -84,8 +85,8 @@ class ElasticGroup:
             self.p2p.lost(server(number))
 
     def set_server_candidate(self, number: int, address: str | None) -> None:
-        """Makes known where one that was lost may be again; None: it is not there, and nobody waits for it."""
-        with self._telling:
+        """Record the address at which a lost server may have restarted; None withdraws it."""
+        with self._peers_lock:
             if address is None:
                 self.sought.pop(number, None)
                 self.p2p.lost(returning_server(number))
@@ -95,31 +96,31 @@ class ElasticGroup:
 
     @property
     def live_servers(self) -> Mapping[Peer, str]:
-        """Where those servers are that count."""
+        """The addresses of the parameter servers that are not lost."""
         returned = {server(number): address for number, address in self.client.returned_servers.items()}
         lost = {server(number) for number in self.client.lost_servers}
         return {peer: address for peer, address in {**self.servers, **returned}.items() if peer not in lost}
 
     def update_peers(self) -> None:
-        with self._telling:
+        with self._peers_lock:
             client, servers = self.client, self.live_servers
             sought = {
-                returning_server(number): there
-                for number, there in self.sought.items()
+                returning_server(number): address
+                for number, address in self.sought.items()
                 if number in client.lost_servers
             }
             peers = {**client.peers, **servers, **sought} if servers else client.peers
             self.p2p.set_peers(peers, client.generations, client.generation)
 
-    # --- values from and to others
+    # --- collectives
 
     @property
-    def begun(self) -> bool:
+    def has_begun(self) -> bool:
         """Whether this worker has begun a segment."""
         return self._segment >= 0
 
     def begin_segment(self, segment: int) -> None:
-        """Keys are counted anew: all replicas call alike from here on."""
+        """Restart the numbering of calls; all replicas make the same calls from here on."""
         self._segment = segment
         self._calls.clear()
 
@@ -128,20 +129,20 @@ class ElasticGroup:
         return f"{what}/{'start' if self._segment < 0 else self._segment}/{self._calls[what]}"
 
     def gather(self, what: str, value: Any, *, scope: str, fold: str) -> Any:
-        """What the values of all live members of the scope ("stage", "pipeline", "last", "all") come to.
+        """Combine the values of the live members of `scope` ("stage", "pipeline", "last" or "all").
 
         Args:
-            fold: as in `ClientApi.gather`.
+            fold: how to combine them, as in `ClientApi.gather`.
         """
         return self.client.gather(self._key(f"{what}/{scope}"), value, scope, fold).result()
 
     def agree(self, what: str, value: T) -> T:
-        """Whichever live worker's value came first."""
+        """Return the value that reached the coordinator first."""
         answer: Future[Any] = self.client.first(self._key(what), value, self._segment)
         agreed: T = answer.result()
         return agreed
 
     def live_pipelines(self) -> Sequence[int]:
-        """Who is alive, as all agree."""
+        """Return the live pipelines, the same list on all workers."""
         agreed: list[int] = self.agree("live", list(self.client.live))
         return agreed

@@ -1,6 +1,6 @@
-"""What replicas mix, as one flat tensor: the weights of a stage, and if wanted optimiser state and running statistics.
+"""A stage's weights as one flat vector, optionally followed by gradients, optimiser state and buffers.
 
-| weights, as they lie in their flat buffer | momentum of each parameter | running means and variances |
+| weights, in the order of their flat buffer | momentum of each parameter | running means and variances |
 """
 
 from __future__ import annotations
@@ -19,20 +19,21 @@ from pipeline.sync.protocol import Part
 
 
 class StageVector:
-    """Reads and writes the newest weights of a stage and what goes with them, (n,) in the widest dtype of the weights.
+    """Reads and writes a stage's newest weights as a vector, (n,), in the widest dtype of the weights.
 
-    Frozen parameters are no part of it: they are equal everywhere, and stay so.
+    Frozen parameters are left out, since they stay equal on all replicas.
 
     Args:
-        gradients: also those that were kept for servers, laid out like the weights, next to them.
-        state: also the floating optimiser state that is shaped like its parameter. buffers: also floating buffers.
+        gradients: append the gradients that are stashed for parameter servers, laid out like the weights.
+        state: append the floating-point optimiser state that is shaped like its parameter.
+        buffers: append the floating-point buffers.
     """
 
     def __init__(self, stage: Stage, *, gradients: bool = False, state: bool = False, buffers: bool = False) -> None:
         self._stage = stage
-        keeper = stage.optimizer
-        self._kept: Callable[[], list[Tensor]] = (
-            keeper.kept if gradients and isinstance(keeper, GradientStash) else list
+        optimizer = stage.optimizer
+        self._stashed: Callable[[], list[Tensor]] = (
+            optimizer.kept if gradients and isinstance(optimizer, GradientStash) else list
         )
         self._state: Callable[[], list[Tensor]] = self._optimizer_state if state else list
         self._buffers = stage.floating_buffers() if buffers else []
@@ -42,38 +43,39 @@ class StageVector:
 
     @property
     def size(self) -> int:
-        """n, which grows when the optimiser's state comes into being."""
+        """The length n, which grows when the optimiser creates its state."""
         return self.weights + sum(extra.numel() for extra in self._extras())
 
     @property
     def weights(self) -> int:
-        """How many of the first entries are weights."""
+        """The number of leading elements that are weights."""
         return sum(self._sizes.values())
 
     def read(self) -> Tensor:
-        """A copy, (n,)."""
+        """Return a copy of the vector, (n,)."""
         x = torch.empty(self.size, dtype=self._dtype, device=self._stage.weights.device)
         self.read_into(x)
         return x
 
     @torch.no_grad()
     def read_into(self, x: Tensor) -> None:
-        """Copies into `x`, (n,)."""
+        """Copy the vector into `x`, (n,)."""
         for live, part in self._pairs(x):
             part.copy_(live.flatten())
 
     @torch.no_grad()
     def write(self, x: Tensor) -> None:
-        """Replaces everything; micro-batches in flight keep the weights they ran with."""
+        """Replace the vector with `x`; micro-batches in flight keep the weights that they ran with."""
         self._stage.make_writable()
         for live, part in self._pairs(x):
             live.copy_(part.view_as(live))
 
     @torch.no_grad()
     def receive(self, x: Tensor, wait: Callable[[int], object]) -> None:
-        """Replaces each parameter when it is needed, by what is there in `x`, (weights,), then.
+        """Replace each parameter from `x`, (weights,), just before it is used; all weights must have one dtype.
 
-        wait: returns when so many numbers have come; of weights of one dtype.
+        Args:
+            wait: blocks until the given number of elements of `x` have arrived.
         """
         self._stage.make_writable()
         weights = self._stage.weights
@@ -88,42 +90,44 @@ class StageVector:
 
     @torch.no_grad()
     def add(self, delta: Tensor) -> None:
-        """Adds a correction to everything."""
+        """Add `delta`, (n,), to the vector."""
         self._stage.make_writable()
         for live, part in self._pairs(delta):
             live.add_(part.view_as(live).to(live.dtype))
 
     def flat_weights(self) -> Tensor:
-        """The weights alone, (weights,), to be read at once: no copy where they are of one dtype."""
+        """Return the weights alone, (weights,), for immediate reading: a live view if they have one dtype."""
         flats = list(self._stage.weights.newest.flats.values())
         return flats[0] if len(flats) == 1 else torch.cat([flat.to(self._dtype) for flat in flats] or [self.empty()])
 
     def empty(self) -> Tensor:
-        """A vector of zeros for weights alone, (weights,)."""
+        """Return zeros of the shape of the weights, (weights,)."""
         return torch.zeros(self.weights, dtype=self._dtype, device=self._stage.weights.device)
 
     def parameters(self, x: Tensor) -> dict[str, Tensor]:
-        """The weights in `x` by parameter; views, not copies, of the strides that it has (`channels_last` is one)."""
+        """Return views of `x` by parameter name, with each parameter's strides (which `channels_last` changes)."""
         strides = {slot.name: slot.stride for slot in self._stage.weights.slots}
         return {part.name: x[part.start :].as_strided(part.shape, strides[part.name]) for part in self.parts}
 
     @property
     def parts(self) -> tuple[Part, ...]:
-        """Where each parameter lies in x."""
+        """The name, shape and offset of each parameter in the vector."""
         starts = dict(zip(self._sizes, accumulate(self._sizes.values(), initial=0), strict=False))
         found = [Part(slot.name, slot.shape, starts[slot.dtype] + slot.offset) for slot in self._stage.weights.slots]
         return tuple(sorted(found, key=lambda part: part.start))
 
     def unused(self) -> list[Part]:
-        """The parameters for which the last update kept no gradient, where updates are made on servers."""
-        keeper = self._stage.optimizer
-        if not isinstance(keeper, GradientStash) or not keeper.unused:
+        """Return the parameters that got no gradient in the last update, if parameter servers make the updates."""
+        optimizer = self._stage.optimizer
+        if not isinstance(optimizer, GradientStash) or not optimizer.unused:
             return []
-        names = {slot.name for slot in self._stage.weights.slots if (slot.dtype, slot.offset) in keeper.unused}
+        names = {slot.name for slot in self._stage.weights.slots if (slot.dtype, slot.offset) in optimizer.unused}
         return [part for part in self.parts if part.name in names]
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
-        """The inverse of `parameters`, (weights,); what is absent is zero."""
+        """Flatten tensors by parameter name into one vector, (weights,), the inverse of `parameters`; absent ones are
+        zero.
+        """
         x = self.empty()
         for name, part in self.parameters(x).items():
             if name in parts:
@@ -131,7 +135,7 @@ class StageVector:
         return x
 
     def _optimizer_state(self) -> list[Tensor]:
-        """Momenta; zeros stand in for those of a parameter that was not used yet, which other replicas may have."""
+        """Return the momenta, with zeros for a parameter that was not used here yet but may have been elsewhere."""
         leaves = self._stage.weights.newest.leaves
         found = [momenta(state, leaf) for state, leaf in zip(self._stage.optimizer_states, leaves, strict=True)]
         count = max(map(len, found), default=0)
@@ -141,9 +145,9 @@ class StageVector:
         return [tensor for tensors in filled for tensor in tensors]
 
     def _extras(self) -> list[Tensor]:
-        return [*self._kept(), *self._state(), *self._buffers]
+        return [*self._stashed(), *self._state(), *self._buffers]
 
     def _pairs(self, x: Tensor) -> list[tuple[Tensor, Tensor]]:
-        """Live tensors, and their parts of `x`."""
+        """Pair each live tensor with its slice of `x`."""
         live = [*self._stage.weights.newest.flats.values(), *self._extras()]
         return list(zip(live, torch.split(x, [each.numel() for each in live]), strict=True)) if live else []

@@ -1,8 +1,8 @@
-"""What becomes of the optimiser's momentum when the weights that it has led to are replaced by a mean.
+"""Policies for the optimiser's momentum when the weights are replaced by an average (--sync-momentum).
 
-    keep           each replica goes on with its own
-    reset          it is forgotten
-    quasi-global   m <- b m + (1 - b) (x_before - x_after) / lr      the way that all have gone, not this replica alone
+    keep           each replica keeps its own
+    reset          it is set to zero
+    quasi-global   m <- b m + (1 - b) (x_before - x_after) / lr      the direction of the mixed weights
 
 The last is Lin, Karimireddy, Stich, Jaggi, "Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
 Heterogeneous Data", ICML 2021, algorithm 1: x_before are the weights before the update, x_after those after the
@@ -27,13 +27,15 @@ BUFFER = "momentum_buffer"  # SGD's, which becomes b m + gradient in an update
 
 
 class MomentumPolicy(Protocol):
-    """`before` every update that mixing follows, `mixed` when it has replaced the weights."""
+    """Hooks around mixing: `before` the update that precedes it, and `mixed` after the weights were replaced."""
 
     def before(self) -> None: ...
     def mixed(self, learning_rate: float) -> None: ...
 
 
 class KeepMomentum:
+    """Leaves the momentum as it is."""
+
     def before(self) -> None:
         return None
 
@@ -42,6 +44,8 @@ class KeepMomentum:
 
 
 class ResetMomentum(KeepMomentum):
+    """Clears the momentum after mixing."""
+
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
 
@@ -50,7 +54,7 @@ class ResetMomentum(KeepMomentum):
 
 
 class QuasiGlobalMomentum:
-    """Of a stage whose optimiser is SGD with `momentum`, b."""
+    """Quasi-global momentum for a stage whose optimiser is SGD; `momentum` is b."""
 
     def __init__(self, stage: Stage, *, momentum: float) -> None:
         self._stage, self._vector, self._b = stage, StageVector(stage), momentum
@@ -66,12 +70,12 @@ class QuasiGlobalMomentum:
     @torch.no_grad()
     def mixed(self, learning_rate: float) -> None:
         if learning_rate == 0 or not self._m:
-            return  # nobody has gone anywhere
-        way = self._vector.parameters((self._x - self._vector.flat_weights()).div_(learning_rate))
+            return  # the weights have not moved
+        direction = self._vector.parameters((self._x - self._vector.flat_weights()).div_(learning_rate))
         slots = self._stage.weights.slots
         for slot, state, m in zip(slots, self._stage.optimizer_states, self._m, strict=True):
             if BUFFER in state:
-                state[BUFFER].copy_(way[slot.name]).mul_(1 - self._b)
+                state[BUFFER].copy_(direction[slot.name]).mul_(1 - self._b)
                 if m is not None:
                     state[BUFFER].add_(m, alpha=self._b)
 

@@ -1,10 +1,10 @@
-"""The mean of the gradients over the replicas of a stage: by all-reduce while the backward runs, or through the mesh.
+"""Gradient reduction over the replicas of a stage: by bucketed all-reduce during the backward, or by a synchroniser.
 
-An all-reduce takes flat buckets. They are filled from the last parameter to the first, the order in which a backward
-finishes them. Every replica starts them in the same order, whichever of its gradients happens to be ready first.
+Buckets are filled from the last parameter to the first, the order in which a backward finishes them. Every replica
+starts them in the same order, whichever of its gradients is ready first.
 
 As in DDP, a parameter that some replicas used gets the mean over all of them, and one that none used keeps a gradient
-of None, so that the optimiser skips it. The last bucket ends with one flag per parameter that tells them apart.
+of None, so that the optimiser skips it. The last bucket ends with one usage flag per parameter.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ DEFAULT_BUCKET_BYTES = 4 << 20
 
 @dataclass
 class _Bucket:
-    """A flat piece of the gradients: which slots it holds, how many are still missing, and its all-reduce."""
+    """A flat buffer of gradients: its slots, those that are still missing, and its pending all-reduce."""
 
     flat: Tensor
     indices: list[int]
@@ -49,14 +49,13 @@ class _Bucket:
 
 
 class GradientReducer:
-    """Averages `weights.gradients` over `group`; `late` slots only become final between open and finish.
+    """Averages `weights.gradients` over `group` by all-reduce, overlapped with the backward.
 
     Args:
-        weights: of this stage.
         group: the replicas of this stage, all with the same parameters.
-        late: names of parameters that receive more gradient after the backward (tied ones).
+        late: names of the (tied) parameters that receive more gradient after the backward.
         timeout_s: how long to wait for the slowest replica.
-        description: who the replicas are, for the message when one does not come.
+        description: names the replicas in error messages.
     """
 
     def __init__(
@@ -69,13 +68,13 @@ class GradientReducer:
         timeout_s: float = 300.0,
         description: str = "the replicas of this stage",
     ) -> None:
-        # torch.distributed alone keeps the group: its threads must end with it, before Python does
+        # A weak reference: the group's threads must end with torch.distributed, before Python exits.
         self._weights, self._group = weights, weakref.ref(group)
         self._replicas = dist.get_world_size(group)
         self._timeout_s, self._description = timeout_s, description
-        self._patience = _patience(group, weights.device, timeout_s)
+        self._wait_arguments = _wait_arguments(group, weights.device, timeout_s)
         self._buckets = _make_buckets(weights.slots, late, bucket_bytes, weights.device)
-        self._place = {index: (bucket, n) for bucket in self._buckets for n, index in enumerate(bucket.indices)}
+        self._location = {index: (bucket, n) for bucket in self._buckets for n, index in enumerate(bucket.indices)}
         self._used = _append_flags(self._buckets[-1], len(weights.slots)) if self._buckets else torch.zeros(0)
         self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
         self._late = {index for index, slot in enumerate(weights.slots) if slot.name in late}
@@ -91,7 +90,7 @@ class GradientReducer:
             )
 
     def open(self) -> None:
-        """The next backward is the last one before the update: its gradients are final."""
+        """Start reducing: the next backward is the last before the update, so its gradients are final."""
         self._open = True
         self._started = 0
         self._unused = []
@@ -102,7 +101,7 @@ class GradientReducer:
     def _arrived(self, index: int, gradient: Tensor | None) -> None:
         if not self._open:
             return
-        bucket, n = self._place[index]
+        bucket, n = self._location[index]
         self._fill(bucket, n, gradient)
         bucket.missing.discard(index)
         self._start_complete_buckets()
@@ -127,13 +126,14 @@ class GradientReducer:
             self._started += 1
 
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """The mean of normalisers, scalars, over the replicas, so that P batches of b weigh like one of P * b."""
+        """Average the loss normalisers (scalars) over the replicas, so that P batches of b weigh like one of P * b."""
         flat = torch.stack(counts)
         dist.all_reduce(flat, group=self._group())
         return tuple(flat.div_(self._replicas))
 
     def finish(self) -> None:
-        """Waits for the sums and leaves the means in `weights.gradients`; None for parameters that no replica used.
+        """Wait for the all-reduces and leave the means in `weights.gradients`; None for parameters that no replica
+        used.
 
         Raises:
             PeerLost: a replica did not take part in time.
@@ -158,7 +158,7 @@ class GradientReducer:
 
     def _wait(self, bucket: _Bucket) -> None:
         try:
-            bucket.work.wait(*self._patience)
+            bucket.work.wait(*self._wait_arguments)
         except RuntimeError as error:
             gradients = f"the gradients of {self._description}"
             if "timed out" in str(error).lower():
@@ -167,8 +167,8 @@ class GradientReducer:
         bucket.work = None
 
 
-def _patience(group: dist.ProcessGroup, device: torch.device, timeout_s: float) -> tuple[timedelta, ...]:
-    """What to give to `wait`: told a time, NCCL would hold up the host; its own watchdog keeps the group's deadline."""
+def _wait_arguments(group: dist.ProcessGroup, device: torch.device, timeout_s: float) -> tuple[timedelta, ...]:
+    """Return the arguments of `Work.wait`. Given a timeout, NCCL would block the host; its watchdog has one."""
     nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
     return () if nccl else (timedelta(seconds=timeout_s),)
 
@@ -176,16 +176,16 @@ def _patience(group: dist.ProcessGroup, device: torch.device, timeout_s: float) 
 def _make_buckets(
     slots: Sequence[Slot], late: frozenset[str], bucket_bytes: int, device: torch.device
 ) -> list[_Bucket]:
-    """Slots from last to first in pieces of one dtype and about `bucket_bytes`; late ones alone, at the end."""
+    """Group the slots, last first, into buckets of one dtype and about `bucket_bytes`; late slots come alone, last."""
     backwards = [i for i in reversed(range(len(slots))) if slots[i].name not in late]
     pieces: list[list[int]] = []
-    room = 0
+    free_bytes = 0
     for index in backwards:
-        if room <= 0 or slots[pieces[-1][-1]].dtype != slots[index].dtype:
+        if free_bytes <= 0 or slots[pieces[-1][-1]].dtype != slots[index].dtype:
             pieces.append([])
-            room = bucket_bytes
+            free_bytes = bucket_bytes
         pieces[-1].append(index)
-        room -= slots[index].size * slots[index].dtype.itemsize
+        free_bytes -= slots[index].size * slots[index].dtype.itemsize
     pieces += [[index] for index, slot in enumerate(slots) if slot.name in late]
     return [_make_bucket(piece, slots, device) for piece in pieces]
 
@@ -199,7 +199,7 @@ def _make_bucket(indices: list[int], slots: Sequence[Slot], device: torch.device
 
 
 def _append_flags(bucket: _Bucket, count: int) -> Tensor:
-    """Makes room for `count` numbers at the end of a bucket; a view of them."""
+    """Extend a bucket by `count` elements, and return a view of them."""
     size = bucket.flat.numel()
     bucket.flat = bucket.flat.new_zeros(size + count)
     return bucket.flat[size:]
@@ -210,26 +210,28 @@ class ReducingSynchroniser(GradientCombining, HasState, UsesServers, Protocol):
 
 
 def averages_gradients(sync: Synchroniser) -> bool:
-    """Whether every update uses a mean of the replicas' gradients, compressed or not; a vote is none."""
+    """Return whether every update uses the mean of the replicas' gradients, compressed or not; a majority vote does
+    not.
+    """
     return sync.acts_on == {"gradients"} and not getattr(sync, "one_vote_each", False)
 
 
 class SynchroniserReducer:
-    """Makes the gradients of an update by a synchroniser's dialogue (`Synchroniser.combine`), through the mesh.
+    """Combines the gradients of an update by running `Synchroniser.combine`.
 
-    last stage   L0: join a group, mean of the normalisers ── F0 B0 ── combine in the same group ── U0
-    the others       F0 B0 ── join a group, combine ── U0
+        last stage    L0: join a group, average the normalisers ── F0 B0 ── combine in the same group ── U0
+        other stages      F0 B0 ── join a group, combine ── U0
 
-    Gradients lie in `vector` as the weights do. A synchroniser that `joins` its group itself, after it has given its
-    gradients to servers, averages the normalisers in a group of their own.
+    Gradients are laid out like the weights in `vector`. A synchroniser that `joins` its group itself, after pushing its
+    gradients to the servers, averages the normalisers in a separate group.
 
     Args:
         mixer: counts the updates.
-        early: makes what hands them over while the backward runs.
-        background_runner: where a mean goes on coming while the next forward has begun, of a synchroniser that `gives_early`.
-        now: the time, of which is counted what is waited.
+        early: builds the object that sends gradients during the backward.
+        background_runner: receives the rest of the result during the next forward (`Synchroniser.gives_early`).
+        now: the clock for the statistics.
         find_unused_parameters: leave None as the gradient of parameters that no replica used, instead of zeros.
-        uneven: whether batches of equally many samples may have different normalisers (`Criterion.uneven`).
+        uneven: whether batches of equal size may have different normalisers (`Criterion.uneven`).
         ends_epoch: whether an update, from 1, is the last of an epoch, whose batches may differ in size.
     """
 
@@ -253,13 +255,13 @@ class SynchroniserReducer:
         self._weights, self._vector, self._sync, self._comm_context = weights, vector, sync, comm_context
         self._mixer = mixer
         self._early = None if early is None else early(self._send_early)
-        self._beside, self._now = background_runner, now
-        self._group: Group | None = None  # of the update under way
-        self.bytes_sent = 0  # the mesh counts them
+        self._background_runner, self._now = background_runner, now
+        self._group: Group | None = None  # of the current update
+        self.bytes_sent = 0  # the peer-to-peer transport counts them
 
     @property
     def _step(self) -> int:
-        """The update that is to come."""
+        """The number of the next update, from 1."""
         return self._mixer.step + 1
 
     def open(self) -> None:
@@ -270,9 +272,9 @@ class SynchroniserReducer:
         drive_generator(self._sync.send_early(gradient, start, self._step), self._comm_context)
 
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """The mean of the normalisers, scalars, over those with whom the next update's gradients are combined.
+        """Average the loss normalisers (scalars) over the group that will combine the next update's gradients.
 
-        So the plain mean of their gradients weights each by its samples. Equal batches need no exchange; they can
+        The plain mean of the gradients then weights each by its samples. Equal batches need no exchange; they can
         differ at the end of an epoch, and in any update once a pipeline has been lost.
         """
         if not averages_gradients(self._sync):
@@ -312,54 +314,63 @@ class SynchroniserReducer:
             self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def finish(self, decay_only: Collection[str] = ()) -> None:
-        """Leaves the combined gradients; the parameters in `decay_only` have one, but were not used here."""
+        """Leave the combined gradients in `weights.gradients`. Those in `decay_only` hold only weight decay here."""
         group, self._group = self._group, None
         if self._sync.joins:
-            group = None  # it asks for one when it has said what the others need
+            group = None  # it joins a group itself, after its push
         elif group is None:
             group = self._join()
-        record_group = self._now()
+        started = self._now()
         slots, gradients = self._weights.slots, self._weights.gradients
-        there = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
-        flat = self._vector.joined(there) if self._early is None else self._early.finish()
-        unused = [part for part in self._parts if part.name not in there or part.name in decay_only]
-        if self._beside is not None and not unused:  # else the update has to know first which parameters to skip
-            self._take(self._begun(self._sync.combine(flat, self._step, group), flat, self._beside), ())
+        present = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
+        flat = self._vector.joined(present) if self._early is None else self._early.finish()
+        unused = [part for part in self._parts if part.name not in present or part.name in decay_only]
+        if (
+            self._background_runner is not None and not unused
+        ):  # else the update has to know first which parameters to skip
+            self._set_gradients(
+                self._combine_in_background(self._sync.combine(flat, self._step, group), flat, self._background_runner),
+                (),
+            )
         else:
             combined, unused = self._combine(flat, group, unused)
             if combined is not None and (combined is not flat or decay_only):
-                self._take(combined, {part.name for part in unused})
-        self._comm_context.stats.add_time(mixing_s=self._now() - record_group)
+                self._set_gradients(combined, {part.name for part in unused})
+        self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
-    def _take(self, combined: Tensor, unused: Collection[str]) -> None:
+    def _set_gradients(self, combined: Tensor, unused: Collection[str]) -> None:
         parts, weights = self._vector.parameters(combined), self._weights
         weights.gradients[:] = [
             None if slot.name in unused else parts[slot.name].to(slot.dtype) for slot in weights.slots
         ]
 
     def _combine(self, flat: Tensor, group: Group | None, unused: list[Part]) -> tuple[Tensor | None, list[Part]]:
-        """The combined gradient, and which of the parameters that are `unused` here no other replica used either."""
+        """Return the combined gradient, and those of the locally `unused` parameters that no replica used."""
         sync = self._sync
         if isinstance(sync, DistSync) and unused:
             return drive_generator(sync.combine_without(flat, self._step, unused), self._comm_context) or (None, unused)
-        talk = sync.combine(flat, self._step, group)
+        generator = sync.combine(flat, self._step, group)
         if not self._parts:
-            return drive_generator(talk, self._comm_context), unused
+            return drive_generator(generator, self._comm_context), unused
         found = UnusedParameters(self._parts, {part.name for part in unused})
         gossips = "parameters" in sync.acts_on
         if not gossips:
             found.save_state(sync)
-        combined = drive_generator(found.attach(talk), self._comm_context)
+        combined = drive_generator(found.attach(generator), self._comm_context)
         if not gossips:
             found.restore_state(sync)
         elif combined is not None:  # gradient tracking learns of the others' gradients by gossip, not in `combine`
             found.keep_zeros_of(combined)
         return combined, found.parts
 
-    def _begun(self, talk: CommGenerator[Tensor], flat: Tensor, background_runner: BackgroundRunner) -> Tensor:
-        """The gradient, of which the first numbers are there; the others replace this replica's own as they come."""
+    def _combine_in_background(
+        self, generator: CommGenerator[Tensor], flat: Tensor, background_runner: BackgroundRunner
+    ) -> Tensor:
+        """Return the gradient once its first elements have arrived; the rest overwrite the local ones in the
+        background.
+        """
         arriving = IncomingVector(flat)
-        arriving.fill_with(lambda: drive_generator(talk, self._comm_context, arriving), background_runner)
+        arriving.fill_with(lambda: drive_generator(generator, self._comm_context, arriving), background_runner)
         arriving.wait(1)
         self._weights.coming = self._comm_context.stats.timed(arriving.wait, self._now)
         return flat
@@ -371,7 +382,7 @@ class SynchroniserReducer:
             return None
         try:
             group = self._comm_context.record_group(self._comm_context.groups.ready(step, scope))
-        except DEFERRED_ERRORS as error:  # the other stages of this pipeline count on its going on
+        except DEFERRED_ERRORS as error:  # the other stages of this pipeline need this one to continue
             group = Group(-1, (self._comm_context.pipeline,), str(error))
         self._comm_context.stats.add_time(waiting_s=self._now() - started)
         return group

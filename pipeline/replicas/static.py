@@ -1,6 +1,6 @@
-"""Replicas that all live, or the job ends: they share gradients, make the same updates, and so have the same weights.
+"""Replicas of a static job: they all-reduce their gradients, and so always have the same weights.
 
-Only the running statistics of BatchNorm differ, since each has seen other samples: their mean counts at a stop.
+Only BatchNorm's running statistics differ between them. These are averaged at every sync point.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from pipeline.stage.stage import Stage
 
 
 class StaticReplicas:
-    """`Replicas` over torch.distributed.
+    """`Replicas` over torch.distributed; the job fails if one is lost.
 
     Args:
-        plan: of this pipeline's samples. late: parameters that receive gradient after the backward (tied ones).
+        plan: the sampler of this pipeline.
+        late: names of the (tied) parameters that receive more gradient after the backward.
     """
 
     segment, writer_pipeline = 0, 0
@@ -44,7 +45,7 @@ class StaticReplicas:
         self._collectives, self._stage = collectives, stage
         self._pipelines = collectives.world.num_pipelines
         start, end = segments.step_schedule.start, segments.step_schedule.total_batches
-        self._work = BatchAssignment(
+        self._assignment = BatchAssignment(
             segments=segments,
             plan=plan,
             batch_indices=StaticBatchIndices(start),
@@ -59,7 +60,7 @@ class StaticReplicas:
         if self._pipelines == 1:
             return NoReducer()
         world = self._collectives.world
-        if world.uses_nccl:  # which sets up its communicator now, not amid the transfers of a step
+        if world.uses_nccl:  # NCCL sets up its communicator now, not amid the transfers of a step
             dist.all_reduce(torch.zeros(1, device=world.device), group=self._collectives.column())
         return GradientReducer(
             self._stage.weights,
@@ -70,14 +71,14 @@ class StaticReplicas:
         )
 
     def initial_sync(self, state: ReplicaState) -> None:
-        """The same seed has given all the same weights."""
+        """Do nothing: all replicas were initialised from the same seed."""
 
     def rejoin_if_fenced(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def begin_segment(self) -> BatchAssignment:
-        first, stop = self._work.segments.batch_indices(self.segment)
-        return replace(self._work, first=first, batch_indices=StaticBatchIndices(stop))
+        first, stop = self._assignment.segments.batch_indices(self.segment)
+        return replace(self._assignment, first=first, batch_indices=StaticBatchIndices(stop))
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         return None
@@ -125,5 +126,5 @@ class StaticReplicas:
         return {}
 
     def participants(self) -> Participants:
-        everybody = tuple(range(self._pipelines))
-        return Participants(everybody, everybody)
+        all_pipelines = tuple(range(self._pipelines))
+        return Participants(all_pipelines, all_pipelines)

@@ -1,8 +1,7 @@
-"""Carries a dialogue out through a stage's contacts, and counts what talking has brought and cost.
+"""Run a synchroniser's communication generator, and keep statistics of the communication.
 
-dialogue  ── request ──►  Contacts: what is our mean? what do you give for this? (mesh)
-          ◄── answer ───
-result: the new x, or None where it came to nothing
+generator  ── request (average, exchange, ask servers ...) ──►  CommContext: coordinator and peer-to-peer I/O
+           ◄── reply, or a recoverable error ─────────────────
 """
 
 from __future__ import annotations
@@ -41,15 +40,19 @@ from pipeline.sync.comm_ops import (
 from pipeline.sync.parameter_server.client import fan_out
 
 T = TypeVar("T")
-DEFERRED_ERRORS = (
-    Fenced,
-    CoordinatorLost,
-    TooFewReplicas,
-)  # the training loop meets them again where it can act on them
+# Ignored in the middle of a step: the training loop meets them again where all stages can act on them together.
+DEFERRED_ERRORS = (Fenced, CoordinatorLost, TooFewReplicas)
 
 
 class MixTotals(NamedTuple):
-    """What mixing has done and cost: group sizes, updates between a copy and its correction, seconds, broken groups."""
+    """Cumulative statistics of a stage's synchronisation.
+
+    Attributes:
+        sizes: group size -> number of groups.
+        staleness: updates between a copy of the weights and its correction -> number of corrections.
+        waited_s, mixed_s: seconds spent waiting for partners, and communicating with them.
+        broken: the number of groups that lost a member.
+    """
 
     sizes: Counter[int]
     staleness: Counter[int]
@@ -59,23 +62,23 @@ class MixTotals(NamedTuple):
 
     @property
     def blocked_s(self) -> float:
-        """How long training stood still for them: until there were partners, and until all had mixed."""
+        """The seconds for which training was blocked by synchronisation."""
         return self.waited_s + self.mixed_s
 
     @property
     def mixed(self) -> int:
-        """How often this replica was in company."""
+        """The number of groups that had at least one other member."""
         return sum(times for size, times in self.sizes.items() if size > 1)
 
 
 def mean_of(counts: Counter[int]) -> float:
-    """The mean of what was counted, 0 where nothing was."""
+    """Return the mean of a histogram, or 0 if it is empty."""
     total = sum(counts.values())
     return sum(value * times for value, times in counts.items()) / total if total else 0.0
 
 
 class MixStats:
-    """Counts what the threads of a stage mix; whoever wants to know gets a copy, since they go on counting."""
+    """Thread-safe counters of a stage's synchronisation; `now` returns a snapshot."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -83,7 +86,7 @@ class MixStats:
         self._staleness: Counter[int] = Counter()
         self._waited_s = self._mixed_s = 0.0
         self._broken = 0
-        self.participants: tuple[Peer, ...] = ()  # this replica and those it has met last
+        self.participants: tuple[Peer, ...] = ()  # the members of the last group
 
     def now(self) -> MixTotals:
         with self._lock:
@@ -95,7 +98,7 @@ class MixStats:
             self._sizes[size] += 1
 
     def record_staleness(self, updates: int) -> None:
-        """A correction came so many updates after its copy."""
+        """Record a correction that arrived `updates` updates after the weights were copied."""
         with self._lock:
             self._staleness[updates] += 1
 
@@ -104,7 +107,7 @@ class MixStats:
             self._broken += 1
 
     def timed(self, wait: Callable[[int], object], now: Callable[[], float]) -> Callable[[int], None]:
-        """The same wait, whose seconds count as spent mixing."""
+        """Wrap `wait` so that its duration counts as mixing time."""
 
         def timed(count: int) -> None:
             started = now()
@@ -120,7 +123,7 @@ class MixStats:
 
 
 class Groups(Protocol):
-    """Who forms groups and knows who is alive: `coordination.client.Client`."""
+    """The part of the coordinator's client that forms groups and tracks the live pipelines."""
 
     @property
     def live(self) -> tuple[int, ...]: ...
@@ -137,10 +140,13 @@ class Groups(Protocol):
 
 @dataclass(frozen=True)
 class CommContext:
-    """How a stage reaches its replicas: whoever forms groups, and the wires to their members.
+    """Serves the requests of a stage's synchroniser, through the coordinator and the peer-to-peer transport.
 
-    stages: workers of a pipeline. shares: the part of this stage that each server keeps. copies: of everything there.
-    carrier: moves the tensors of a group's rounds in place of `communicator`.
+    Attributes:
+        stages: the number of workers in a pipeline.
+        shares: the fraction of this stage that each parameter server holds.
+        copies: the number of servers that hold each slice.
+        carrier: if set, moves the tensors of group operations in place of `communicator`.
     """
 
     groups: Groups
@@ -162,15 +168,16 @@ class CommContext:
 
     @property
     def ring(self) -> ServerRing:
-        """Which servers have what, and count."""
+        """The placement of slices on the live servers."""
         return ServerRing(len(self.shares), self.copies, self.groups.lost_servers)
 
     def answer(self, request: Request, arriving: IncomingVector | None = None) -> Any:
-        """What a request of a dialogue brings; waits for it. `arriving`: where a vector from servers goes.
+        """Perform a request and return its reply. A vector pulled from servers is written into `arriving`, if given.
 
         Raises:
-            GroupBroken, Fenced, CoordinatorLost: as their docstrings say.
-            PeerLost: a partner did not answer before the deadline.
+            GroupBroken: a member of the group was lost.
+            Fenced, CoordinatorLost: this pipeline is cut off from the job.
+            PeerLost: a partner did not reply before the deadline.
         """
         carrier: Carrier = self.carrier or self.communicator
         match request:
@@ -199,75 +206,76 @@ class CommContext:
             members, generations = group.members, group.generations
             return carrier.broadcast_from(request.x, members, group.round, request.root, generations=generations)
         generations = request.generations
-        theirs = carrier.exchange(request.payloads, request.stream, request.number, generations=generations)
-        if generations is None:  # else it is in a group, which was counted when it met
-            came = [peer for peer, payload in theirs.items() if payload is not None]
-            if came:
-                self.stats.record_group(1 + len(came), [self.pipeline, *came])
-        return theirs
+        received = carrier.exchange(request.payloads, request.stream, request.number, generations=generations)
+        if generations is None:  # else the group was recorded when it formed
+            partners = [peer for peer, payload in received.items() if payload is not None]
+            if partners:
+                self.stats.record_group(1 + len(partners), [self.pipeline, *partners])
+        return received
 
     def _check_live(self) -> None:
-        """Else its weights are out of date, and no member of its groups waits for it any more."""
+        """Raise `Fenced` if this pipeline was declared lost: its weights are stale, and no group waits for it."""
         if self.groups.fenced:
             raise Fenced("this pipeline was declared lost")
 
     def _ask_servers(self, request: AskServers, arriving: IncomingVector | None) -> list[Payload]:
-        """Asks until there are answers: a connection may have broken, a link be down for a while, or a server lost."""
+        """Send the requests to the servers, retrying while a connection or a server is down."""
 
         def keep(answer: Payload) -> Payload:
             if arriving is None:
                 return answer
-            for numbers in answer:
-                arriving.put(numbers)
+            for values in answer:
+                arriving.put(values)
             return ()
 
-        patience = Backoff("reaching the servers", limit_s=self.communicator.timeout_s, began=self.communicator.now())
+        backoff = Backoff("reaching the servers", limit_s=self.communicator.timeout_s, began=self.communicator.now())
         while True:
             self._check_live()
-            questions, first = fan_out(request.questions, self.ring)
+            requests, first = fan_out(request.questions, self.ring)
             if arriving is not None:
                 arriving.begin()
             try:
-                answers = self.communicator.ask(questions, request.stream, keep=keep)
+                answers = self.communicator.ask(requests, request.stream, keep=keep)
                 break
             except GroupBroken as broken:
                 if not is_server(broken.pipeline):
                     raise
-                refusal = f"{peer_name(broken.pipeline)} does not answer"
-            self.communicator.pause(patience.pause_s(refusal, self.communicator.now()))
+                failure = f"{peer_name(broken.pipeline)} does not answer"
+            self.communicator.pause(backoff.pause_s(failure, self.communicator.now()))
         given = [answer for answer in answers if answer is not None]
         if len(given) < len(answers):
-            raise Fenced("the servers have heard that this pipeline was lost")
+            raise Fenced("the servers have fenced this pipeline, which was declared lost")
         return [given[at] for at in first]
 
-    def record_group(self, asked: Future[Group]) -> Group:
-        """The group that was asked for, when it is known."""
-        group = asked.result()
+    def record_group(self, requested: Future[Group]) -> Group:
+        """Wait for a requested group, record it in the statistics and return it."""
+        group = requested.result()
         self.stats.record_group(len(group.members), group.members)
         return group
 
 
 def drive_generator(
-    dialogue: CommGenerator[T], comm_context: CommContext, arriving: IncomingVector | None = None
+    generator: CommGenerator[T], comm_context: CommContext, arriving: IncomingVector | None = None
 ) -> T | None:
-    """Carries a dialogue out to its end: the new x, or None where it came to nothing, and weights stay as they are.
+    """Run a communication generator to its end and return its result, or None if a fault has aborted it.
 
-    arriving: where the vector goes that it asks servers for, of one that comes to that (`Synchroniser.gives_early`).
+    Args:
+        arriving: receives the vector from the servers piece by piece (`Synchroniser.gives_early`).
     """
-    reply: Callable[[], Request] = lambda: next(dialogue)  # noqa: E731
+    reply: Callable[[], Request] = lambda: next(generator)  # noqa: E731
     while True:
         try:
             request = reply()
         except StopIteration as end:
             result: T = end.value
             return result
-        except (GroupBroken, *DEFERRED_ERRORS):  # the dialogue has no answer to it
+        except (GroupBroken, *DEFERRED_ERRORS):  # the generator has not handled it
             return None
         try:
             answer = comm_context.answer(request, arriving)
         except (GroupBroken, *DEFERRED_ERRORS) as error:
             if isinstance(error, GroupBroken):
                 comm_context.stats.record_broken()
-            reply = partial(dialogue.throw, error)
+            reply = partial(generator.throw, error)
         else:
-            reply = partial(dialogue.send, answer)
+            reply = partial(generator.send, answer)

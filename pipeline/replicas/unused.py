@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class UnusedParameters:
-    """The parameters of one update that neither this replica used nor any replica that it has heard from.
+    """Tracks the parameters of one update that neither this replica nor any of its partners used.
 
     Args:
         parts: all parameters of the stage, in the same order on every replica.
@@ -37,17 +37,17 @@ class UnusedParameters:
         """The parameters that are unused as far as is known now."""
         return [self._parts[index] for index in sorted(self._unused)]
 
-    def attach(self, dialogue: CommGenerator[T]) -> CommGenerator[T]:
-        """Runs `dialogue` unchanged, with usage flags appended to its averages and numbered exchanges."""
+    def attach(self, generator: CommGenerator[T]) -> CommGenerator[T]:
+        """Run `generator` unchanged, with usage flags appended to its averages and numbered exchanges."""
         try:
-            request = next(dialogue)
+            request = next(generator)
             while True:
                 try:
                     answer = yield from self._forward(request)
                 except Exception as error:  # a lost member is for the synchroniser to handle
-                    request = dialogue.throw(error)
+                    request = generator.throw(error)
                 else:
-                    request = dialogue.send(answer)
+                    request = generator.send(answer)
         except StopIteration as end:
             result: T = end.value
             return result
@@ -79,18 +79,18 @@ class UnusedParameters:
         return {peer: answer[:-1] for peer, answer in answers.items()}
 
     def save_state(self, sync: HasState) -> None:
-        """Copies what `sync` remembers of the unused parameters (momenta, compression errors), before the update."""
+        """Copy the synchroniser's state of the unused parameters (momenta, residuals) before the update."""
         if self._unused:
             state = sync.state()
-            self._saved = {(key, part): _of(state[key], part).clone() for key in state for part in self.parts}
+            self._saved = {(key, part): _slice_of(state[key], part).clone() for key in state for part in self.parts}
 
     def restore_state(self, sync: HasState) -> None:
-        """Puts those copies back for the parameters that nobody used, so that `sync` skips them like the optimiser."""
+        """Restore that state for the parameters that no replica used, so that `sync` skips them like the optimiser."""
         if not self._unused:
             return
         state, changed = sync.state(), set[str]()
         for key, part in product(state, self.parts):
-            now = _of(state[key], part)
+            now = _slice_of(state[key], part)
             before = self._saved[key, part] if (key, part) in self._saved else torch.zeros_like(now)
             if not torch.equal(now, before):
                 now.copy_(before)
@@ -100,8 +100,8 @@ class UnusedParameters:
 
     def keep_zeros_of(self, gradient: Tensor) -> None:
         """Counts a parameter as used if the combined gradient, (weights,), has a value for it."""
-        self._unused = {index for index in self._unused if not _of(gradient, self._parts[index]).any()}
+        self._unused = {index for index in self._unused if not _slice_of(gradient, self._parts[index]).any()}
 
 
-def _of(vector: Tensor, part: Part) -> Tensor:
+def _slice_of(vector: Tensor, part: Part) -> Tensor:
     return vector[part.start : part.start + part.shape.numel()]

@@ -46,7 +46,7 @@ class Doomed:
         others: Any = ElasticCollectives
         replicas: Any = ElasticReplicas
         connect, begin = others.connect, trainer.__init__
-        average, validate, give = replicas._average, trainer._validate, replicas._give
+        average, validate, give = replicas._average, trainer._validate, replicas._serve_state
         may_write, export = replicas.check_may_write, manager._export
 
         def beginning(self_: Trainer, *arguments: Any, **more: Any) -> None:
@@ -60,7 +60,7 @@ class Doomed:
 
         def averaging(self_: Any, mine: Any) -> Any:
             if self.hits(self._trainer.world, "final"):
-                self_._elastic_group.client.final(self_.segment).result()
+                self_._group.client.final(self_.segment).result()
                 die()
             return average(self_, mine)
 
@@ -80,7 +80,7 @@ class Doomed:
                 die()
             if self.hits(trainer.world, "standing"):
                 self._fates.clear()
-                self_._elastic_group.event_log.note("stands", pid=os.getpid())
+                self_._group.event_log.note("stands", pid=os.getpid())
                 os.kill(os.getpid(), signal.SIGSTOP)
             may_write(self_)
 
@@ -90,7 +90,7 @@ class Doomed:
             export(self_, batches, path)
 
         others.connect, trainer.__init__, trainer._validate = connecting, beginning, validating
-        replicas._average, replicas._give, replicas.check_may_write = averaging, giving, writing
+        replicas._average, replicas._serve_state, replicas.check_may_write = averaging, giving, writing
         manager._export = exporting
 
 
