@@ -9,7 +9,6 @@ A plain index means epoch 0. Augmentation depends on (seed, epoch, index) and on
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,9 +16,12 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Key, Samples
 from pipeline.errors import UserError
+
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +50,7 @@ class Splits:
 
 
 def to_stderr(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)
+    logger.warning(line)
 
 
 @dataclass(frozen=True, kw_only=True)

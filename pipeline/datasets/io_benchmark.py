@@ -5,9 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from pipeline.core.log import get_logger
 from pipeline.data.loader import Batch, Key, MicrobatchFeed, Samples
 from pipeline.data.sampler import TrainSampler, sequential_order
 from pipeline.datasets.base import Split
+
+logger = get_logger(__name__)
 
 
 def test_io(
@@ -17,7 +20,7 @@ def test_io(
     workers: int = 0,
     disp_batches: int = 20,
     seconds: float = 10.0,
-    say: Callable[[str], None] = print,
+    say: Callable[[str], None] = logger.info,
     now: Callable[[], float] = time.perf_counter,
 ) -> float:
     r"""Read for `seconds`, report `Batch [i]\\tSpeed: x samples/sec` every `disp_batches`, and return samples/s.
