@@ -1,15 +1,6 @@
-"""The house keeps its rooms: who may import whom, and which modules decide without touching the world.
+"""The import layers, the modules that must stay pure or free of torch, and the absence of import cycles.
 
-    train_resnet.py   train_bert.py    compat                  heturun/
-                └────────┬──────────────┘                         │
-                       train ──────────┬─────────┐                │
-                         │          replicas ─► report            │
-                    simulation  stage    │       data             │
-                         │       │  sync │  coordination ─► cluster
-                       models ─ transport ─ schedules     placement
-                                         core       errors
-
-A new room gets one line in ROOMS, a new module none: it may import what its room may.
+DESIGN.md shows the layers. A new package needs a line in LAYERS; a new module may import what its package may.
 """
 
 from __future__ import annotations
@@ -17,6 +8,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -28,12 +20,12 @@ def names(text: str) -> list[str]:
     return text.split()
 
 
-# room of `pipeline` -> the other rooms that it may import; `errors` everybody may
-ROOMS: dict[str, str] = {
+# Package of `pipeline` -> the other packages that it may import. All may import `errors`.
+LAYERS: dict[str, str] = {
     "errors": "",
     "core": "",
     "placement": "core",
-    "settings": "core placement hetero simulation schedules models sync",  # of the last three what is in them, by name
+    "settings": "core placement hetero schedules models sync",  # their configs and registries
     "cluster": "core placement",
     "schedules": "core",
     "planning": "core schedules models placement",
@@ -48,16 +40,19 @@ ROOMS: dict[str, str] = {
     "simulation": (
         "core schedules models transport coordination sync data placement stage report replicas timelines hetero"
     ),
-    "hetero": "core schedules models transport coordination placement stage",
+    "hetero": "core models transport placement",
     "datasets": "core data models",
     "legacy": "*",
     "analysis": "*",
     "replicas": "core placement sync coordination cluster stage transport data report",
-    "train": "*",
+    "train": (
+        "core placement settings cluster schedules models transport coordination sync data stage hetero report "
+        "timelines replicas"
+    ),
     "cli": "*",
     "compat": "*",
 }
-# Decisions: a function of values, whatever the time, the machine or the run. Packages stand for all that is in them.
+# Modules that do no I/O and read no clock, environment or global random state. A package stands for all its modules.
 PURE = names(
     """
     compat.chocosgd compat.cifar_zoo.flags compat.cifar_zoo.hosts compat.cifar_zoo.log_format compat.cifar_zoo.translate
@@ -86,14 +81,14 @@ WITHOUT_TORCH = names(
     stage.memory_estimate sync.comm_ops sync.compression.registry sync.registry
     """
 )
-WORLD = (
+IMPURE_MODULES = (
     "torch.distributed", "threading", "socket", "time", "os", "logging", "random", "subprocess", "multiprocessing",
     "asyncio", "zmq", "tempfile", "shutil",
 )  # fmt: skip
-TOUCHES = ("sys.path", "os.environ", "open()")  # what a pure module does not even write
+TOUCHES = ("sys.path", "os.environ", "open()")  # expressions that a pure module must not contain
 FILE_ACCESS = ("read_text", "read_bytes", "write_text", "write_bytes", "open_text")  # nor does it call these
 HETURUN_MAY = ("cluster", "errors", "placement", "core")  # of `pipeline`: no torch
-AND_READ = "pipeline.sync.registry"
+SYNC_REGISTRY = "pipeline.sync.registry"
 LONGEST_FUNCTION = 60  # lines
 
 
@@ -108,20 +103,20 @@ def module_name(path: Path, root: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-def room_of(module: str) -> str | None:
-    """The room of a module of `pipeline`; "" for the package itself.
+def package_of(module: str) -> str | None:
+    """The package of a module of `pipeline`; "" for the package itself.
 
-    >>> room_of("pipeline.coordination.groups.wait_policies"), room_of("pipeline.errors"), room_of("torch")
+    >>> package_of("pipeline.coordination.groups.wait_policies"), package_of("pipeline.errors"), package_of("torch")
     ('coordination', 'errors', None)
     """
     parts = module.split(".")
     return None if parts[0] != "pipeline" else (parts[1] if len(parts) > 1 else "")
 
 
-def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
-    """(line, dotted name) of every import, also inside functions, but not of those for type checkers only."""
+def imports(tree: ast.AST, *, for_types: bool = False) -> Iterator[tuple[int, str]]:
+    """Yield (line, dotted name) of every import, also inside functions; with `for_types`, under TYPE_CHECKING too."""
     for node in ast.iter_child_nodes(tree):
-        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
+        if not for_types and isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
             continue
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
@@ -129,7 +124,7 @@ def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
             assert node.level == 0, f"line {node.lineno}: write imports in full"
             yield from ((node.lineno, f"{node.module}.{alias.name}") for alias in node.names)
         else:
-            yield from imports(node)
+            yield from imports(node, for_types=for_types)
 
 
 def touched(tree: ast.AST) -> Iterator[tuple[int, str]]:
@@ -151,48 +146,79 @@ def listed(module: str, names: list[str]) -> bool:
     return any(is_in(module, f"pipeline.{name}") for name in names)
 
 
-def complaint(module: str, name: str) -> str | None:
-    """What is wrong with importing `name` (a module, or a name in one) in `module` of pipeline."""
-    room, target = room_of(module), room_of(name)
+def violation(module: str, name: str) -> str | None:
+    """Return why `module` may not import `name` (a module, or a name in one), or None."""
+    package, target = package_of(module), package_of(name)
     if is_in(name, "heturun"):
         return "pipeline does not know heturun"
-    if target and target not in ROOMS:
-        return f"{target} is no room; add it to ROOMS"
-    if target and room and target not in (room, "errors") and ROOMS[room] != "*" and target not in ROOMS[room].split():
-        return f"{room} may import {ROOMS[room] or 'no other room'}, and imports {target}"
-    if listed(module, PURE) and any(is_in(name, impure) for impure in WORLD):
+    if target and target not in LAYERS:
+        return f"{target} is not a known package; add it to LAYERS"
+    if (
+        target
+        and package
+        and target not in (package, "errors")
+        and LAYERS[package] != "*"
+        and target not in LAYERS[package].split()
+    ):
+        return f"{package} may import {LAYERS[package] or 'no other package'}, and imports {target}"
+    if listed(module, PURE) and any(is_in(name, impure) for impure in IMPURE_MODULES):
         return f"{module} is pure, and imports {name}"
     if listed(module, WITHOUT_TORCH) and is_in(name, "torch"):
-        return f"{module} does without torch, and imports {name}"
+        return f"{module} must not need torch, and imports {name}"
     return None
 
 
-def complaints(root: Path) -> list[str]:
+def violations(root: Path) -> list[str]:
     """Every line that breaks a rule, as "file:line: text  # what is wrong"."""
     found = []
     for path in sorted((root / "pipeline").rglob("*.py")):
         where, module = path.relative_to(root), module_name(path, root)
-        room = room_of(module)
-        if room and room not in ROOMS:
-            found.append(f"{where}: {room} is no room; add it to ROOMS in tests/project/test_layering.py")
+        package = package_of(module)
+        if package and package not in LAYERS:
+            found.append(f"{where}: {package} is not a known package; add it to LAYERS")
             continue
         text, tree = parsed(path)
         lines = text.splitlines()
-        wrong = [(line, complaint(module, name)) for line, name in imports(tree)]
+        wrong = [(line, violation(module, name)) for line, name in imports(tree)]
         if listed(module, PURE):
             wrong += [(line, f"{module} is pure, and touches {what}") for line, what in touched(tree)]
         found += [f"{where}:{line}: {lines[line - 1].strip()}  # {why}" for line, why in wrong if why]
     return found
 
 
-def test_rooms_import_what_they_may_and_decisions_are_pure() -> None:
-    found = complaints(ROOT)
+def test_packages_import_only_their_layers_and_pure_modules_stay_pure() -> None:
+    found = violations(ROOT)
     assert not found, "\n" + "\n".join(found)
 
 
-def test_the_lists_name_what_there_is() -> None:
+def import_cycle(root: Path) -> list[str]:
+    """Return a cycle among the source modules, counting local imports and those for type checkers; [] if none."""
+    paths = {module_name(path, root): path for name in ("pipeline", "heturun") for path in (root / name).rglob("*.py")}
+    graph = {}
+    for module, path in paths.items():
+        names = [name for _, name in imports(parsed(path)[1], for_types=True)]
+        graph[module] = {name if name in paths else name.rpartition(".")[0] for name in names} & paths.keys()
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return error.args[1]
+    return []
+
+
+def test_there_is_no_import_cycle() -> None:
+    assert import_cycle(ROOT) == []
+
+
+def test_a_cycle_through_a_local_and_a_type_only_import_is_found(tmp_path: Path) -> None:
+    (tmp_path / "pipeline").mkdir()
+    (tmp_path / "pipeline/a.py").write_text("def f():\n    from pipeline import b\n")
+    (tmp_path / "pipeline/b.py").write_text("if TYPE_CHECKING:\n    from pipeline.a import f\n")
+    assert set(import_cycle(tmp_path)) == {"pipeline.a", "pipeline.b"}
+
+
+def test_the_lists_name_only_existing_modules() -> None:
     """A module that was moved or renamed does not slip out of its rule."""
-    for name in (*ROOMS, *PURE, *WITHOUT_TORCH):
+    for name in (*LAYERS, *PURE, *WITHOUT_TORCH):
         place = ROOT / "pipeline" / Path(*name.split("."))
         assert place.is_dir() or place.with_suffix(".py").is_file(), f"pipeline.{name} is not there"
 
@@ -200,7 +226,7 @@ def test_the_lists_name_what_there_is() -> None:
 @pytest.mark.parametrize(
     ("module", "text", "expected"),
     [
-        ("placement", "import torch", "placement.py:1: import torch  # pipeline.placement does without torch"),
+        ("placement", "import torch", "placement.py:1: import torch  # pipeline.placement must not need torch"),
         ("schedules/passes", "import torch\nfrom torch import distributed", "passes.py:2: from torch import distrib"),
         (
             "schedules/passes",
@@ -211,16 +237,16 @@ def test_the_lists_name_what_there_is() -> None:
         ("core/stateless_rng", "text = open('x')", "is pure, and touches open"),
         ("core/stateless_rng", "path.write_text('x')", "is pure, and touches write_text"),
         ("stage/stage", "from pipeline.cluster.world import World", "stage may import core schedules models"),
-        ("stage/stage", "from pipeline.attic import x", "attic is no room"),
+        ("stage/stage", "from pipeline.attic import x", "attic is not a known package"),
         ("core/units", "from heturun.launch import ssh", "pipeline does not know heturun"),
-        ("attic", "", "pipeline/attic.py: attic is no room; add it to ROOMS"),
+        ("attic", "", "pipeline/attic.py: attic is not a known package; add it to LAYERS"),
     ],
 )
 def test_a_broken_rule_is_reported_with_its_line(tmp_path: Path, module: str, text: str, expected: str) -> None:
     path = tmp_path / "pipeline" / f"{module}.py"
     path.parent.mkdir(parents=True)
     path.write_text(text)
-    found = complaints(tmp_path)
+    found = violations(tmp_path)
     assert len(found) == 1 and expected in found[0], found
 
 
@@ -228,7 +254,7 @@ def test_imports_for_type_checkers_do_not_count(tmp_path: Path) -> None:
     (tmp_path / "pipeline" / "core").mkdir(parents=True)
     text = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import torch\n"
     (tmp_path / "pipeline" / "core" / "trace.py").write_text(text)
-    assert complaints(tmp_path) == []
+    assert violations(tmp_path) == []
 
 
 def test_the_launcher_starts_without_torch() -> None:
@@ -236,7 +262,7 @@ def test_the_launcher_starts_without_torch() -> None:
     found = []
     for path in sorted((ROOT / "heturun").rglob("*.py")):
         for line, name in imports(parsed(path)[1]):
-            allowed = room_of(name) in (None, "", *HETURUN_MAY) or is_in(name, AND_READ)
+            allowed = package_of(name) in (None, "", *HETURUN_MAY) or is_in(name, SYNC_REGISTRY)
             if is_in(name, "torch") or not allowed:
                 found.append(f"{path.relative_to(ROOT)}:{line}: imports {name}")
     assert not found, "\n" + "\n".join(found)

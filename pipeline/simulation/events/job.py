@@ -11,102 +11,29 @@ Faults are scheduled in advance, so a run is deterministic.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 from torch import Tensor
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.messages import JobRules, SuspectServer
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Serializer
-from pipeline.core.actions import Handlers
 from pipeline.core.peers import SERVERS, is_server
 from pipeline.core.stateless_rng import draw
 from pipeline.data.epochs import Segments, StepSchedule
 from pipeline.data.sampler import TrainSampler
-from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.placement import Place
-from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.checked_scheduler import CheckedScheduler
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
-from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.nccl import VirtualNccl
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.events.parameter_server import VirtualServers
+from pipeline.simulation.events.spec import Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe
-from pipeline.simulation.events.worker import VirtualWorker
-from pipeline.sync.protocol import FullSynchroniser
-
-Watched = Callable[[Place, Handlers], Handlers]
-
-
-class Fault(NamedTuple):
-    """A fault of a pipeline that begins at time `at` and lasts `seconds`.
-
-    "killed": its processes exit, and restart after `seconds` if that is finite. "frozen": they are suspended. "cut":
-    one stage's connection to the coordinator breaks, losing everything in flight. `pipeline` may also be a parameter
-    server (`pipeline.core.peers`), which is spared while it holds the only copy of a shard.
-    """
-
-    at: float
-    kind: Literal["killed", "frozen", "cut"]
-    pipeline: int
-    stage: int
-    seconds: float
-
-
-@dataclass(frozen=True, kw_only=True)
-class VirtualJob:
-    """The description of a simulated job: layout, speeds and faults. Times are in seconds.
-
-    Attributes:
-        stages: the workers per pipeline; each holds `stages_per_worker` stages of the model.
-        team: the number of pipelines that split every batch between them.
-        ordered: whether transfers between stages follow NCCL's rules.
-        replica_transport: "tcp" or "nccl".
-    """
-
-    sync: Callable[[], FullSynchroniser]
-    stages: int = 1
-    stages_per_worker: int = 1
-    pipelines: int = 2
-    team: int = 1
-    servers: int = 1
-    server_replicas: int = 1
-    numbers: Callable[[int, int, int], FakeWeights] = lambda *place: FakeWeights(*place)  # (seed, stage, pipeline)
-    schedule: str = "pipedream"
-    microbatches: int = 1
-    samples: int = 48
-    batch_size: int = 2
-    epochs: int = 2
-    accumulate: int = 1
-    checkpoint_every: int | None = None
-    forward_s: float = 0.001
-    backward_s: float = 0.002
-    hetero: Slowdowns = field(default_factory=Slowdowns)
-    rules: Mapping[str, Any] = field(default_factory=dict)  # overrides of the coordinator's `JobRules`
-    delay_s: float = 0.0  # the maximum latency of a message
-    faults: tuple[Fault, ...] = ()
-    norm: bool = False
-    ordered: bool = False
-    replica_transport: str = "tcp"
-    seed: int = 0
-    timeout_s: float = 60.0
-
-    def shape(self, **more: Any) -> PipelineSpec:
-        """Return the pipeline spec; `more` adds the fields that depend on the synchroniser."""
-        return PipelineSpec(
-            stages=self.stages * self.stages_per_worker,
-            stages_per_worker=self.stages_per_worker,
-            microbatches=self.microbatches,
-            accumulate=self.accumulate,
-            norm=self.norm,
-            ordered=self.ordered,
-            **more,
-        )
+from pipeline.simulation.events.worker import VirtualWorker, Watched
 
 
 class JobRun:

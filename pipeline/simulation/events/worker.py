@@ -1,21 +1,24 @@
-"""A process of a job on a virtual clock: it holds the weights, does the work, and lives through the job."""
+"""A worker process of an elastic job on the virtual clock."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
-from pipeline.coordination.rpc.messages import Hello
+from pipeline.coordination.rpc.messages import Hello, JobRules
 from pipeline.core.actions import Handlers, Op
 from pipeline.core.peers import server
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.batch_dispatch import BatchDispatcher
+from pipeline.data.epochs import Segments
+from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.straggler import Straggler, slowed
@@ -36,20 +39,44 @@ from pipeline.report.event_log import EventLog
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
+from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.fake_weights import FakeWeights
-from pipeline.simulation.events.nccl import VirtualPair
+from pipeline.simulation.events.nccl import VirtualNccl, VirtualPair
 from pipeline.simulation.events.ordered_transport import CheckedMixer, OrderedPipeEnd
+from pipeline.simulation.events.p2p import VirtualCommunicator
+from pipeline.simulation.events.parameter_server import VirtualServers
+from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_for
 from pipeline.sync.protocol import FullSynchroniser, begin_anew, pushes_early
 
-if TYPE_CHECKING:
-    from pipeline.simulation.events.job import JobRun
+Watched = Callable[[Place, Handlers], Handlers]
+
+
+class Simulation(Protocol):
+    """The parts of a running simulation (`job.JobRun`) that its workers use."""
+
+    engine: Engine
+    rules: JobRules
+    plan: TrainSampler
+    segments: Segments
+    coordinator: VirtualCoordinator
+    client_class: type[VirtualClient]
+    servers: VirtualServers
+    nccl: VirtualNccl
+    done: Counter[int]
+    watched: Watched
+
+    @property
+    def job(self) -> VirtualJob: ...
+    def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator: ...
+    def stopped(self, worker: VirtualWorker, segment: int) -> None: ...
+    def ended(self) -> None: ...
 
 
 class VirtualClock:
-    """The engine's time, for devices and stragglers."""
+    """The engine's clock, for emulated devices and stragglers."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -66,7 +93,7 @@ class VirtualClock:
 
 
 class VirtualBackgroundRunner:
-    """`replicas.background.BackgroundRunner` as a task of its own machine."""
+    """A `BackgroundRunner` that starts tasks on the worker's machine."""
 
     def __init__(self, engine: Engine, machine: Machine) -> None:
         self._engine, self._machine = engine, machine
@@ -90,7 +117,7 @@ class VirtualBackgroundRunner:
 
 
 class VirtualEarlyGradients:
-    """`replicas.early_gradients.EarlyGradients` whose gradients are all there when the last backward begins."""
+    """`EarlyGradients` whose gradients are all ready when the last backward begins."""
 
     def __init__(self, numbers: FakeWeights, background: BackgroundRunner, send: Callable[[Tensor, int], None]) -> None:
         self._numbers, self._background, self._send = numbers, background, send
@@ -110,20 +137,20 @@ class VirtualEarlyGradients:
 
 
 class VirtualWorker:
-    """One process of an elastic job."""
+    """One simulated worker, with the real client session, replicas, mixer and executor."""
 
     executor_class = Executor
     replicas: Replicas
     mixer: Mixer | NullMixer
 
-    def __init__(self, run: JobRun, place: Place, pipe: Pipe, incarnation: int) -> None:
+    def __init__(self, run: Simulation, place: Place, pipe: Pipe, incarnation: int) -> None:
         self.run, self.job, self.place, self.incarnation = run, run.job, place, incarnation
         self.machine = Machine(f"p{place.pipeline}.s{place.stage}.i{incarnation}")
         self.numbers = self._make_numbers()
         self.pipe, self.transport = pipe, (OrderedPipeEnd if run.job.ordered else PipeEnd)(pipe, place.stage)
-        self.ended = ""  # how its life has ended
+        self.ended = ""  # how it ended; empty while it runs
         self.position = "saying hello"
-        self.ends: dict[int, int | None] = {}  # segment -> the first batch that was not of it
+        self.ends: dict[int, int | None] = {}  # segment -> the first batch after it
         self._connect()
         run.engine.spawn(self.machine, self.live)
 
@@ -131,7 +158,7 @@ class VirtualWorker:
         return self.job.numbers(self.job.seed, self.place.stage, self.place.pipeline)
 
     def _connect(self) -> None:
-        """The ways to the coordinator and to other replicas."""
+        """Create the coordinator client and the peer-to-peer communicator."""
         run, job, place = self.run, self.job, self.place
         p2p = run.make_communicator(self.machine, place)
         self.elastic_group = ElasticGroup(
@@ -155,7 +182,7 @@ class VirtualWorker:
         self.elastic_group.shares = sharding.even(len(run.servers.stores) or 1)
         p2p.on_broken = self.client.suspect
 
-    # --- its life
+    # --- set-up and main task
 
     def live(self) -> None:
         try:
@@ -246,7 +273,7 @@ class VirtualWorker:
         )
 
     def _make_nccl_mixer(self) -> Mixer:
-        """The real carrier over virtual communicators, none of which fails unless its peer is lost."""
+        """Return a mixer with the real carrier over virtual communicators, which fail only when a peer is lost."""
 
         def report(reason: str) -> None:
             raise RuntimeError(f"{self.machine.name} fell back to TCP: {reason}")
@@ -304,7 +331,7 @@ class VirtualWorker:
         straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device)
         return self.run.watched(self.place, slowed(device.wrap(handlers), straggler))
 
-    # --- its work
+    # --- training
 
     def train(self, *, segments: int) -> None:
         """Make the calls of `Trainer.run` on the real `Replicas`; a test keeps the two loops equal."""
@@ -338,11 +365,12 @@ class VirtualWorker:
         self.ends[segment] = self.dispatcher.end
         self.run.stopped(self, segment)
         if self.place.stage == self.job.stages - 1:
-            with suppress(Fenced, CoordinatorLost, TooFewReplicas):  # the next ticket ends the work of all stages alike
+            # the next batch request ends the work of all stages alike
+            with suppress(Fenced, CoordinatorLost, TooFewReplicas):
                 self.elastic_group.gather("sums", {"loss": 1.0}, scope="last", fold="sum")
         self.replicas.size_and_index()
 
-    # --- what others may ask for
+    # --- state for rejoining replicas
 
     def read(self) -> Tensor:
         return self.numbers.read()

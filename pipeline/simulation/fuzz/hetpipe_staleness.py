@@ -169,7 +169,7 @@ class _StalenessRun:
         sync = self._make(server, length=waves.length, staleness=waves.staleness, mean=False, timing=timing)
         context = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
         weights, step = _StageWeights(server.x, sync), 0
-        sync.begin(server.x, context=context)
+        sync.begin(server.x, standing=context)
         for op, microbatch, _ in _actions(waves.stages, stage, self._job.counts[pipeline]):
             if op.traits.receives:
                 while self._sent[op.traits.receives, pipeline, stage] <= microbatch:

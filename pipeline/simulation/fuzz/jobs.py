@@ -34,7 +34,8 @@ from pipeline.core.topologies.topology import read_topology
 from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.parameter_server.shard_store import LedgerEntry
-from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
+from pipeline.simulation.events.job import JobRun
+from pipeline.simulation.events.spec import Fault, VirtualJob
 from pipeline.simulation.events.tracing import record_job
 from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.sync.compression.cast import Uncompressed

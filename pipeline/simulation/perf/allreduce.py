@@ -1,16 +1,16 @@
-"""Replicas that share gradients by an all-reduce, on a virtual clock: the real `StaticReplicas`; sums take their time.
+"""Static all-reduce on a virtual clock: the real `StaticReplicas`, with reductions that take time.
 
-F B ─ R ── U       R: the slowest has begun its backward, and the bytes have gone round
+F B ─ R ── U       R: the slowest replica has begun its backward, and the ring has finished
 F ─── B ─ R U
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -21,14 +21,14 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.simulation.events.engine import Engine
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import HostLinks, ring_bytes
-from pipeline.simulation.perf.worker import TimedWorker
+from pipeline.simulation.perf.worker import TimedSimulation, TimedWorker
 from pipeline.stage.executor import NoReducer, Reducer
 
 
 class TimedAllReduce:
-    """The all-reduces of one stage: begun when all have begun their last backward, over when the last bytes have gone.
+    """A stage's all-reduces. Each starts when all replicas have begun their last backward.
 
-    Where gradients come about during the backward, the last bucket leaves at its end.
+    If gradients are produced during the backward, the last bucket is sent at its end.
     """
 
     BUCKET_BYTES = 4 << 20
@@ -43,14 +43,14 @@ class TimedAllReduce:
         self._over = defaultdict[int, "Future[None]"](engine.future)
 
     def begun(self, update: int) -> None:
-        """A replica has begun the backward that leads to this update."""
+        """Record that a replica has begun the last backward of this update."""
         if self._all("have begun", update):
             self._due[update] = self._network.ring_due(self._hosts, self._first_bytes)
             if not self._last_bytes:
                 self._end(update)
 
     def wait(self, update: int) -> None:
-        """A replica needs the sums of this update."""
+        """Wait for the reduced gradients of this update."""
         if self._last_bytes and self._all("have ended", update):
             due = self._network.ring_due(self._hosts, self._last_bytes)
             self._due[update] = max(self._due[update], due)
@@ -60,7 +60,7 @@ class TimedAllReduce:
             del self._over[update]
 
     def _all(self, what: str, update: int) -> bool:
-        """Counts one more; whether that was the last."""
+        """Count one more replica; return whether it was the last."""
         self._come[what, update] += 1
         if self._come[what, update] < len(self._hosts):
             return False
@@ -71,8 +71,15 @@ class TimedAllReduce:
         self._engine.at(self._due.pop(update), lambda: self._over[update].set_result(None))
 
 
+class AllReduceSimulation(TimedSimulation, Protocol):
+    """A timed simulation with each stage's all-reduces."""
+
+    @property
+    def sums(self) -> Sequence[TimedAllReduce]: ...
+
+
 class TimedReducer:
-    """`stage.executor.Reducer` of one replica."""
+    """One replica's `stage.executor.Reducer`."""
 
     bytes_sent = 0
 
@@ -99,7 +106,7 @@ class AllReduceReplicas(StaticReplicas):
     def __init__(self, reducer: Reducer, plan: TrainSampler, segments: Segments) -> None:
         self._given = reducer
         collectives: Any = SimpleNamespace(world=SimpleNamespace(num_pipelines=plan.pipelines, pipeline=plan.pipeline))
-        stage: Any = None  # it is asked for statistics of BatchNorm alone
+        stage: Any = None  # only used for BatchNorm statistics
         super().__init__(collectives, stage, plan, segments, late=frozenset())
 
     def _make_reducer(self, late: frozenset[str]) -> Reducer:
@@ -110,7 +117,9 @@ class AllReduceReplicas(StaticReplicas):
 
 
 class AllReduceWorker(TimedWorker):
-    """A process of a job whose replicas all live."""
+    """A worker of a job with static membership."""
+
+    run: AllReduceSimulation
 
     def _connect(self) -> None:
         return None

@@ -9,7 +9,7 @@ from typing import Any
 from pipeline.core.actions import Op
 from pipeline.models.profile_file import SharedCores
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
-from pipeline.simulation.events.job import VirtualJob
+from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.perf.network import LinkSpeed
 
 NO_TIMEOUT_S = 1e6

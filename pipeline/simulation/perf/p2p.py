@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, S
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -18,12 +18,10 @@ from pipeline.core.peers import Peer
 from pipeline.errors import GroupBroken
 from pipeline.placement import Place
 from pipeline.simulation.events.engine import Engine, Machine
-from pipeline.simulation.events.p2p import VirtualCommunicator
-from pipeline.simulation.perf.job import NO_TIMEOUT_S
+from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
+from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
+from pipeline.simulation.perf.network import HostLinks
 from pipeline.sync.comm_ops import Payload
-
-if TYPE_CHECKING:
-    from pipeline.simulation.perf.run import TimedRun
 
 Hosts = Sequence[Sequence[str]]  # [stage][pipeline]
 
@@ -145,12 +143,25 @@ class Others(Mapping[Peer, Payload]):
         return len(self._said) - 1
 
 
+class TimedNetwork(Protocol):
+    """The parts of a timed simulation (`run.TimedRun`) that its communicators use."""
+
+    job: TimedJob
+    links: VirtualNetwork
+    network: HostLinks
+    meetings: Collectives
+    exchanges: Exchanges
+    gossips: bool
+
+    def bytes_scale(self, stage: int) -> float: ...
+
+
 class TimedAveragingCommunicator(VirtualCommunicator):
     """A communicator for jobs that replicas may leave. `HostLinks` counts its bytes."""
 
-    def __init__(self, run: TimedRun, machine: Machine, place: Place) -> None:
+    def __init__(self, run: TimedNetwork, machine: Machine, place: Place) -> None:
         super().__init__(run.links, machine, place.pipeline, machine.name, timeout_s=NO_TIMEOUT_S)
-        self._run, self._place, self._stands_for = run, place, run.bytes_scale(place.stage)
+        self._run, self._place, self._bytes_scale = run, place, run.bytes_scale(place.stage)
 
     def average(
         self,
@@ -162,7 +173,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         generations: Mapping[int, int] | None = None,
     ) -> Tensor:
         if len(members) > 1:
-            nbytes = x.nbytes * self._stands_for
+            nbytes = x.nbytes * self._bytes_scale
             due = partial(self._run.network.mean_due, nbytes=nbytes)
             self._run.meetings.meet(self._place, (round, part), members, due)
         return x  # as in a group of one
@@ -199,4 +210,4 @@ class TimedCommunicator(TimedAveragingCommunicator):
         return Others(self.pipeline, self._run.meetings.meet(self._place, (stream, number), everybody, due, payload))
 
     def _nbytes(self, payload: Payload) -> float:
-        return sum(tensor.nbytes for tensor in payload) * self._stands_for
+        return sum(tensor.nbytes for tensor in payload) * self._bytes_scale

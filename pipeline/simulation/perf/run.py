@@ -17,11 +17,12 @@ from pipeline.placement import Place
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.coordinator import PassThroughSerializer, VirtualClient
 from pipeline.simulation.events.engine import Machine
-from pipeline.simulation.events.job import Fault, JobRun, Watched
+from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.events.parameter_server import machine_of
+from pipeline.simulation.events.spec import Fault
 from pipeline.simulation.events.transport import Pipe
-from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.simulation.events.worker import VirtualWorker, Watched
 from pipeline.simulation.perf.allreduce import AllReduceWorker, TimedAllReduce
 from pipeline.simulation.perf.coordinator import TimedClient, TimedCoordinator
 from pipeline.simulation.perf.job import TimedJob

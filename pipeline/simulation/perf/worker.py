@@ -1,8 +1,8 @@
-"""A process of a timed job: work lasts as long as its profile says, and what it did when is noted.
+"""A worker of a timed job: operations take the time of their profile, and the worker records when it was busy.
 
-The pace of a core that is not one's own: now faster, now slower, and on average as measured.
+A shared core has a jittering speed with the measured mean, so workers that wait for each other slow down:
 
-core 0   1.1  0.9  1.0  1.2  0.8        whoever waits for both goes at
+core 0   1.1  0.9  1.0  1.2  0.8        together:
 core 1   0.9  1.0  1.2  0.9  1.0        1.1  1.0  1.2  1.2  1.0
 """
 
@@ -15,7 +15,7 @@ from itertools import count, cycle, islice, repeat
 from math import exp
 from statistics import NormalDist, fmean
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -33,26 +33,23 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import recomputed_stages
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.transport import Pipe
-from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.simulation.events.worker import Simulation, VirtualWorker
 from pipeline.simulation.perf.job import TimedJob
-from pipeline.simulation.perf.memoized_sync import MemoizedSynchroniser
+from pipeline.simulation.perf.memoized_sync import CollectiveKey, MemoizedSynchroniser
 from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.executor import Executor, look_ahead_for
 from pipeline.sync.protocol import FullSynchroniser, Part
 
-if TYPE_CHECKING:
-    from pipeline.simulation.perf.run import TimedRun
-
-TURN = 20  # batches whose mean pace is 1: a short prediction is not one of good or bad luck
+JITTER_PERIOD = 20  # the jitter averages to 1 over this many batches, so short runs are unbiased
 
 
-def paces(spread: float, *seed: int) -> Iterator[float]:
-    """How many times as long as usual one batch after another takes: log-normal, with this standard deviation.
+def jitter_factors(spread: float, *seed: int) -> Iterator[float]:
+    """Yield a log-normal time factor for each batch, with the standard deviation `spread`.
 
     >>> from itertools import islice
-    >>> round(fmean(islice(paces(0.1, 7), TURN)), 9)
+    >>> round(fmean(islice(jitter_factors(0.1, 7), JITTER_PERIOD)), 9)
     1.0
     """
     for turn in count():
@@ -61,12 +58,12 @@ def paces(spread: float, *seed: int) -> Iterator[float]:
 
 @cache
 def _quantiles(spread: float) -> tuple[float, ...]:
-    found = [exp(spread * NormalDist().inv_cdf((number + 0.5) / TURN)) for number in range(TURN)]
+    found = [exp(spread * NormalDist().inv_cdf((number + 0.5) / JITTER_PERIOD)) for number in range(JITTER_PERIOD)]
     return tuple(each / fmean(found) for each in found)
 
 
 Act = Callable[[Action], object]
-OWN = frozenset(  # operations that know of others by messages and answers alone, which have their times
+LOCAL_OPS = frozenset(  # operations that may run ahead: they depend on others only through timed messages
     {
         Op.LOAD,
         Op.NORM,
@@ -78,7 +75,7 @@ OWN = frozenset(  # operations that know of others by messages and answers alone
 
 
 class ConstantWeights(FakeWeights):
-    """Weights that stay what they are: what counts is how long it takes to send them."""
+    """Weights that never change; only the time to send them matters."""
 
     COUNT = 1024
     parts = (Part("weight", torch.Size([COUNT]), 0),)
@@ -91,7 +88,7 @@ class ConstantWeights(FakeWeights):
         self.in_flight = []
 
     def read_into(self, x: Tensor) -> None:
-        """What was read once has not changed."""
+        """Do nothing: the earlier copy is still valid."""
 
     def write(self, x: Tensor) -> None:
         return None
@@ -103,7 +100,7 @@ class ConstantWeights(FakeWeights):
         return None
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
-        """The gradients: any numbers will do."""
+        """Return arbitrary gradients."""
         return self.read()[: self.count]
 
     def parameters(self, flat: Tensor) -> dict[str, Tensor]:
@@ -125,12 +122,12 @@ def _together(seconds: Iterable[float | Sequence[float]]) -> Iterator[float]:
 
 
 def _by_stage(handlers: Mapping[int | None, Act]) -> Act:
-    """One handler for all stages of a worker, of those by what its actions call them."""
+    """Combine per-stage handlers into one that dispatches on the action's stage."""
     return handlers.get(None) or (lambda action: handlers[action.stage](action))
 
 
 class TimeOnlyStats(MixStats):
-    """Counts seconds alone, for tasks, which need no lock."""
+    """Mixing statistics that count only time, without a lock."""
 
     def met(self, size: int, participants: Iterable[Peer] = ()) -> None:
         return None
@@ -141,7 +138,7 @@ class TimeOnlyStats(MixStats):
 
 
 class TimedExecutor(Executor):
-    """Without what only a real process needs: the time of day, a logbook, and receives that are posted ahead."""
+    """An executor without wall-clock timing, flight recorder or posted receives."""
 
     def _run(self, program: Program, handlers: Handlers) -> None:
         update, updated = Op.UPDATE, self.hooks.updated
@@ -153,26 +150,37 @@ class TimedExecutor(Executor):
                 updated(action.microbatch)
 
 
+class TimedSimulation(Simulation, Protocol):
+    """The further parts of a timed simulation (`run.TimedRun`) that its workers use."""
+
+    programs: dict[tuple[int, int, PipelineSpec], CachedProgram]
+    said: dict[CollectiveKey, int]
+
+    def begin(self) -> None: ...
+
+
 class TimedWorker(VirtualWorker):
-    """A process, and when it did what; the `clocks.Clock` of its device. No tensors pass between its stages.
+    """A worker that is also the clock of its device. No tensors pass between its stages.
 
     Attributes:
-        began, stopped: the stretch of training. first, last: when it began to compute, and when it ended.
-        busy_s: of forwards, backwards and updates, with all that slows them down. batches: that it did.
+        began, stopped: when its training began and ended.
+        first, last: when it first and last computed.
+        busy_s: the time of forwards, backwards and updates, including slowdowns.
+        batches: the batches that it has trained.
     """
 
     executor_class = TimedExecutor
-    run: TimedRun
+    run: TimedSimulation
     job: TimedJob
     pipe: TimedPipe
 
-    def __init__(self, run: TimedRun, place: Place, pipe: Pipe, incarnation: int) -> None:
+    def __init__(self, run: TimedSimulation, place: Place, pipe: Pipe, incarnation: int) -> None:
         self.began = self.stopped = self.first = self.last = self.busy_s = self.waited_before_s = 0.0
         self.batches, self._engine = 0, run.engine
         super().__init__(run, place, pipe, incarnation)
 
     def inherit_timings(self, earlier: TimedWorker) -> None:
-        """What its machine did until it was taken away."""
+        """Continue the statistics of the previous incarnation."""
         self.began, self.stopped, self.first, self.last = earlier.began, earlier.stopped, earlier.first, earlier.last
         self.busy_s, self.batches, self.waited_before_s = earlier.busy_s, earlier.batches, earlier.waited_s
 
@@ -191,7 +199,7 @@ class TimedWorker(VirtualWorker):
         return self._engine.now
 
     def wait(self, seconds: float) -> None:
-        """Its device is busy for so long."""
+        """Keep the device busy for `seconds`."""
         engine = self._engine
         began = engine.now
         if not self.busy_s:
@@ -201,14 +209,14 @@ class TimedWorker(VirtualWorker):
         self.busy_s += self.last - began
 
     def _timed(self, handlers: Handlers) -> Handlers:
-        timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in OWN}
+        timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in LOCAL_OPS}
         timed |= {Op.LOAD: lambda action: None} | self._computing(handlers) | self._messages()
         if self.job.hetero.slows(self.place):
             timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self))
         return self.run.watched(self.place, timed)
 
     def _in_time(self, handler: Act) -> Act:
-        """For what has to do with other pipelines."""
+        """Wrap a handler that touches other pipelines, so that it first catches up with the global clock."""
 
         def act(action: Action) -> None:
             self._engine.catch_up()
@@ -217,7 +225,7 @@ class TimedWorker(VirtualWorker):
         return act
 
     def _computing(self, handlers: Handlers) -> Handlers:
-        """Of the operations that take time."""
+        """Return the handlers of the operations that take time."""
         seconds, held = self._seconds(), self.shape.stages_of(self.place.stage)
         found = {
             op: _by_stage({name: self._lasting(seconds[op][stage]) for name, stage in held.items()}) for op in SLOWED
@@ -231,7 +239,7 @@ class TimedWorker(VirtualWorker):
         return lambda action: self.wait(next(seconds))
 
     def _messages(self) -> Handlers:
-        """Of activations and their gradients."""
+        """Return the handlers that send and receive activations and their gradients."""
         me, found = self.place.stage, defaultdict[Op, dict[int | None, Act]](dict)
         for name, mail in make_buffers(me, self.shape).items():
             for op, (other, channel, _) in mail.ways.items():
@@ -240,7 +248,7 @@ class TimedWorker(VirtualWorker):
         return {op: _by_stage(handlers) for op, handlers in found.items()}
 
     def _seconds(self) -> dict[Op, list[Iterator[float]]]:
-        """Of the operations that take time, by stage of the model: those of one after another."""
+        """Return the successive durations of each timed operation, by stage of the model."""
         job, worker = self.job, self.place.stage
         stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
         found = {op: [_in_turn(stage[op]) for stage in stages] for op in SLOWED}
@@ -249,18 +257,18 @@ class TimedWorker(VirtualWorker):
         updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
         cores = job.cores.get(self.place.host)
         if cores is not None:
-            found = {op: [self._unsteady(each, cores.spread) for each in seconds] for op, seconds in found.items()}
+            found = {op: [self._jittered(each, cores.spread) for each in seconds] for op, seconds in found.items()}
             updates.append(self._reduced_bytes() / cores.reduce_bytes_per_s)
         return found | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
 
-    def _unsteady(self, seconds: Iterator[float], spread: float) -> Iterator[float]:
-        """The same on average; forwards and backwards of one batch go at one pace."""
-        for pace in paces(spread, self.job.seed, self.place.pipeline, self.place.stage):
+    def _jittered(self, seconds: Iterator[float], spread: float) -> Iterator[float]:
+        """Add jitter to durations; the forwards and backwards of one batch get the same factor."""
+        for pace in jitter_factors(spread, self.job.seed, self.place.pipeline, self.place.stage):
             for each in islice(seconds, self.job.microbatches):
                 yield each * pace
 
     def _reduced_bytes(self) -> float:
-        """That it sends in the all-reduce of an update."""
+        """Return the bytes that this worker sends in the all-reduce of one update."""
         return 0.0
 
     def _program(self, shape: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -287,5 +295,5 @@ class TimedWorker(VirtualWorker):
 
     @property
     def waited_s(self) -> float:
-        """For other replicas, the making of averages included."""
+        """The time spent waiting for other replicas, including the averaging."""
         return self.waited_before_s + self.elastic_group.stats.now().blocked_s

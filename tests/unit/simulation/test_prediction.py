@@ -249,7 +249,7 @@ def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("words", "violation"),
     [
         ("train_resnet.py --placement 2x2", "no block timings"),
         (
