@@ -1,6 +1,6 @@
-"""heturun plan: from a command line, devices and profiles to the plans that are fastest on a virtual clock.
+"""`heturun plan`: search for the fastest layout, partition, schedule and synchroniser.
 
-offers, profiles ─► Question ─► search ─► the best, simulated ─► table, device list, command
+devices, profiles ─► planning problem ─► search ─► simulate the best ─► table, device list, command
 """
 
 from __future__ import annotations
@@ -33,36 +33,36 @@ from pipeline.sync.config import ReplicaConfig
 from pipeline.train.profiling.memory_check import memory_table, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
-SIMULATE_S = 15.0  # for all proposals together
+SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
-UPDATES = 80  # of each pipeline on average: the beginning and the end count for little
-ASYNCHRONOUS_SYNCS = ("preduce", "adpsgd", "dist_async")  # synchronisers with which nobody waits for the slowest
+UPDATES = 80  # per pipeline: enough that start-up and drain matter little
+ASYNCHRONOUS_SYNCS = ("preduce", "adpsgd", "dist_async")  # synchronisers that do not wait for the slowest replica
 LinkModel = Callable[[str, str], LinkSpeed]
 REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--profile", "--sync")
 
 
 def propose(
-    script: str | Path, words: Sequence[str], offers: Sequence[AvailableDevice], *, profiles: Sequence[Path], out: Path
+    script: str | Path, argv: Sequence[str], offers: Sequence[AvailableDevice], *, profiles: Sequence[Path], out: Path
 ) -> tuple[str, list[str]]:
-    """What is to be said, and the options of the fastest run; its layout and the next ones are written to `out`.
+    """Write the best layouts to `out`, and return the report and the script options of the fastest plan.
 
-    script, words: the training as it is meant; what its options say of schedule and synchroniser is kept.
+    A schedule or synchroniser given in `argv` is kept; the rest is searched.
 
     Raises:
-        UserError: no profile, options that do not go together, or a model that does not fit.
+        UserError: there is no profile, the options conflict, or the model does not fit.
     """
-    settings = settings_of(script, without(words, ["--placement", "--partition"]))
+    settings = settings_of(script, without(argv, ["--placement", "--partition"]))
     paths = list(profiles) or ([Path(settings.profile)] if settings.profile else [])
     if not paths:
-        raise UserError("how fast are these devices? give --profile FILE, which heturun profile measures")
+        raise UserError("the device speeds are unknown; give --profile FILE, which heturun profile measures")
     measured = [read_profile_file(path) for path in paths]
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
     pace = partial(link_speed, settings, links)
-    problem = build_problem(settings, words, offers, measured, pace=pace)
+    problem = build_problem(settings, argv, offers, measured, pace=pace)
     found = search(problem)
     if not found:
         raise UserError(
-            "the model does not fit into these devices' memory, however it is cut; give a smaller --batch-size"
+            "the model does not fit into these devices' memory, with any partition; give a smaller --batch-size"
         )
     plans = rank_proposals(
         partial(simulate_proposal, settings, problem, pace), found, clock=perf_counter, on_progress=_progress
@@ -73,31 +73,34 @@ def propose(
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror}; give another --out") from error
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
-    kept = without(words, REPLACED)
-    memory = f"memory per stage of 1, above that of an idle process:\n{plans[0].memory}"
-    said = [table(plans), reason(problem, plans), left_out(problem, plans[0]), memory, f"layouts: {out}"]
-    return "\n".join(filter(None, said)), [*(word for word in kept if word not in _switches(settings)), *chosen]
+    kept = without(argv, REPLACED)
+    memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
+    sections = [table(plans), reason(problem, plans), left_out(problem, plans[0]), memory, f"layouts: {out}"]
+    return "\n".join(filter(None, sections)), [
+        *(argument for argument in kept if argument not in _switches(settings)),
+        *chosen,
+    ]
 
 
 def _switches(settings: ReplicaConfig) -> tuple[str, ...]:
-    """Short forms of --sync."""
+    """Return the shorthand flags for --sync, which the plan's explicit --sync replaces."""
     return ("--preduce", "--adpsgd", "--local-sgd") if settings.sync is None else ()
 
 
 def build_problem(
     settings: Settings,
-    words: Sequence[str],
+    argv: Sequence[str],
     offers: Sequence[AvailableDevice],
     profiles: Sequence[Profile],
     *,
     pace: LinkModel,
 ) -> Problem:
-    """What the search is asked."""
+    """Build the input of the search from the settings, the available devices and the profiles."""
     first, measured = profiles[0], [each for profile in profiles for each in profile.all_devices]
     if any([cost.name for cost in each.costs] != [cost.name for cost in first.costs] for each in measured):
         raise UserError("the profiles are of different models; measure one model with several --batch-size")
     model = check_model(settings, first)
-    strategies = _ways(settings, words, {each.conditions.batch for each in measured}, devices=len(offers))
+    strategies = _strategies(settings, argv, {each.conditions.batch for each in measured}, devices=len(offers))
     kinds, devices = kinds_of(
         offers, measured, batch=settings.batch_size, parts={strategy.microbatches for strategy in strategies}
     )
@@ -119,17 +122,17 @@ def build_problem(
     )
 
 
-def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devices: int) -> tuple[Strategy, ...]:
-    """As the command says; where it does not, what goes at the pace of the slowest, and what does not."""
-    given = {word.partition("=")[0] for word in words}
+def _strategies(settings: Settings, argv: Sequence[str], measured: set[int], *, devices: int) -> tuple[Strategy, ...]:
+    """Return the strategies to search: those the command fixes, else a synchronous and an asynchronous one."""
+    given = {argument.partition("=")[0] for argument in argv}
     chosen = given & {"--sync", "--preduce", "--adpsgd", "--local-sgd", "--kvstore", "--kv-store"}
-    its_own = chosen or settings.synchroniser != "allreduce"  # hetpipe is one by its schedule
-    syncs = [settings.synchroniser] if its_own else ["allreduce", "preduce"]
+    sync_is_fixed = chosen or settings.synchroniser != "allreduce"  # --pipeline hetpipe implies its synchroniser
+    syncs = [settings.synchroniser] if sync_is_fixed else ["allreduce", "preduce"]
     schedules = [settings.pipeline] if "--pipeline" in given else ["pipedream", "1f1b"]
     if settings.num_stages_per_worker > 1:
-        raise UserError("plan knows workers of one stage each; choose another --pipeline than interleaved")
+        raise UserError("plan does not support interleaved schedules; choose another --pipeline")
     if settings.team > 1:
-        raise UserError(f"plan knows no teams; plan without --team {settings.team}")
+        raise UserError(f"plan does not support teams; plan without --team {settings.team}")
     splits = {settings.batch_size // each for each in measured if each < settings.batch_size}
     parts = (
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
@@ -140,25 +143,28 @@ def _ways(settings: Settings, words: Sequence[str], measured: set[int], *, devic
         for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
         for sync in syncs
     )
-    going = tuple(
-        replace(strategy, footprint=sync_footprint(_as(settings, strategy), devices, moments=num_moments(settings)))
+    compatible = tuple(
+        replace(
+            strategy,
+            footprint=sync_footprint(_with_strategy(settings, strategy), devices, moments=num_moments(settings)),
+        )
         for strategy in strategies
-        if _goes(settings, strategy)
+        if _is_compatible(settings, strategy)
     )
-    return going or strategies  # which one is then refused with its reason
+    return compatible or strategies  # if none is compatible, simulating one raises the reason
 
 
-def _goes(settings: Settings, strategy: Strategy) -> bool:
-    """Whether it goes together with what the command says: float16, for one, with gradients that all share."""
+def _is_compatible(settings: Settings, strategy: Strategy) -> bool:
+    """Return whether a strategy is compatible with the settings; float16, for example, needs shared gradients."""
     try:
-        _as(settings, strategy)
+        _with_strategy(settings, strategy)
     except UserError:
         return False
     return True
 
 
-def _as(settings: Settings, strategy: Strategy) -> Settings:
-    """The settings of a run that does it this way."""
+def _with_strategy(settings: Settings, strategy: Strategy) -> Settings:
+    """Return the settings of a run with this strategy."""
     return replace(
         settings, pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser, preduce=False, adpsgd=False,
         local_sgd=False,
@@ -172,7 +178,7 @@ def rank_proposals(
     clock: Callable[[], float],
     on_progress: Callable[[int, int], None],
 ) -> list[SimulatedPlan]:
-    """The proposals, the first of them at least, as a virtual clock sees them; the fastest first."""
+    """Simulate proposals in order until the time budget is spent, at least one, and return them fastest first."""
     found, end_s = list[SimulatedPlan](), clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
         if found and clock() > end_s:
@@ -186,9 +192,9 @@ def rank_proposals(
 def simulate_proposal(
     settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal, *, updates: int = UPDATES
 ) -> SimulatedPlan:
-    """One of them: its own programs, synchroniser and coordinator, with every device as fast as it is."""
+    """Simulate one proposal with the real schedule, synchroniser and coordinator, and each device's own speed."""
     strategy, assignment = proposal.strategy, proposal.assignment
-    settings = replace(_as(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
+    settings = replace(_with_strategy(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
     placement = Placement("plan", tuple(tuple(problem.devices[number][0] for number in row) for row in assignment))
     kinds = {problem.devices[number][0].host: problem.kind_of(number) for row in assignment for number in row}
     costs = StageCosts(
@@ -204,18 +210,18 @@ def simulate_proposal(
     memories = worker_memories(settings, job, costs, placement)
     memory_bytes = tuple(each.total for each in memories)
     timed = replace(job, seconds_by_worker=_seconds(problem, proposal))
-    seen = predict_job(timed, placement, memory_bytes=memory_bytes)
+    prediction = predict_job(timed, placement, memory_bytes=memory_bytes)
     return SimulatedPlan(
         proposal=proposal,
-        samples_per_s=seen.samples_per_s,
-        busy=mean(worker.busy for worker in seen.workers),
+        samples_per_s=prediction.samples_per_s,
+        busy=mean(worker.busy for worker in prediction.workers),
         memory_bytes=memory_bytes,
         memory=memory_table(memories),
     )
 
 
 def _seconds(problem: Problem, proposal: Proposal) -> dict[tuple[int, int], tuple[Seconds, ...]]:
-    """(pipeline, stage) -> by stage, of a micro-batch on the device that holds it; of other stages the same."""
+    """Return (pipeline, stage) -> micro-batch times on that worker's device, repeated for every stage index."""
     found = {}
     for stage, (row, (first, end)) in enumerate(zip(proposal.assignment, stage_ranges(proposal.counts), strict=True)):
         for pipeline, number in enumerate(row):
@@ -225,7 +231,7 @@ def _seconds(problem: Problem, proposal: Proposal) -> dict[tuple[int, int], tupl
 
 
 def _progress(done: int, of: int) -> None:
-    """A bar, where somebody looks."""
+    """Show a progress bar if stderr is a terminal."""
     if sys.stderr.isatty():
         bar = "#" * (20 * done // of)
         print(f"\rsimulating the best {of} [{bar:20}]", end="\n" if done == of else "", file=sys.stderr, flush=True)

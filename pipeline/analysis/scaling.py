@@ -1,4 +1,4 @@
-"""How speed grows with the number of pipelines, for every synchroniser: jobs on a virtual clock, up to a thousand."""
+"""Predict how each synchroniser's throughput scales with the number of pipelines, by simulating up to 1,024."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from pipeline.placement import Device, Placement
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
 
-MOST = 1024  # pipelines
-STEPS = 10  # updates of each: enough to fill the pipe, and to average a few times
-LONGEST_S = 180.0  # a job that would probably take longer to simulate is left out
+MAX_PIPELINES = 1024  # pipelines
+STEPS = 10  # updates per pipeline: enough to fill it and to average a few times
+MAX_SIMULATION_S = 180.0  # a job that would probably take longer to simulate is left out
 Predict = Callable[[Settings, Placement], float]  # -> samples per second
 
 
@@ -25,12 +25,12 @@ def scaling_curves(
     predict: Predict,
     *,
     names: Iterable[str] = SYNCHRONISERS,
-    most: int = MOST,
+    most: int = MAX_PIPELINES,
     add_note: Callable[[str], None],
 ) -> dict[str, list[tuple[int, float]]]:
-    """Synchroniser -> (pipelines, samples per second), from the layout's own number of pipelines in fours.
+    """Return synchroniser -> [(pipelines, samples per second)], quadrupling the layout's pipelines up to `most`.
 
-    One that does not go with the other settings is left out; `add_note` is told why.
+    A synchroniser that conflicts with the other settings is left out, and `say` receives the reason.
     """
     found: dict[str, list[tuple[int, float]]] = {}
     for name in names:
@@ -46,10 +46,10 @@ def scaling_curves(
 
 
 def with_sync(settings: Settings, name: str) -> Settings:
-    """The same settings with another synchroniser.
+    """Return the settings with another synchroniser.
 
     Raises:
-        UserError: they do not go together.
+        UserError: it conflicts with the other settings.
     """
     schedule = "hetpipe" if name == "hetpipe" else settings.pipeline.replace("hetpipe", "pipedream")
     plain: Mapping[str, bool] = {"preduce": False, "adpsgd": False, "local_sgd": False}
@@ -63,22 +63,22 @@ def _curve(settings: Settings, placement: Placement, predict: Predict, *, most: 
         curve.append((count, predict(settings, with_pipelines(placement, count))))
         before_s, took_s = took_s, perf_counter() - started
         expected_s = took_s * max(4.0, took_s / before_s)
-        if count >= most or expected_s > LONGEST_S:
+        if count >= most or expected_s > MAX_SIMULATION_S:
             return curve
         count = min(4 * count, most)
 
 
 def with_pipelines(placement: Placement, count: int) -> Placement:
-    """The layout with so many pipelines; those that it does not have stand on further machines like its own.
+    """Return the layout resized to `count` pipelines; extra pipelines run on clones of its hosts.
 
     >>> from pipeline.placement import rgpu
     >>> print(*with_pipelines(Placement("one", ((rgpu("w0", 0),),)), 3).rows[0])
     w0:gpu0 w0+1:gpu0 w0+2:gpu0
     """
-    return Placement(f"{placement.num_stages}x{count}", tuple(_longer(row, count) for row in placement.rows))
+    return Placement(f"{placement.num_stages}x{count}", tuple(_extend_row(row, count) for row in placement.rows))
 
 
-def _longer(row: Sequence[Device], count: int) -> tuple[Device, ...]:
+def _extend_row(row: Sequence[Device], count: int) -> tuple[Device, ...]:
     rounds = (divmod(number, len(row)) for number in range(count))
     return tuple(
         replace(row[at], host=f"{row[at].host}{CLONE_SEPARATOR}{turn}") if turn else row[at] for turn, at in rounds

@@ -68,7 +68,12 @@ def foreign_imports(pattern: str) -> Iterator[tuple[str, str]]:
             yield from ((str(path.relative_to(ROOT)), top) for top in tops)
 
 
-@pytest.mark.parametrize("pattern", ["heturun/**/*.py", "pipeline/**/*.py", "datasets/**/*.py"])
+def test_the_top_level_datasets_directory_imports_only_our_code() -> None:
+    assert {path.name for path in ROOT.glob("datasets/**/*.py")} == {"__init__.py", "prepare_wiki.py"}
+    assert list(foreign_imports("datasets/**/*.py")) == []
+
+
+@pytest.mark.parametrize("pattern", ["heturun/**/*.py", "pipeline/**/*.py"])
 def test_every_import_is_declared(pattern: str) -> None:
     declared = {re.split(r"[^\w.-]", same(entry))[0].lower() for entry in project()["project"]["dependencies"]}
     wanted = [(file, BROUGHT.get(name, DISTRIBUTIONS.get(name, name))) for file, name in foreign_imports(pattern)]

@@ -16,11 +16,11 @@ def test_the_best_step_size_is_named_and_drawn(tmp_path: Path, capsys: pytest.Ca
     picture = tmp_path / "new" / "gossip.png"
     assert main([*QUICK, option, "top-k:0.01", "--out", str(picture)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "ring of 4, top-k:0.01: distance to the mean, of that at first"
+    assert lines[0] == "ring of 4, top-k:0.01: consensus distance, relative to the start"
     assert lines[1].split() == ["step", "size", "round", "10", "round", "20", "round", "40"]
     assert lines[2].split()[-1] == "inf"
     assert "best: --consensus-stepsize 0.05" in lines
-    assert lines[-1] == f"picture: {picture}"
+    assert lines[-1] == f"plot: {picture}"
     assert picture.read_bytes().startswith(b"\x89PNG")
 
 
@@ -29,7 +29,7 @@ def test_step_sizes_with_which_replicas_never_agree_are_told(
 ) -> None:
     words = ["tune-consensus", "-n", "4", "--rounds", "40", "--stepsizes", "1", "--compressor", "top-k:0.01"]
     assert main([*words, "--out", str(tmp_path / "x.png")]) == 0
-    assert "best: none; replicas come nearer with none of these" in capsys.readouterr().out
+    assert "best: none; none of these step sizes converges" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
