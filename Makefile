@@ -25,8 +25,8 @@
 
 PYTHON ?= python3
 VENV ?= .venv
-TRAIN_ARGS ?= --dataset digits --placement local_2x2 --pipeline pipedream --batch-size 32 \
-    --learning-rate 0.03 --lr-schedule cosine --epochs 5
+TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement 2x2 --device auto \
+    --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
 TEST_ARGS ?=
 TESTS_AT_ONCE ?= 2
 FORK_SERVER ?= --fork-server
@@ -38,7 +38,7 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 .DELETE_ON_ERROR:
 
 train: bytecode
-	heturun -c config/local.yml python3 train_resnet.py $(TRAIN_ARGS)
+	heturun -w 4 python3 train_resnet.py $(TRAIN_ARGS)
 
 test-unit: bytecode
 	python3 -m pytest -n $(TESTS_AT_ONCE) -m 'not integration' $(TEST_ARGS)

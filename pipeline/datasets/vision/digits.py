@@ -7,8 +7,13 @@ of 32 pixels, half an original pixel.
 
 from __future__ import annotations
 
+from importlib.util import find_spec
+from pathlib import Path
+
+import numpy as np
 import torch
 import torch.nn.functional
+from numpy.typing import NDArray
 from torch import Tensor
 
 from pipeline.datasets.base import Labels, Options, Split, Splits, generator_for
@@ -17,6 +22,7 @@ from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop
 
 MEAN, STD = 0.3057, 0.3236  # of the enlarged training images, from 0 to 1
 _SPLIT_SEED = 1797
+_DATA_FILE = "datasets/data/digits.csv.gz"  # within scikit-learn
 
 
 def load(options: Options) -> Splits:
@@ -38,12 +44,24 @@ def _split(pixels: Tensor, labels: Tensor, transform: Chain | Normalise, seed: i
 
 def _read(image_size: int) -> tuple[Tensor, Tensor]:
     """Return the images, (1797, 1, image_size, image_size) in [0, 1], and the labels, (1797,) int64."""
-    from sklearn.datasets import load_digits  # a second to import
-
-    digits = load_digits()
-    small = torch.from_numpy(digits.images).float()[:, None] / 16
+    table = torch.from_numpy(_read_table())
+    small = table[:, :-1].reshape(-1, 1, 8, 8).float() / 16
     pixels = torch.nn.functional.interpolate(small, size=image_size, mode="bilinear", align_corners=False)
-    return pixels, torch.from_numpy(digits.target).long()
+    return pixels, table[:, -1].long()
+
+
+def _read_table() -> NDArray[np.float64]:
+    """Return a row of 64 pixels (0 to 16) and the label for each image.
+
+    Reads scikit-learn's data file directly where possible, because importing the package takes every worker over a
+    second.
+    """
+    package = find_spec("sklearn")
+    if package and package.origin and (path := Path(package.origin).parent / _DATA_FILE).is_file():
+        return np.loadtxt(path, delimiter=",")
+    from sklearn.datasets import load_digits
+
+    return np.column_stack(load_digits(return_X_y=True))
 
 
 def _held_out(labels: Tensor) -> tuple[Tensor, Tensor]:

@@ -25,7 +25,6 @@ PRELOAD = (
     "torch._dynamo",
     "torch.utils.tensorboard",
     "torchvision",
-    "sklearn.datasets",
     "matplotlib.figure",
     "matplotlib.backends.backend_agg",
     "numba",

@@ -336,7 +336,8 @@ class Large:
     def __len__(self): return 8
     def __getitem__(self, key): return (torch.full((1 << 18,), float(key[1])),)
 if __name__ == "__main__":
-    print([m for m, (x,) in MicrobatchFeed(Large(), ValidationSampler(size=8, batch_size=1), workers=2) if x[0, -1] == m])
+    feed = MicrobatchFeed(Large(), ValidationSampler(size=8, batch_size=1), workers=2)
+    print([m for m, (x,) in feed if x[0, -1] == m])
 """
 
 

@@ -50,7 +50,7 @@ def test_what_is_not_finite_in_a_bucket_is_named_by_its_parameter() -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        name if name in ("ef_sgd", "parallel_choco", "signum") else pytest.param(name, marks=thorough)
+        name if name in ("ef_sgd", "parallel_choco", "local_sign_sgd") else pytest.param(name, marks=thorough)
         for name in BUCKETING
     ],
 )
