@@ -1,1 +1,1 @@
-"""Pipeline schedules: what each worker does, in order."""
+"""Pipeline schedules as data: the sequence of actions that each worker runs."""

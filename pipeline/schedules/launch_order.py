@@ -1,4 +1,4 @@
-"""One order for all device transfers of a pipeline, as NCCL needs it.
+"""A single launch order for all device transfers of a pipeline, as NCCL requires.
 
 An NCCL send is a kernel that spins until the peer has launched the receive, and a host may have to wait for its whole
 device at any time, for example to load a kernel. So transfers must be launched in an order that all ranks share, and
@@ -7,10 +7,10 @@ those that cross must be launched together. This pass adds *exchanges* to a prog
     stage 0    F1 SA1 1XB0 RG0 B0 U0        XS: launch all messages that were sent to the peer since the last exchange
     stage 1    B0 SG0 0XB0 U0 RA1 F1        XR: launch their receives; XB: both, in one batch
 
-Every worker runs the programs of all workers on a virtual clock with nominal costs, and lets two workers exchange
-whenever both are between two computations. All compute the same sequence of events, and each keeps its own. That
-sequence is a run in which every send blocks until it is received, so the programs cannot deadlock, whatever things
-really cost. Receives come as early as their sends, ahead of the actions that use them.
+Every worker simulates all workers' programs with nominal costs, and lets two workers exchange whenever both are between
+computations. All compute the same sequence of events, and each keeps its own part. That sequence is a valid run even if
+every send blocks until it is received, so the programs cannot deadlock, whatever the real costs. Receives are launched
+together with their sends, ahead of the actions that use them.
 
 The programs are read one action at a time, in the same sequence on every worker, so a feed may end unannounced.
 """
@@ -26,7 +26,7 @@ from pipeline.errors import DeadlockError
 from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
-WorkerAction = tuple[int, Action]  # a worker, and what it does
+WorkerAction = tuple[int, Action]  # (worker, action)
 NOMINAL_COST = {Op.FORWARD: 1, Op.BACKWARD: 2}
 URGENT = frozenset(op.traits.sends for op in Op if op.traits.sends and op.traits.hop)  # channels between neighbours
 _EXCHANGES = {(True, False): Op.EXCHANGE_SEND, (False, True): Op.EXCHANGE_RECV, (True, True): Op.EXCHANGE_BOTH}
@@ -34,7 +34,7 @@ _EXCHANGES = {(True, False): Op.EXCHANGE_SEND, (False, True): Op.EXCHANGE_RECV, 
 
 @dataclass
 class _OrderedWorker:
-    """A program on the virtual clock."""
+    """One worker's position in the simulation."""
 
     number: int
     actions: Program
@@ -42,44 +42,44 @@ class _OrderedWorker:
     busy_until: int = 0
     queued: dict[int, list[str]] = field(default_factory=dict)  # peer -> channels of messages not yet launched
     arrived: Counter[Partner] = field(default_factory=Counter)  # launched messages that it has not yet used
-    most_arrived: Counter[Partner] = field(default_factory=Counter)
+    peak_arrived: Counter[Partner] = field(default_factory=Counter)
 
     @property
     def must_launch(self) -> bool:
-        """Whether it waits for a busy peer; tied parameters are not needed at once, and may go later."""
+        """Whether it has to wait for a busy peer; tied parameters are not urgent, and may be launched later."""
         return any(channel[0] in URGENT for channels in self.queued.values() for channel in channels)
 
     def step(self) -> Iterator[WorkerAction]:
-        """Does the action that it stands at; reads the next only when that is done."""
+        """Emit the current action, and only then read the next one."""
         assert self.at is not None
         yield self.number, self.at
         self.at = next(self.actions, None)
 
 
-def launch_order(programs: Sequence[Program], shape: PipelineSpec) -> Iterator[WorkerAction]:
-    """The actions of all workers, with exchanges added, in the one order that they share.
+def launch_order(programs: Sequence[Program], spec: PipelineSpec) -> Iterator[WorkerAction]:
+    """Return the actions of all workers, with exchanges added, in their shared order.
 
     Raises:
         DeadlockError: the programs could not finish even if sends never blocked.
     """
-    return _VirtualPipeline(programs, shape).events()
+    return _VirtualPipeline(programs, spec).events()
 
 
-def with_exchanges(programs: Sequence[Program], worker: int, shape: PipelineSpec) -> Program:
-    """The program of `worker`, given those of all workers, with its exchanges."""
-    return (action for number, action in launch_order(programs, shape) if number == worker)
+def with_exchanges(programs: Sequence[Program], worker: int, spec: PipelineSpec) -> Program:
+    """Return the program of `worker` with its exchanges, given the programs of all workers."""
+    return (action for number, action in launch_order(programs, spec) if number == worker)
 
 
-def most_received_ahead(programs: Sequence[Program], worker: int, shape: PipelineSpec) -> Counter[Partner]:
-    """How many messages of each peer and channel lie at `worker` at most, launched and not yet used."""
-    pipeline = _VirtualPipeline(programs, shape)
+def most_received_ahead(programs: Sequence[Program], worker: int, spec: PipelineSpec) -> Counter[Partner]:
+    """Return the peak number of launched but unused messages at `worker`, per peer and channel."""
+    pipeline = _VirtualPipeline(programs, spec)
     deque(pipeline.events(), maxlen=0)
-    return pipeline.workers[worker].most_arrived
+    return pipeline.workers[worker].peak_arrived
 
 
 class _VirtualPipeline:
-    def __init__(self, programs: Sequence[Program], shape: PipelineSpec) -> None:
-        self._shape, self._now = shape, 0
+    def __init__(self, programs: Sequence[Program], spec: PipelineSpec) -> None:
+        self._spec, self._now = spec, 0
         self.workers = [_OrderedWorker(number, actions) for number, actions in enumerate(programs)]
         self._exchanges = Counter[tuple[int, int]]()  # so far, by pair
 
@@ -87,7 +87,7 @@ class _VirtualPipeline:
         for worker in self.workers:
             worker.at = next(worker.actions, None)
         while True:
-            for phase in (self._hand_over, self._exchange, self._between_computations, self._compute):
+            for phase in (self._send_and_receive, self._exchange, self._between_computations, self._compute):
                 moved = False
                 for event in phase([worker for worker in self.workers if worker.busy_until <= self._now]):
                     moved = True
@@ -103,10 +103,10 @@ class _VirtualPipeline:
         if stuck:
             raise DeadlockError(", ".join(stuck))
 
-    def _hand_over(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
-        """Sends join their queue, and receives take what has been launched."""
+    def _send_and_receive(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
+        """Queue the sends, and complete the receives whose messages have been launched."""
         for worker in free:
-            while worker.at is not None and (partner := self._shape.partner(worker.at, worker.number)) is not None:
+            while worker.at is not None and (partner := self._spec.partner(worker.at, worker.number)) is not None:
                 if worker.at.op.traits.sends:
                     worker.queued.setdefault(partner.worker, []).append(partner.channel)
                 elif worker.arrived[partner]:
@@ -123,8 +123,8 @@ class _VirtualPipeline:
                 there, back = one.queued.pop(other.number), other.queued.pop(one.number, [])
                 other.arrived.update(Partner(one.number, channel) for channel in there)
                 one.arrived.update(Partner(other.number, channel) for channel in back)
-                one.most_arrived |= one.arrived
-                other.most_arrived |= other.arrived
+                one.peak_arrived |= one.arrived
+                other.peak_arrived |= other.arrived
                 pair = min(one.number, other.number), max(one.number, other.number)
                 number = self._exchanges[pair]
                 self._exchanges[pair] += 1
@@ -132,7 +132,7 @@ class _VirtualPipeline:
                 yield other.number, Action(_EXCHANGES[bool(back), True], number, one.number)
 
     def _between_computations(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
-        """Loading, updates and all that involves replicas: no exchange comes between two of these in a row."""
+        """Run loads, updates and replica actions; no exchange is placed between two consecutive ones."""
         meeting = len(free) == len(self.workers) and all(_meets_pipeline(worker.at) for worker in free)
         for worker in free:
             if meeting:

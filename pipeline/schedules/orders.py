@@ -1,19 +1,16 @@
-"""Schedules: the order in which a worker goes forward and back with its micro-batches.
+"""Schedules: the order of a worker's forwards and backwards, and the registry of `--pipeline`.
 
-There is one schedule with one dial. At most `window` micro-batches stand between their forward and their backward:
+All are one pattern with one parameter: at most `window` micro-batches are in flight between forward and backward.
 
     window 4 (GPipe, 4 micro-batches)   F0 F1 F2 F3 B0 B1 B2 B3
     window 2 (1F1B, worker 2 of 4)      F0 F1 B0 F2 B1 F3 B2 B3
     window 1 (the last worker)          F0 B0 F1 B1 F2 B2 F3 B3
 
-GPipe (Huang et al., 2019) is `window = M`; 1F1B is `window = workers - worker`; PipeDream (Narayanan et al., SOSP 2019)
-is 1F1B over a feed that does not end at a batch, with an update after every backward. Interleaved 1F1B (Narayanan et
-al., SC 2021, section 2.2) is 1F1B where a worker holds several stages, and takes as many micro-batches through one as
-there are workers before it turns to the next:
+GPipe (Huang et al., 2019) is `window = M`; 1F1B is `window = workers - worker`. PipeDream (Narayanan et al., SOSP 2019)
+is 1F1B without a flush, with an update after every backward. In interleaved 1F1B (Narayanan et al., SC 2021, section
+2.2) a worker holds several stages, and runs as many micro-batches as there are workers through each in turn:
 
     worker 1 of 2, stages 1 and 3       1F0 1F1 3F0 3B0 3F1 3B1 1F2 1B0 1F3 1B1 3F2 3B2 3F3 3B3 1B2 1B3
-
-The schedule that `--pipeline` names: one of the table, or one in a file of the user's own (FILE.py:NAME).
 """
 
 from __future__ import annotations
@@ -32,9 +29,12 @@ Program = Iterator[Action]
 
 @dataclass(frozen=True)
 class Schedule:
-    """A named order, and whether it splits a batch into micro-batches, after which the pipe runs empty.
+    """A named pipeline schedule.
 
-    order: (worker, shape, feed of micro-batches) -> its forwards and backwards.
+    Attributes:
+        order: (worker, `PipelineSpec`, micro-batch numbers) -> that worker's forwards and backwards.
+        splits_batches: whether it splits each batch into micro-batches, and flushes the pipeline after it.
+        doc: a one-line description.
     """
 
     name: str
@@ -43,43 +43,63 @@ class Schedule:
     doc: str
 
 
-def gpipe(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
-    """All forwards of a batch, then all its backwards."""
-    for batch in _batches(feed, shape):
+def gpipe(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+    """Yield all forwards of a batch, then all its backwards."""
+    for batch in _batches(feed, spec):
         yield from compute_order(batch, len(batch))
 
 
-def one_forward_one_backward(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
-    """1F1B, interleaved where a worker holds several stages."""
-    for batch in _batches(feed, shape):
-        yield from interleaved_order(worker, shape, batch)
+def one_forward_one_backward(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+    """Yield the 1F1B order, interleaved if a worker holds several stages."""
+    for batch in _batches(feed, spec):
+        yield from interleaved_order(worker, spec, batch)
 
 
-def pipedream(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
-    """1F1B without an end of a batch."""
-    return compute_order(feed, shape.workers - worker)
+def pipedream(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+    """Return the 1F1B order without flushes."""
+    return compute_order(feed, spec.workers - worker)
 
 
-def whole_model(worker: int, shape: PipelineSpec, feed: Iterable[int]) -> Program:
-    """Without a pipeline nothing is gained by waiting."""
+def whole_model(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+    """Return the order without pipelining: each forward is followed by its backward."""
     return compute_order(feed, 1)
 
 
 SCHEDULES: dict[str, Schedule] = {
     schedule.name: schedule
     for schedule in (
-        Schedule("gpipe", gpipe, True, "all forwards of a batch, then all backwards"),
-        Schedule("1f1b", one_forward_one_backward, True, "backwards start early"),
-        Schedule("interleaved", one_forward_one_backward, True, "1f1b with several stages per worker: less waiting"),
-        Schedule("pipedream", pipedream, False, "never empty: stale weights, stashed"),
-        Schedule("hetpipe", pipedream, False, "pipedream, whose pipelines meet on servers after waves of updates"),
-        Schedule("dp", whole_model, False, "no pipeline: replicas of the whole model"),
+        Schedule("gpipe", gpipe, True, "GPipe (Huang et al., 2019): all forwards of a batch, then all backwards"),
+        Schedule(
+            "1f1b",
+            one_forward_one_backward,
+            True,
+            "1F1B, or PipeDream-Flush (Narayanan et al., 2021): GPipe's result with fewer stored activations",
+        ),
+        Schedule(
+            "interleaved",
+            one_forward_one_backward,
+            True,
+            "interleaved 1F1B (Narayanan et al., 2021): several stages per worker, for a smaller bubble",
+        ),
+        Schedule(
+            "pipedream",
+            pipedream,
+            False,
+            "PipeDream (Narayanan et al., 2019): asynchronous 1F1B with weight stashing; no bubble, stale gradients",
+        ),
+        Schedule(
+            "hetpipe",
+            pipedream,
+            False,
+            "HetPipe (Park et al., 2020): PipeDream, with pipelines synchronised through parameter servers",
+        ),
+        Schedule("dp", whole_model, False, "data parallelism only: every worker holds the whole model"),
     )
 }
 
 
 def find_schedule(name: str) -> Schedule:
-    """The schedule called `name`.
+    """Return the registered schedule called `name`.
 
     Raises:
         UserError: an unknown name.
@@ -89,15 +109,15 @@ def find_schedule(name: str) -> Schedule:
     return SCHEDULES[name]
 
 
-def _batches(feed: Iterable[int], shape: PipelineSpec) -> Iterator[list[int]]:
-    """The micro-batches of one batch after the other."""
+def _batches(feed: Iterable[int], spec: PipelineSpec) -> Iterator[list[int]]:
+    """Group the feed's micro-batches by batch."""
     numbers = iter(feed)
-    while batch := list(islice(numbers, shape.microbatches)):
+    while batch := list(islice(numbers, spec.microbatches)):
         yield batch
 
 
 def compute_order(feed: Iterable[int], window: int) -> Program:
-    """Forwards and backwards with at most `window` micro-batches between them; backwards first in, first out."""
+    """Return forwards and backwards with at most `window` micro-batches in flight; backwards run in FIFO order."""
     forwards, backwards = tee(feed)
     return _overlapped(
         (Action(Op.FORWARD, number) for number in forwards),
@@ -106,26 +126,26 @@ def compute_order(feed: Iterable[int], window: int) -> Program:
     )
 
 
-def interleaved_order(worker: int, shape: PipelineSpec, batch: list[int]) -> Program:
-    """The stages of a worker in turn, each with a group of at least as many micro-batches as there are workers.
+def interleaved_order(worker: int, spec: PipelineSpec, batch: list[int]) -> Program:
+    """Return one batch's order: the worker's stages take turns, each on a group of at least W micro-batches.
 
-    The first of a group has then gone round the others when its next stage is due. With equal groups the bubble is
-    (W - 1) / (V M) of the time that M micro-batches take on V stages per worker, for any M from W on.
+    With W workers, a group's first micro-batch has then passed all others when its next stage here is due. With equal
+    groups the bubble is (W - 1) / (V M) of the time that M micro-batches take on V stages per worker, for any M >= W.
 
-    Several stages have several times as many messages to wait for. To have something to do meanwhile, workers go twice
-    as far ahead of the last one as in plain 1F1B; that holds more activations (the same paper, and Megatron-LM).
+    Several stages per worker mean more messages to wait for. To hide them, workers run twice as far ahead of the last
+    one as in plain 1F1B, which stores more activations (as in the paper, and Megatron-LM).
     """
-    stages = list(shape.stages_of(worker))
-    groups = _equal_parts(batch, max(1, len(batch) // shape.workers))
+    stages = list(spec.stages_of(worker))
+    groups = _equal_parts(batch, max(1, len(batch) // spec.workers))
     forwards = (Action(Op.FORWARD, number, stage) for group in groups for stage in stages for number in group)
     backwards = (Action(Op.BACKWARD, number, stage) for group in groups for stage in stages[::-1] for number in group)
     stride = 1 if len(stages) == 1 else 2
-    window = (len(stages) - 1) * len(groups[0]) + stride * (shape.workers - 1 - worker) + 1
+    window = (len(stages) - 1) * len(groups[0]) + stride * (spec.workers - 1 - worker) + 1
     return _overlapped(forwards, backwards, window)
 
 
 def _equal_parts(batch: list[int], count: int) -> list[list[int]]:
-    """`batch` in so many parts, the first ones longer by one where it cannot be divided.
+    """Split `batch` into `count` parts; if it does not divide evenly, the first ones are longer by one.
 
     >>> _equal_parts([0, 1, 2, 3, 4], 2)
     [[0, 1, 2], [3, 4]]
@@ -135,7 +155,7 @@ def _equal_parts(batch: list[int], count: int) -> list[list[int]]:
 
 
 def _overlapped(forwards: Iterable[Action], backwards: Iterator[Action], window: int) -> Program:
-    """Both in their orders, at most `window` forwards ahead of the backwards."""
+    """Merge the two sequences, with the forwards at most `window` ahead of the backwards."""
     ahead = 0
     for forward in forwards:
         yield forward
@@ -147,10 +167,10 @@ def _overlapped(forwards: Iterable[Action], backwards: Iterator[Action], window:
 
 
 def schedule_of(given: str) -> Schedule:
-    """That schedule; programs made of it are proved like all others before a run begins.
+    """Return the schedule for a `--pipeline` value: a registered name, or FILE.py:NAME.
 
     Raises:
-        UserError: an unknown name; no such file or name in it; something that is no schedule.
+        UserError: the name is unknown, or the plug-in is missing or is not a `Schedule`.
     """
     if not is_plugin(given):
         return find_schedule(given)

@@ -1,11 +1,11 @@
-"""Passes: each takes an order and adds one thing to it, wherever that belongs.
+"""Passes over a compute order, each of which inserts one kind of action.
 
-an order            F0 F1 B0 B1
-with_updates        F0 F1 B0 B1 U1
-with_reduce         F0 F1 B0 RO1 B1 R1 U1
-with_transfers      RA0 L0 F0 RA1 L1 F1 B0 SG0 RO1 B1 SG1 R1 U1      (on the last stage)
+    an order            F0 F1 B0 B1
+    with_updates        F0 F1 B0 B1 U1
+    with_reduce         F0 F1 B0 RO1 B1 R1 U1
+    with_transfers      RA0 L0 F0 RA1 L1 F1 B0 SG0 RO1 B1 SG1 R1 U1      (on the last stage)
 
-They ask what an operation does, not which one it is: a backward that is split in two parts is none of their business.
+They test an operation's traits rather than its identity, so splitting the backward in two would not change them.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ ALWAYS = repeat(True)
 
 
 def with_updates(order: Iterable[Action], ends_update: Callable[[int], bool], *, stages: int = 1) -> Program:
-    """Adds an update after the backward of every micro-batch that ends one, and at the end if some are left over.
+    """Add an update after each backward for which `ends_update` holds, and a final one for any leftover gradients.
 
-    stages: that the worker holds; the backward is over when it is over on all of them.
+    `stages` is how many the worker holds; a micro-batch's backward is complete once it has run on all of them.
     """
-    left = -1
-    missing: dict[int, int] = {}  # micro-batch -> its stages here whose backward is still to come
+    unapplied = -1
+    missing: dict[int, int] = {}  # micro-batch -> local stages whose backward has yet to run
     for action in order:
         yield action
         if action.op.traits.ends_graph:
@@ -34,30 +34,31 @@ def with_updates(order: Iterable[Action], ends_update: Callable[[int], bool], *,
             missing[microbatch] = missing.get(microbatch, stages) - 1
             if not missing[microbatch]:
                 del missing[microbatch]
-                left = microbatch
-                if ends_update(left):
-                    yield Action(Op.UPDATE, left)
-                    left = -1
-    if left >= 0:
-        yield Action(Op.UPDATE, left)
+                unapplied = microbatch
+                if ends_update(unapplied):
+                    yield Action(Op.UPDATE, unapplied)
+                    unapplied = -1
+    if unapplied >= 0:
+        yield Action(Op.UPDATE, unapplied)
 
 
 def with_reduce(order: Iterable[Action]) -> Program:
-    """Sums gradients over the replicas before every update; opens the reduction at the backward before it.
+    """Add a gradient reduction before every update, and open it before the preceding backward.
 
-    Opening early lets finished buckets travel while the rest of that backward is still computed.
+    Opening early lets finished buckets be sent while the rest of that backward runs.
     """
-    return _opened(_around_updates(order, before=(Op.REDUCE,)), Op.OPEN_REDUCE)
+    return _before_last_backward(_around_updates(order, before=(Op.REDUCE,)), Op.OPEN_REDUCE)
 
 
 def with_mixing(order: Iterable[Action], every: int = 1, made: int = 0, *, first_come: bool = False) -> Program:
-    """Mixes weights with other replicas after every so many updates, `made` of which were made before.
+    """Add weight mixing after every `every` updates; `made` updates precede this order.
 
-    first_come: whether partners are those who ask at the same time. They wait for each other from then on, so that
-    nobody asks who still has to compute. Where it is known who they are, the answer may come during the backward.
+    With `first_come`, groups form from the replicas that ask at the same time. They then wait for each other, so a
+    replica asks only after its backward. With known partners it asks earlier, and the reply arrives during the
+    backward.
 
-    RG5 B5 SG5 U5  ->  RG5 B5 SG5 J5 U5 W5 X5          first come
-                       RG5 J5 B5 SG5 U5 W5 X5          all, or known pairs
+        RG5 B5 SG5 U5  ->  RG5 B5 SG5 J5 U5 W5 X5          first come
+                           RG5 J5 B5 SG5 U5 W5 X5          all, or known pairs
     """
 
     def due() -> Iterator[bool]:
@@ -65,11 +66,11 @@ def with_mixing(order: Iterable[Action], every: int = 1, made: int = 0, *, first
 
     if first_come:
         return _around_updates(order, before=(Op.JOIN,), after=(Op.WAIT, Op.MIX), due=due())
-    return _opened(_around_updates(order, after=(Op.WAIT, Op.MIX), due=due()), Op.JOIN, due=due())
+    return _before_last_backward(_around_updates(order, after=(Op.WAIT, Op.MIX), due=due()), Op.JOIN, due=due())
 
 
 def with_pacing(order: Iterable[Action]) -> Program:
-    """Asks before every forward whether it may begin: F5 -> C5 F5."""
+    """Add a staleness gate before every forward: F5 -> C5 F5."""
     for action in order:
         if action.op.traits.begins_graph:
             yield Action(Op.PACE, action.microbatch)
@@ -77,12 +78,12 @@ def with_pacing(order: Iterable[Action]) -> Program:
 
 
 def with_norm(order: Iterable[Action]) -> Program:
-    """Agrees on the norm of the whole gradient before every update."""
+    """Add the computation of the global gradient norm before every update."""
     return _around_updates(order, before=(Op.NORM,))
 
 
 def with_owned_weights(order: Iterable[Action], link: int = 0) -> Program:
-    """The owner's end of a link: takes in the borrower's gradients, hands out every new version."""
+    """Add the owner's side of a tied-weight link: receive gradients before each update, and send the weights after."""
     return _around_updates(order, before=(Op.RECV_TIED_GRADIENT,), after=(Op.SEND_TIED_WEIGHT,), link=link)
 
 
@@ -94,7 +95,7 @@ def _around_updates(
     due: Iterator[bool] = ALWAYS,
     link: int = 0,
 ) -> Program:
-    """Adds these before and after every update that is `due`."""
+    """Insert these operations before and after every update that is `due`."""
     for action in order:
         if action.op is Op.UPDATE and next(due):
             for op in before:
@@ -106,57 +107,58 @@ def _around_updates(
             yield action
 
 
-def _opened(order: Iterable[Action], opening: Op, due: Iterator[bool] = ALWAYS) -> Program:
-    """Adds `opening` before the last backward that leads to an update that is `due`."""
-    held: list[Action] = []  # that backward, as far as is known, and what follows it
+def _before_last_backward(order: Iterable[Action], opening: Op, due: Iterator[bool] = ALWAYS) -> Program:
+    """Insert `opening` before the last backward of every update that is `due`."""
+    pending: list[Action] = []  # the latest backward, and the actions after it
     for action in order:
         if action.op is Op.UPDATE:
             if next(due):
                 yield Action(opening, action.microbatch)
-            yield from held
+            yield from pending
             yield action
-            held = []
+            pending = []
         elif action.op.traits.ends_graph:
-            yield from held
-            held = [action]
-        elif held:
-            held.append(action)
+            yield from pending
+            pending = [action]
+        elif pending:
+            pending.append(action)
         else:
             yield action
-    yield from held
+    yield from pending
 
 
-def with_transfers(order: Iterable[Action], worker: int, shape: PipelineSpec) -> Program:
-    """Adds loading, receiving and sending around forwards and backwards, where there is somebody to exchange with."""
-    stages = shape.stages_of(worker)
-    loads = {name for name, stage in stages.items() if stage in (0, shape.stages - 1)}
-    after_others = {name for name in stages if shape.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)}
-    before_others = {name for name in stages if shape.partner(Action(Op.SEND_ACTIVATION, 0, name), worker)}
+def with_transfers(order: Iterable[Action], worker: int, spec: PipelineSpec) -> Program:
+    """Add data loading, and the receives and sends for each stage's neighbours on other workers."""
+    stages = spec.stages_of(worker)
+    loads = {name for name, stage in stages.items() if stage in (0, spec.stages - 1)}
+    has_remote_input = {name for name in stages if spec.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)}
+    has_remote_output = {name for name in stages if spec.partner(Action(Op.SEND_ACTIVATION, 0, name), worker)}
     for action in order:
         op, microbatch, stage = action
         if op.traits.begins_graph:
-            if stage in after_others:
+            if stage in has_remote_input:
                 yield Action(Op.RECV_ACTIVATION, microbatch, stage)
             if stage in loads:
                 yield Action(Op.LOAD, microbatch, stage)
             yield action
-            if stage in before_others:
+            if stage in has_remote_output:
                 yield Action(Op.SEND_ACTIVATION, microbatch, stage)
         elif op.traits.makes_input_gradients:
-            if stage in before_others:
+            if stage in has_remote_output:
                 yield Action(Op.RECV_GRADIENT, microbatch, stage)
             yield action
-            if stage in after_others:
+            if stage in has_remote_input:
                 yield Action(Op.SEND_GRADIENT, microbatch, stage)
         else:
             yield action
 
 
 def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link: int = 0) -> Program:
-    """The borrower: sends its gradient at every update, and forwards with the version the owner forwarded with.
+    """Add the borrower's side of a tied-weight link: send gradients at every update, and receive new weights.
 
-    `owner` is the owner's own order; counting its updates before each of its forwards tells which version that is.
-    Where workers hold several stages, the n-th forwards of both may be of different micro-batches, but of one batch.
+    Each forward must use the weight version that the owner's forward used, which is found by counting the updates in
+    `owner`, the owner's order. With several stages per worker, the two n-th forwards may be of different micro-batches,
+    but they are of the same batch.
     """
     forwards = _updates_before_each_forward(owner)
     taken = 0

@@ -1,7 +1,7 @@
-"""What programs are made for: how many stages on how many workers, what a batch is, with whom a worker agrees.
+"""The description of a pipeline from which its programs are generated: stages, workers, batching and synchronisation.
 
-A worker holds one stage as a rule. Of W workers with V stages each, worker w holds the stages w, w + W, w + 2W, ...
-(Narayanan et al., 2021, section 2.2), so that the data goes round all workers V times:
+A worker usually holds one stage. With W workers and V stages each, worker w holds stages w, w + W, w + 2W, ...
+(Narayanan et al., 2021, section 2.2), so that a micro-batch passes through all workers V times:
 
     3 workers          0 ─► 1 ─► 2 ─╮     first lap       worker 0: stages 0, 3
     2 stages each    ╭──────────────╯                     worker 1: stages 1, 4
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from pipeline.core.actions import Action
 
-TieLink = tuple[int, int]  # (owner, borrower): two workers, of which one lends tied parameters to the other
+TieLink = tuple[int, int]  # (owner, borrower): two workers that share tied parameters
 
 
 class Partner(NamedTuple):
@@ -27,7 +27,7 @@ class Partner(NamedTuple):
 
 
 def worker_of(stage: int, workers: int) -> int:
-    """The worker that holds a stage.
+    """Return the worker that holds a stage.
 
     >>> [worker_of(stage, 3) for stage in range(6)]
     [0, 1, 2, 0, 1, 2]
@@ -37,15 +37,21 @@ def worker_of(stage: int, workers: int) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class PipelineSpec:
-    """What a program depends on besides the schedule's name.
+    """Everything that a program depends on, besides the schedule.
 
-    stages: of the whole model. microbatches: of one batch (1 for pipedream, whose unit is the batch). accumulate:
-    batches per update; the last update of an epoch of `batches_per_epoch` may have fewer. first: the batch from which a
-    begun epoch, or a stretch of one, counts. replicas: how many pipelines share the gradients. mixing: updates between
-    two mixings of weights with other replicas, 0 for none; mixed: updates that were made before; first_come: whether
-    partners are those who are ready at the same time. paced: forwards may have to wait. norm: agree on the gradient's
-    norm before updates. ties: the links over which tied parameters travel; tie: the same where there is one.
-    ordered: programs launch all device transfers in one shared order (`launch_order.py`).
+    Attributes:
+        stages: stages of the whole model.
+        microbatches: micro-batches per batch; 1 for PipeDream, whose unit is the batch.
+        accumulate: batches per update; the last update of an epoch of `batches_per_epoch` may have fewer.
+        first: the batch from which accumulation is counted in a resumed epoch or a segment.
+        replicas: the pipelines that reduce gradients together.
+        mixing: updates between two mixings of weights; 0 for none.
+        mixed: updates made before this program.
+        first_come: whether groups form from the replicas that are ready at the same time.
+        paced: whether a staleness gate precedes every forward.
+        norm: whether the global gradient norm is computed before every update.
+        ties: the links that carry tied parameters; `tie` is shorthand for a single one.
+        ordered: whether all device transfers are launched in one shared order (`launch_order.py`).
     """
 
     stages: int
@@ -66,7 +72,7 @@ class PipelineSpec:
 
     def __post_init__(self) -> None:
         if self.stages % self.stages_per_worker:
-            raise ValueError(f"{self.stages} stages cannot be shared out, {self.stages_per_worker} to each worker")
+            raise ValueError(f"{self.stages} stages are not a multiple of {self.stages_per_worker} stages per worker")
 
     @property
     def workers(self) -> int:
@@ -74,20 +80,20 @@ class PipelineSpec:
 
     @property
     def links(self) -> tuple[TieLink, ...]:
-        """All links between two workers; an action names one by its place here (`Action.link`)."""
+        """The tied-weight links between distinct workers; `Action.link` indexes them."""
         links = self.ties or ([] if self.tie is None else [self.tie])
         return tuple((owner, borrower) for owner, borrower in links if owner != borrower)
 
     def stages_of(self, worker: int) -> Mapping[int | None, int]:
-        """The stages that a worker holds, by what its actions call them: None where there is one."""
+        """Return a worker's stages, keyed by the `stage` field of its actions, which is None if it holds only one."""
         held = range(worker, self.stages, self.workers)
         return {None: worker} if len(held) == 1 else {stage: stage for stage in held}
 
     def partner(self, action: Action, worker: int) -> Partner | None:
-        """Who is at the other end of the message that `worker` sends or receives; None where no message is needed.
+        """Return the other end of the message that `worker` sends or receives in `action`, or None if there is none.
 
-        That is so at both ends of the pipeline, and between two stages of one worker. Every lap has its own channels:
-        messages of several stages between the same two workers cannot be mixed up.
+        There is none at the ends of the pipeline, and between two stages of one worker. Each lap has its own channels,
+        so that messages of different stages between the same two workers cannot be confused.
         """
         traits = action.op.traits
         channel = traits.sends or traits.receives
@@ -101,25 +107,25 @@ class PipelineSpec:
         return Partner(worker_of(other, self.workers), f"{channel}{lap or ''}")
 
     def _other_end(self, action: Action, worker: int) -> int:
-        """Of the action's link."""
+        """Return the other worker on the action's tied-weight link."""
         owner, borrower = self.links[action.link]
         return borrower if worker == owner else owner
 
     def for_segment(self, first: int, *, mixed: int) -> PipelineSpec:
-        """For a stretch of a run that begins with this batch of the pipeline's own, after so many updates.
+        """Return the spec for a segment that starts at this pipeline's batch `first`, after `mixed` updates.
 
-        Where epochs are not counted here, a stretch is a part of one, and its updates are counted from its beginning.
+        Without `batches_per_epoch`, a segment lies within one epoch, and accumulation is counted from its start.
         """
         return replace(self, mixed=mixed, first=self.first if self.batches_per_epoch else first)
 
     def ends_update(self, microbatch: int) -> bool:
-        """Whether an update follows the backward of this micro-batch."""
+        """Return whether an update follows the backward of this micro-batch."""
         batch, part = divmod(microbatch, self.microbatches)
         if part + 1 < self.microbatches:
             return False
         if not self.batches_per_epoch:
             return (batch + 1 - self.first) % self.accumulate == 0
         epoch, within = divmod(batch, self.batches_per_epoch)
-        begun, since = divmod(self.first, self.batches_per_epoch)
-        counted = within - since if epoch == begun else within
+        first_epoch, offset = divmod(self.first, self.batches_per_epoch)
+        counted = within - offset if epoch == first_epoch else within
         return (counted + 1) % self.accumulate == 0 or within + 1 == self.batches_per_epoch

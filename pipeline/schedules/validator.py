@@ -1,10 +1,10 @@
-"""Programs run against each other on a virtual clock: the validator (every cost 0) and the model of a timeline.
+"""Run programs against each other on a virtual clock, to detect deadlocks (all costs 0) or to predict a timeline.
 
-The programs are the very ones that the executor carries out. Sends never block; a receive waits for its message; a
-reduction waits for the same reduction of every replica; a norm waits for all workers of its pipeline.
+These are the programs that the executor runs. Sends never block; a receive waits for its message; a reduction waits for
+the same reduction on every replica; a gradient norm waits for all workers of its pipeline.
 
-Programs for NCCL run under the strictest model, `blocking`: a message moves only in an exchange, which holds both
-workers until both are there, and a backward that starts an all-reduce holds its worker until all replicas have begun.
+Programs for NCCL run under the strictest model, `blocking`: a message moves only in an exchange, which blocks both
+workers until both reach it, and a backward that starts an all-reduce blocks until all replicas have started it.
 """
 
 from __future__ import annotations
@@ -34,9 +34,7 @@ __all__ = [
 
 WorkerId = tuple[int, int]  # (pipeline, worker)
 Cost = Callable[[int, int, Action], float]  # (pipeline, worker, action) -> seconds
-MessageKey = tuple[
-    int, str, int
-]  # of a message: its pipeline, its channel, and which boundary between stages it crosses
+MessageKey = tuple[int, str, int]  # (pipeline, channel, stage boundary or link)
 
 
 def _free(pipeline: int, worker: int, action: Action) -> float:
@@ -45,13 +43,13 @@ def _free(pipeline: int, worker: int, action: Action) -> float:
 
 @dataclass
 class _Runner:
-    """One program on its way: its clock, and the action it stands at."""
+    """One running program: its clock and its current action."""
 
     place: WorkerId
     actions: Program
     clock: float = 0.0
     at: Action | None = None
-    holds_several: bool = False  # stages, by which its actions are then called
+    holds_several: bool = False  # whether its actions name their stage
 
     def advance(self) -> None:
         self.at = next(self.actions, None)
@@ -67,28 +65,28 @@ def _names_no_stage(action: Action) -> bool:
 
 @dataclass
 class _Run:
-    """All programs, the messages under way, and who has arrived at which meeting."""
+    """The state of a simulation: all programs, the messages in transit, and the arrivals at each collective."""
 
     workers: Mapping[WorkerId, _Runner]
     cost: Cost
     travel: Cost
     early: bool
     messages: dict[MessageKey, deque[tuple[_Runner, Action, float]]] = field(default_factory=dict)
-    meetings: dict[tuple[Op, int, int], dict[WorkerId, float]] = field(default_factory=dict)
+    collectives: dict[tuple[Op, int, int], dict[WorkerId, float]] = field(default_factory=dict)
     spans: list[Span] = field(default_factory=list)
 
     def ready_at(self, worker: _Runner, action: Action) -> float | None:
-        """When `action` may start as far as others are concerned; None while it has to wait for one of them."""
+        """Return the earliest start of `action` that other workers allow; None while it must still wait for one."""
         if action.op.traits.receives:
             return self._take_message(worker, action)
         if action.op.traits.meets:
-            return self._meet(worker, action)
+            return self._join_collective(worker, action)
         return 0.0
 
-    def _meet(self, worker: _Runner, action: Action) -> float | None:
-        arrived = self.meetings.setdefault(collective_key(worker.place, action), {})
+    def _join_collective(self, worker: _Runner, action: Action) -> float | None:
+        arrived = self.collectives.setdefault(collective_key(worker.place, action), {})
         early = self.early and action.op is Op.REDUCE
-        if not early:  # else it came when it opened the sum
+        if not early:  # otherwise it arrived when it opened the reduction
             arrived[worker.place] = worker.clock
         if not all(place in arrived for place in met(worker.place, action, self.workers)):
             return None
@@ -108,7 +106,7 @@ class _Run:
         self.messages.setdefault(message_key(worker.place, action), deque()).append((worker, action, worker.clock))
 
     def step(self, worker: _Runner) -> bool:
-        """Carries out the action that `worker` stands at, if nothing holds it; says whether it did."""
+        """Run the worker's current action unless it is blocked, and return whether it ran."""
         action = worker.at
         if action is None:
             return False
@@ -117,8 +115,8 @@ class _Run:
             return False
         start = max(worker.clock, ready)
         if self.early and action.op is Op.OPEN_REDUCE:
-            meeting = collective_key(worker.place, action._replace(op=Op.REDUCE))
-            self.meetings.setdefault(meeting, {})[worker.place] = start
+            key = collective_key(worker.place, action._replace(op=Op.REDUCE))
+            self.collectives.setdefault(key, {})[worker.place] = start
         worker.clock = start + self.cost(*worker.place, action)
         if action.op.traits.sends:
             self.send(worker, action)
@@ -129,23 +127,23 @@ class _Run:
 
 @dataclass
 class _BlockingRun(_Run):
-    """The same, where a message is held by its sender until both ends are at an exchange."""
+    """A simulation in which a message stays with its sender until both ends reach an exchange."""
 
-    shape: PipelineSpec = field(kw_only=True)
+    spec: PipelineSpec = field(kw_only=True)
     held: dict[tuple[WorkerId, int], list[Action]] = field(default_factory=dict)  # by sender and peer
-    released: dict[WorkerId, float] = field(default_factory=dict)  # whose exchange has taken place, and when
+    released: dict[WorkerId, float] = field(default_factory=dict)  # worker -> time of its completed exchange
 
     def ready_at(self, worker: _Runner, action: Action) -> float | None:
         if action.op.traits.is_exchange:
             return self.released.pop(worker.place) if worker.place in self.released else self._exchange(worker, action)
         if action.op is Op.OPEN_REDUCE:
-            arrived = self.meetings.setdefault((action.op, worker.place[1], action.microbatch), {})
+            arrived = self.collectives.setdefault((action.op, worker.place[1], action.microbatch), {})
             arrived[worker.place] = worker.clock
-            return max(arrived.values()) if len(arrived) * self.shape.workers == len(self.workers) else None
+            return max(arrived.values()) if len(arrived) * self.spec.workers == len(self.workers) else None
         return super().ready_at(worker, action)
 
     def send(self, worker: _Runner, action: Action) -> None:
-        partner = self.shape.partner(action, worker.place[1])
+        partner = self.spec.partner(action, worker.place[1])
         assert partner is not None
         self.held.setdefault((worker.place, partner.worker), []).append(action)
 
@@ -154,7 +152,7 @@ class _BlockingRun(_Run):
         theirs = peer.at
         if theirs is None or not theirs.op.traits.is_exchange or theirs.peer != worker.place[1]:
             return None
-        if peer.place in self.released:  # it has yet to leave the exchange before
+        if peer.place in self.released:  # the peer has not left its previous exchange
             return None
         now = self.released[peer.place] = max(worker.clock, peer.clock)
         for sender, sending, receiving in ((worker, action, theirs), (peer, theirs, action)):
@@ -167,12 +165,12 @@ class _BlockingRun(_Run):
 
 
 def collective_key(place: WorkerId, action: Action) -> tuple[Op, int, int]:
-    """The same for all who meet in an action: replicas have their worker in common, others their pipeline."""
+    """Return the key that all participants of a collective share: replicas share the worker, stages the pipeline."""
     return action.op, place[_common(action)], action.microbatch
 
 
 def met(place: WorkerId, action: Action, workers: Iterable[WorkerId]) -> list[WorkerId]:
-    """Those of `workers` who meet in an action of the one at `place`, which is one of them."""
+    """Return the participants of the collective `action` of the worker at `place`, itself included."""
     common = _common(action)
     return [other for other in workers if other[common] == place[common]]
 
@@ -182,7 +180,7 @@ def _common(action: Action) -> int:
 
 
 def message_key(place: WorkerId, action: Action) -> MessageKey:
-    """The same for a send and the receive that answers it: a boundary is called like the stage behind it."""
+    """Return the key that a send shares with its receive; a boundary has the number of the stage after it."""
     pipeline, worker = place
     traits, stage = action.op.traits, action.stage_on(worker)
     boundary = max(stage, stage + traits.hop) if traits.hop else action.link
@@ -197,49 +195,54 @@ def simulate(
     early: bool = False,
     blocking: PipelineSpec | None = None,
 ) -> list[Span]:
-    """Runs the programs to their end and returns what happened when, in virtual seconds.
+    """Run the programs to their end, and return their spans in virtual seconds.
 
-    `travel`: how long after its sender is through a message is there, by the action that receives it. `early`: sums
-    over replicas travel as soon as all have opened them, before the backward that they are of. `blocking`: the shape
-    of programs with exchanges, to be run with sends that block.
+    Args:
+        cost: an action's duration.
+        travel: a message's delay after it was sent, given the receiving action.
+        early: reductions start once all replicas have opened them, before their backward.
+        blocking: the spec of programs with exchanges, to run them with blocking sends.
 
     Raises:
-        DeadlockError: programs that wait for each other for ever, messages out of order or never received.
+        DeadlockError: the programs deadlock, or a message is out of order or never received.
     """
     workers = {place: _Runner(place, actions) for place, actions in programs.items()}
-    world = (
+    run = (
         _Run(workers, cost, travel, early)
         if blocking is None
-        else _BlockingRun(workers, cost, travel, early, shape=blocking)
+        else _BlockingRun(workers, cost, travel, early, spec=blocking)
     )
-    for worker in world.workers.values():
+    for worker in run.workers.values():
         worker.advance()
     moving = True
     while moving:
         moving = False
-        for worker in world.workers.values():
-            while world.step(worker):
+        for worker in run.workers.values():
+            while run.step(worker):
                 moving = True
-    _check_finished(world)
-    return world.spans
+    _check_finished(run)
+    return run.spans
 
 
-def _check_finished(world: _Run) -> None:
+def _check_finished(run: _Run) -> None:
     stuck = [
         f"{worker} at {worker.at}" + (f" of pipeline {worker.place[0]}" if worker.place[0] else "")
-        for worker in world.workers.values()
+        for worker in run.workers.values()
         if worker.at is not None
     ]
     if stuck:
         raise DeadlockError(", ".join(stuck))
-    for queue in world.messages.values():
+    for queue in run.messages.values():
         if queue:
             sender, sent, _ = queue[0]
             raise DeadlockError(f"nobody receives {sent} of {sender}, pipeline {sender.place[0]}")
 
 
-def validate(schedule: Schedule, shape: PipelineSpec, microbatches: int) -> None:
-    """Runs all programs of a job against each other with every cost 0, before any process group exists.
+def validate(schedule: Schedule, spec: PipelineSpec, microbatches: int) -> None:
+    """Check that a job's programs cannot deadlock, before any process group exists.
+
+    `microbatches` is the number per pipeline. Only the first and last few batches of a long run are simulated, since
+    the programs are periodic. An `ordered` spec is checked with blocking sends.
 
     `microbatches`: how many each pipeline would process; a long run is judged by its first and last few batches,
     since the programs repeat themselves in between. An `ordered` shape is proved with sends that block.
@@ -247,9 +250,9 @@ def validate(schedule: Schedule, shape: PipelineSpec, microbatches: int) -> None
     Raises:
         DeadlockError: programs that cannot finish.
     """
-    batch = shape.microbatches * shape.accumulate
-    few = (4 * shape.stages // batch + 3) * batch
+    batch = spec.microbatches * spec.accumulate
+    few = (4 * spec.stages // batch + 3) * batch
     count = microbatches if microbatches <= 2 * few else few + microbatches % batch
-    places = [(pipeline, worker) for pipeline in range(shape.replicas) for worker in range(shape.workers)]
-    programs = programs_of(schedule, shape, range(count))
-    simulate({place: iter(programs[place[1]]) for place in places}, blocking=shape if shape.ordered else None)
+    places = [(pipeline, worker) for pipeline in range(spec.replicas) for worker in range(spec.workers)]
+    programs = programs_of(schedule, spec, range(count))
+    simulate({place: iter(programs[place[1]]) for place in places}, blocking=spec if spec.ordered else None)

@@ -1,1 +1,1 @@
-"""One worker's part of the model: blocks, weight versions, backward, and the executor of programs."""
+"""One worker's part of the model: its blocks, weight versions and optimiser, and the executor that runs programs."""

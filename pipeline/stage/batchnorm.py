@@ -1,10 +1,10 @@
-"""Batch normalisation whose running statistics are those of the whole batch, however many micro-batches it is cut into.
+"""Deferred batch normalisation: running statistics of the whole batch, however many micro-batches it has.
 
-Each micro-batch is normalised by its own mean and variance, as ever; what was seen is kept, and the running
+Each micro-batch is still normalised by its own mean and variance. Its statistics are accumulated, and the running
 statistics are updated once per batch (torchgpipe's DeferredBatchNorm, Kim et al., 2020, section 3.2).
 
-Kept are count, mean and sum of squared deviations, joined as Chan, Golub and LeVeque (1979) join two samples: the
-difference of large sums of squares, which would tell the variance as well, has no digits left where the mean is large.
+Count, mean and sum of squared deviations are merged as in Chan, Golub and LeVeque (1979), because the variance from
+sums of squares loses all precision when the mean is large.
 
     n = n1 + n2;  d = mean2 - mean1;  mean = mean1 + d n2 / n;  M = M1 + M2 + d^2 n1 n2 / n
 """
@@ -23,7 +23,7 @@ from pipeline.errors import UserError
 
 
 class DeferredBatchNorm(_BatchNorm):
-    """A BatchNorm of 1, 2 or 3 dimensions that updates its statistics at `commit()`; state dict as the original's."""
+    """A BatchNorm1d, 2d or 3d that updates its running statistics in `commit()`; its state dict is the original's."""
 
     def __init__(self, original: _BatchNorm) -> None:
         super().__init__(
@@ -33,7 +33,7 @@ class DeferredBatchNorm(_BatchNorm):
         self._check: Callable[[Any, Tensor], Any] = type(original)._check_input_dim
         self._forward_pre_hooks, self._forward_hooks = original._forward_pre_hooks, original._forward_hooks
         self.train(original.training)
-        if self.running_mean is not None:  # since the last commit: of every channel, and how many values in each
+        if self.running_mean is not None:  # per-channel statistics since the last commit
             wide = _wide(self.running_mean)
             for name, shape in (("_mean", self.num_features), ("_deviations", self.num_features), ("_count", 1)):
                 self.register_buffer(name, torch.zeros(shape, dtype=wide.dtype, device=wide.device), persistent=False)
@@ -50,11 +50,11 @@ class DeferredBatchNorm(_BatchNorm):
             return super().forward(input)
         self._check_input_dim(input)
         with torch.no_grad():
-            self._keep(input.to(self._mean.dtype))
+            self._accumulate(input.to(self._mean.dtype))
         return functional.batch_norm(input, None, None, self.weight, self.bias, True, 0.0, self.eps)
 
-    def _keep(self, values: Tensor) -> None:
-        """Joins these values to those that were seen since the last commit."""
+    def _accumulate(self, values: Tensor) -> None:
+        """Merge these values into the statistics accumulated since the last commit."""
         count = values.numel() // values.shape[1]
         dimensions = [n for n in range(values.dim()) if n != 1]
         variance, mean = torch.var_mean(values, dimensions, correction=0)
@@ -65,10 +65,10 @@ class DeferredBatchNorm(_BatchNorm):
 
     @torch.no_grad()
     def commit(self) -> None:
-        """Moves the running statistics by what was seen since the last call, without asking the device for numbers."""
+        """Update the running statistics from the accumulated ones, without synchronising with the device."""
         if self.running_mean is None or self.running_var is None or self.num_batches_tracked is None:
             return
-        seen = (self._count > 0).to(self._count.dtype)  # (1,); without a forward nothing moves
+        seen = (self._count > 0).to(self._count.dtype)  # (1,); without a forward nothing changes
         variance = self._deviations / (self._count - 1).clamp(min=1)
         self.num_batches_tracked.add_(seen[0].long())
         weight = seen / self.num_batches_tracked.clamp(min=1) if self.momentum is None else seen * self.momentum
@@ -79,16 +79,16 @@ class DeferredBatchNorm(_BatchNorm):
 
 
 def defer_batch_norm(module: nn.Module) -> nn.Module:
-    """`module` with every BatchNorm replaced by a deferred one that shares its parameters and buffers.
+    """Return `module` with every BatchNorm replaced by a deferred one that shares its parameters and buffers.
 
     Raises:
-        UserError: a norm whose running statistics are not those of a BatchNorm.
+        UserError: another kind of layer keeps running statistics.
     """
     return _deferred(module, {})
 
 
 def _deferred(module: nn.Module, known: dict[int, nn.Module]) -> nn.Module:
-    """The same, where modules that are met again (`known`, by identity) stay one."""
+    """Replace recursively; `known` maps ids to replacements, so that a shared module stays shared."""
     if id(module) not in known:
         known[id(module)] = _replacement(module)
         for name, child in module._modules.items():
@@ -103,8 +103,8 @@ def _replacement(module: nn.Module) -> nn.Module:
     module.train()
     if not module.training:  # its own `train` freezes the statistics
         return module
-    usual = isinstance(module, _BatchNorm) and type(module).forward is _BatchNorm.forward
-    if usual and not isinstance(module, _LazyNormBase):
+    standard = isinstance(module, _BatchNorm) and type(module).forward is _BatchNorm.forward
+    if standard and not isinstance(module, _LazyNormBase):
         return DeferredBatchNorm(cast(_BatchNorm, module))
     raise UserError(
         f"--batchnorm deferred cannot keep the running statistics of a {type(module).__name__}; give the model "
@@ -113,5 +113,5 @@ def _replacement(module: nn.Module) -> nn.Module:
 
 
 def _wide(tensor: Tensor) -> Tensor:
-    """In float32 at least."""
+    """Return the tensor in at least float32."""
     return tensor if tensor.dtype.itemsize >= 4 else tensor.float()

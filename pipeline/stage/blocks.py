@@ -1,4 +1,4 @@
-"""The options of a stage, and what they change in its blocks before training begins."""
+"""A stage's compute options, and the changes that they make to its blocks before training."""
 
 from __future__ import annotations
 
@@ -12,18 +12,20 @@ from torch import nn
 
 from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm
 
-MOST_VARIANTS = 128  # of a compiled block class: blocks of different shapes, times training or not, times batch sizes
+MAX_VARIANTS = 128  # per compiled block class: shapes x train or eval x batch sizes
 
 
 @dataclass(frozen=True, kw_only=True)
 class StageOptions:
     """How a stage computes.
 
-    amp: autocast dtype, or None for full precision; with float16 the loss is scaled by loss_scale at first, and by
-    twice as much after every loss_scale_growth updates without an overflow. recompute: keep only the inputs of
-    micro-batches in flight and run their forward again before the backward. deferred_batchnorm: running statistics of
-    whole batches. decay_norm_and_bias: whether weight decay touches one-dimensional parameters. max_norm: clip the
-    gradient's norm.
+    Attributes:
+        amp: the autocast dtype, or None for full precision.
+        loss_scale: the initial loss scale under float16; it doubles after `loss_scale_growth` updates without overflow.
+        recompute: store only the inputs of micro-batches in flight, and repeat their forward before the backward.
+        deferred_batchnorm: compute running statistics over whole batches.
+        decay_norm_and_bias: whether weight decay applies to one-dimensional parameters.
+        max_norm: the gradient norm to clip to.
     """
 
     seed: int = 0
@@ -42,7 +44,7 @@ class StageOptions:
 
 @dataclass(frozen=True)
 class BlockModule:
-    """A built block: its number in the whole model, the prefix of its parameters' names, and `Block.sequential`."""
+    """A built block: its index in the whole model, the prefix of its parameters' names, and `Block.sequential`."""
 
     index: int
     prefix: str
@@ -51,7 +53,7 @@ class BlockModule:
 
 
 def prepared(block: BlockModule, options: StageOptions) -> BlockModule:
-    """The block with the norms and the memory format that the options ask for, and with dense gradients."""
+    """Return the block with the configured norm layers and memory format, and with dense gradients."""
     module = defer_batch_norm(block.module) if options.deferred_batchnorm else block.module
     if options.channels_last:
         module = module.to(memory_format=torch.channels_last)
@@ -64,7 +66,7 @@ def prepared(block: BlockModule, options: StageOptions) -> BlockModule:
 
 
 def _leave_in_place() -> None:
-    """Replaces an RNN's `flatten_parameters`, by which cuDNN would move its weights out of the stage's buffer."""
+    """Do nothing, in place of an RNN's `flatten_parameters`, which would move weights out of the stage's buffer."""
 
 
 def deferred_norms(modules: Sequence[tuple[str, nn.Module]]) -> list[DeferredBatchNorm]:
@@ -72,10 +74,10 @@ def deferred_norms(modules: Sequence[tuple[str, nn.Module]]) -> list[DeferredBat
 
 
 def compiler(backend: str) -> Callable[[nn.Module], Callable[..., Any]]:
-    """torch.compile for blocks. Each shape gets code of its own: blocks of one class would make each other dynamic.
+    """Return `torch.compile` for blocks, with static shapes: blocks of one class would otherwise become dynamic.
 
-    Such blocks share one limit of variants, beyond which they would silently not be compiled, so it is raised.
+    Such blocks also share one recompile limit, beyond which they would silently run uncompiled, so it is raised.
     """
     config: Any = torch._dynamo.config
-    config.recompile_limit = max(config.recompile_limit, MOST_VARIANTS)
+    config.recompile_limit = max(config.recompile_limit, MAX_VARIANTS)
     return partial(torch.compile, dynamic=False, backend=backend)

@@ -1,9 +1,9 @@
-"""Tensors on their way between two actions of a worker, by stage and micro-batch.
+"""Buffers for the tensors that pass between two actions of a worker, by stage and micro-batch.
 
     RA3 ─► inputs ─► F3 ─► outputs ─► SA3                          to the worker of the next stage
     SG3 ◄─ input_gradients ◄─ B3 ◄─ gradients ◄─ RG3               and back
 
-Between two stages of one worker nothing travels: what the one puts out the other finds, in the same book.
+Adjacent stages on one worker share a buffer, so nothing is sent between them.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ TensorBuffer = dict[int, Tensors]  # by micro-batch
 
 
 class Route(NamedTuple):
-    """What an action sends or receives: with whom, on which channel, out of which book or into it."""
+    """The peer, the channel and the buffer of a send or receive action."""
 
     worker: int
     channel: str
-    book: TensorBuffer
+    buffer: TensorBuffer
 
 
 @dataclass
 class StageBuffers:
-    """The books of one stage, `chunk` of those that are held here, and the ways that lead out of them and into them."""
+    """The buffers of one stage, and the routes into and out of them; `chunk` is its index among the worker's stages."""
 
     chunk: int
     first: bool
@@ -38,28 +38,28 @@ class StageBuffers:
     gradients: TensorBuffer = field(default_factory=dict)
     input_gradients: TensorBuffer = field(default_factory=dict)
     targets: dict[int, tuple[Tensors, Any]] = field(default_factory=dict)
-    ways: dict[Op, Route] = field(default_factory=dict)
+    routes: dict[Op, Route] = field(default_factory=dict)
 
-    def left(self) -> dict[str, list[int]]:
-        """Micro-batches that nobody has fetched, by book; nothing after a program."""
+    def pending(self) -> dict[str, list[int]]:
+        """Return the unconsumed micro-batches by buffer; empty after a complete program."""
         names = ("inputs", "targets", "outputs", "gradients", "input_gradients")
         return {name: list(getattr(self, name)) for name in names if getattr(self, name)}
 
 
-def make_buffers(worker: int, shape: PipelineSpec) -> dict[int | None, StageBuffers]:
-    """The mail of each stage that `worker` holds, by what its actions call the stage."""
-    mails: dict[int | None, StageBuffers] = {}
-    for chunk, (name, stage) in enumerate(shape.stages_of(worker).items()):
-        mail = mails[name] = StageBuffers(chunk, first=stage == 0, last=stage == shape.stages - 1)
-        before = mails.get(stage - 1)
+def make_buffers(worker: int, spec: PipelineSpec) -> dict[int | None, StageBuffers]:
+    """Return the buffers of each stage of `worker`, keyed by the `stage` field of its actions."""
+    by_stage: dict[int | None, StageBuffers] = {}
+    for chunk, (name, stage) in enumerate(spec.stages_of(worker).items()):
+        buffers = by_stage[name] = StageBuffers(chunk, first=stage == 0, last=stage == spec.stages - 1)
+        before = by_stage.get(stage - 1)
         if before is not None:
-            mail.inputs, before.gradients = before.outputs, mail.input_gradients
-        books = {
-            Op.RECV_ACTIVATION: mail.inputs,
-            Op.SEND_ACTIVATION: mail.outputs,
-            Op.RECV_GRADIENT: mail.gradients,
-            Op.SEND_GRADIENT: mail.input_gradients,
+            buffers.inputs, before.gradients = before.outputs, buffers.input_gradients
+        by_op = {
+            Op.RECV_ACTIVATION: buffers.inputs,
+            Op.SEND_ACTIVATION: buffers.outputs,
+            Op.RECV_GRADIENT: buffers.gradients,
+            Op.SEND_GRADIENT: buffers.input_gradients,
         }
-        partners = {op: shape.partner(Action(op, 0, name), worker) for op in books}
-        mail.ways = {op: Route(*partner, books[op]) for op, partner in partners.items() if partner is not None}
-    return mails
+        partners = {op: spec.partner(Action(op, 0, name), worker) for op in by_op}
+        buffers.routes = {op: Route(*partner, by_op[op]) for op, partner in partners.items() if partner is not None}
+    return by_stage

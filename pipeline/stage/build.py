@@ -1,4 +1,4 @@
-"""From a model and a cut to what one worker holds: builds only its blocks, makes or lends the tied parameters."""
+"""Build one worker's `Stage` from a model and a partition: only its own blocks, with tied parameters resolved."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import BlockModule, Chunk, OptimizerFactory, Stage, StageOptions
 from pipeline.stage.tied_weights import Tie
 
-_IN_A_STAGE: WeakSet[nn.Module] = WeakSet()  # modules with state that a worker of this process trains
+_IN_A_STAGE: WeakSet[nn.Module] = WeakSet()  # stateful modules that a worker of this process trains
 
 
 def bounds(counts: Sequence[int], stage: int) -> tuple[int, int]:
-    """First block of `stage` and the one after its last, for `counts` blocks per stage."""
+    """Return the block range [start, stop) of `stage`, given `counts` blocks per stage."""
     ends = list(accumulate(counts))
     return ends[stage] - counts[stage], ends[stage]
 
 
 def worker_with(block: int, counts: Sequence[int], *, workers: int) -> int:
-    """Which of so many workers holds the block of this number."""
+    """Return the worker that holds this block."""
     return worker_of(next(stage for stage, end in enumerate(accumulate(counts)) if block < end), workers)
 
 
 def ties_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> tuple[Tie, ...]:
-    """What workers lend to each other under this cut: one `Tie` per shared parameter and worker that borrows it.
+    """Return one `Tie` per shared parameter and worker that borrows it under this partition.
 
     Raises:
-        UserError: the cut parts two uses of a norm layer.
+        UserError: the partition separates two uses of one norm layer.
     """
     return _ties(model, shared_parameters(model), counts, stages_per_worker)
 
@@ -56,7 +56,7 @@ def _ties(
 
 
 def tie_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> Tie | None:
-    """The first of `ties_of` that travels, or None; enough where only two workers share parameters."""
+    """Return the first of `ties_of` that is not frozen, or None; enough if only two workers share parameters."""
     return next((tie for tie in ties_of(model, counts, stages_per_worker=stages_per_worker) if not tie.frozen), None)
 
 
@@ -73,9 +73,12 @@ def make_stage(
     device: torch.device | None = None,
     options: StageOptions | None = None,
 ) -> Stage:
-    """What `worker` holds of `model` cut into `counts` blocks per stage, with weights that do not depend on the cut.
+    """Build the part of `model` that `worker` holds; the initial weights do not depend on the partition.
 
-    criterion: used on the last stage only. in_flight: stage -> most micro-batches in flight there, else one.
+    Args:
+        counts: blocks per stage.
+        criterion: used on the last stage only.
+        in_flight: stage -> peak number of micro-batches in flight; 1 by default.
     """
     device = device or torch.device("cpu")
     shape = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker)
@@ -94,8 +97,10 @@ def make_stage(
             )
             for stage, blocks in held.items()
         ]
-        loans = {tie.owner_name for tie in ties if tie.borrower == worker}
-        borrowed = {use.name: each.owner.name for each in shared if each.owner.name in loans for use in each.uses}
+        borrowed_owners = {tie.owner_name for tie in ties if tie.borrower == worker}
+        borrowed = {
+            use.name: each.owner.name for each in shared if each.owner.name in borrowed_owners for use in each.uses
+        }
         return Stage(chunks, optimizer, device=device, borrowed=borrowed, owners=model.ties, ties=ties, options=options)
 
 
@@ -105,16 +110,16 @@ def _placed(model: LayeredModel, index: int, module: nn.Module, device: torch.de
 
 
 def _build(model: LayeredModel, held: Sequence[int], shared: Sequence[SharedParameter], seed: int) -> list[nn.Module]:
-    """A module for every block of the model, empty unless it is held here or has the initial value of a tied weight."""
+    """Return one module per block: an `Identity`, unless the block is held here or initialises a tied weight."""
     owners = {each.owner.block for each in shared if any(use.block in held for use in each.uses)}
-    built = _not_yet_trained(model, build_selected(model, sorted({*held, *owners}), seed))
+    built = _unshared(model, build_selected(model, sorted({*held, *owners}), seed))
     modules = [built.get(index, nn.Identity()) for index in range(len(model.blocks))]
     tie(model, modules)
     return modules
 
 
-def _not_yet_trained(model: LayeredModel, built: dict[int, nn.Module]) -> dict[int, nn.Module]:
-    """These blocks, or copies if the builders have given the same modules to another worker of this process."""
+def _unshared(model: LayeredModel, built: dict[int, nn.Module]) -> dict[int, nn.Module]:
+    """Return these blocks, or copies of them if another worker of this process already trains the same modules."""
     if any(part in _IN_A_STAGE for module in built.values() for part in module.modules()):
         copies = private_copy(nn.ModuleList(built.values()))
         if copies is None:

@@ -1,4 +1,4 @@
-"""One stage of the model on a worker, which may hold several, and its micro-batches in flight."""
+"""A model chunk: one of the stages that a worker holds, with its micro-batches in flight."""
 
 from __future__ import annotations
 
@@ -23,17 +23,20 @@ class InFlight:
     inputs: Tensors
     outputs: Tensors  # with their graph; empty while they wait to be recomputed
     version: Version
-    loans: Sequence[nn.Parameter]  # the versions of borrowed parameters that it ran with
+    loans: Sequence[nn.Parameter]  # the versions of borrowed parameters that its forward used
     targets: Tensors = ()
     counts: Any = None
 
 
 @dataclass
 class Chunk:
-    """The blocks of one of the stages held here, and its micro-batches between forward and backward.
+    """The blocks of one stage, and its micro-batches between forward and backward.
 
-    blocks: in order, already on their device. first: the first stage needs no gradient of its inputs. criterion: of the
-    last stage, None elsewhere. window: most micro-batches in flight; one is not worth a recomputation.
+    Attributes:
+        blocks: in order, already on their device.
+        first: whether it is the model's first stage, whose inputs need no gradient.
+        criterion: the loss on the last stage, None elsewhere.
+        window: the peak number of micro-batches in flight; with 1, nothing is recomputed.
     """
 
     blocks: Sequence[BlockModule]
@@ -41,8 +44,8 @@ class Chunk:
     criterion: Criterion | None = None
     window: int = 1
     in_flight: dict[int, InFlight] = field(default_factory=dict, init=False)
-    steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # blocks as they are called
-    statistics: BufferBackup | None = field(default=None, init=False)  # where forwards are run again
+    steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # (block index, callable)
+    statistics: BufferBackup | None = field(default=None, init=False)  # set if forwards are recomputed
 
     @property
     def modules(self) -> list[tuple[str, nn.Module]]:

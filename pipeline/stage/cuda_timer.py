@@ -1,11 +1,11 @@
-"""When a GPU did what: the host only queues work and runs ahead, so its own clock says nothing about the work.
+"""Time actions on a GPU with CUDA events, since the host only queues work and runs ahead of the device.
 
     host     F0 F1 B0 ...                        queued at once
-    device   |   F0   |   F1   |    B0    |      an event in the computing stream after every action
-             e0       e1       e2         e3     a span lasts from the event before to its own
+    device   |   F0   |   F1   |    B0    |      an event in the compute stream after every action
+             e0       e1       e2         e3     a span lasts from the previous event to its own
 
-Time on the device is the host's time at e0 plus all spans since; `begin` sets both clocks equal while the device is
-idle. Nothing waits for an event that is not over yet, except `begin` and `settle`.
+Device time is the host's time at e0 plus all spans since; `begin` aligns the two clocks while the device is idle. Only
+`begin` and `settle` wait for the device.
 """
 
 from __future__ import annotations
@@ -22,22 +22,23 @@ from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 
 class StreamEvent(Protocol):
-    """A moment in a stream; `torch.cuda.Event` is one."""
+    """The part of `torch.cuda.Event` that the timer uses."""
 
     def query(self) -> bool:
-        """Whether the device has come to it."""
+        """Return whether the device has reached the event."""
 
     def elapsed_time(self, end_event: Any, /) -> float:
-        """Milliseconds from this event to that one; both are over."""
+        """Return the milliseconds from this event to `end_event`; both must be complete."""
 
 
 class CudaTimer:
-    """Hands the spans of a device to `record`, some time after they are over; adds up what was computing.
+    """Passes each action's device span to `record` once it is complete, and sums the compute time.
 
     Args:
-        stamp: puts an event into the computing stream. synchronize: waits until the device is idle.
-        record: takes (action, start, end) in seconds of `now`'s clock. end_step: called where `end_step` was called
-            between the actions.
+        stamp: records an event in the compute stream.
+        synchronize: waits until the device is idle.
+        record: takes (action, start, end), in seconds on the clock of `now`.
+        end_step: called for each `end_step()`, in order with the spans.
     """
 
     def __init__(
@@ -57,12 +58,12 @@ class CudaTimer:
         self._busy_s = 0.0
 
     def begin(self) -> None:
-        """The device starts afresh: what comes now is not measured from what was long ago."""
+        """Realign the device's clock with the host's, so that idle time is not counted in the next span."""
         self.settle()
         self._last, self._time_s = self._stamp(), self._now()
 
     def timed(self, handlers: Handlers) -> Handlers:
-        """The same handlers, whose work on the device becomes spans."""
+        """Return the handlers, wrapped to record an event after each action."""
         return {op: self._timed(handler) for op, handler in handlers.items()}
 
     def _timed(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
@@ -73,17 +74,17 @@ class CudaTimer:
         return act
 
     def end_step(self) -> None:
-        """A step ends with what was queued so far; also takes in what is over by now."""
+        """Mark the end of a step after the work queued so far, and collect the completed spans."""
         self._waiting.append((None, None))
         self._collect()
 
     def busy_s(self) -> float:
-        """Seconds of forwards, backwards and updates that are over."""
+        """Return the seconds of completed forwards, backwards and updates."""
         self._collect()
         return self._busy_s
 
     def settle(self) -> None:
-        """Waits for the device, so that every span is known."""
+        """Wait for the device, and collect all spans."""
         self._synchronize()
         self._collect()
 
@@ -116,7 +117,7 @@ def make_cuda_timer(
     end_step: Callable[[], object],
     waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> CudaTimer:
-    """A clock of the stream that is current now on `device`, where stages compute."""
+    """Return a timer for the current stream of `device`, on which the stages compute."""
     make_event: Any = torch.cuda.Event  # typed in some versions of torch only
     stream = torch.cuda.current_stream(device)
 

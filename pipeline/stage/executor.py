@@ -1,8 +1,13 @@
-"""The one interpreter: carries out a program, action by action, on a stage and a transport.
+"""The executor: runs a program, action by action, on a stage and a transport.
 
-It decides nothing. What is done in which order was written by `schedules.program`; what an action means for the
-numbers is the stage's affair; how tensors travel is the transport's. A program read a few actions ahead tells the
-transport which messages to expect.
+It makes no decisions: `schedules/program.py` fixes the order, `Stage` does the computing, and the transport moves the
+tensors. The program is read a few actions ahead, so that receives can be posted early.
+
+    Executor.run -> Op.FORWARD   -> Stage.forward
+                    Op.BACKWARD  -> Stage.backward
+                    Op.REDUCE    -> Reducer.finish        gradients of the replicas
+                    Op.UPDATE    -> Stage.update -> optimizer.step()
+                    Op.MIX       -> WeightMixer.mix       weights of the replicas
 """
 
 from __future__ import annotations
@@ -32,21 +37,25 @@ Inputs = Callable[[int], Tensors]
 Targets = Callable[[int], tuple[Tensors, Any]]
 Record = Callable[[Action, float, float], object]
 
-LOOK_AHEAD = 6  # actions; a receive that far ahead is posted now
+LOOK_AHEAD = 6  # receives are posted this many actions ahead
 
 
 def look_ahead_for(workers: int) -> int:
-    """How many actions a program is read ahead: a single worker receives nothing, and needs no ticket ahead of time."""
+    """Return how many actions to read ahead; a single worker receives nothing, and needs no batch index early."""
     return LOOK_AHEAD if workers > 1 else 1
 
 
 @dataclass(kw_only=True)
 class Hooks:
-    """What the training loop plugs in: data, the learning rate, and being told about updates.
+    """The training loop's callbacks.
 
-    inputs: micro-batch -> inputs of the first stage. targets: micro-batch -> (targets, normalisers of its batch), for
-    the last stage. learning_rate: update number from 0 -> rate; rate_at, in its place: micro-batch -> rate. updated:
-    called after each update with its micro-batch.
+    Attributes:
+        inputs: micro-batch -> inputs of the first stage.
+        targets: micro-batch -> (targets, loss normalisers of its batch), for the last stage.
+        learning_rate: update number, from 0 -> learning rate.
+        rate_at: micro-batch -> learning rate; takes precedence over `learning_rate`.
+        updated: called after each update with its last micro-batch.
+        record: called with (action, start, end) for every action.
     """
 
     inputs: Inputs | None = None
@@ -58,22 +67,22 @@ class Hooks:
 
 
 class Reducer(Protocol):
-    """What the executor asks of whoever keeps the gradients of the replicas together."""
+    """Combines a stage's gradients with those of its replicas."""
 
     bytes_sent: int
 
     def share(self, counts: Tensors) -> Tensors:
-        """The mean of the last stage's normalisers, scalars, over those who share the gradients of the next update."""
+        """Return the mean of the last stage's loss normalisers (scalars) over the replicas of the next update."""
 
     def open(self) -> None:
-        """The next backward is the last one before the update."""
+        """Announce that the next backward is the last one before the update."""
 
     def finish(self) -> None:
-        """Leaves the gradients to update with."""
+        """Complete the reduction, and leave the combined gradients in the stage."""
 
 
 class NoReducer:
-    """A single pipeline has nobody to agree with."""
+    """The reducer of a stage that does not share gradients."""
 
     bytes_sent = 0
 
@@ -88,32 +97,32 @@ class NoReducer:
 
 
 class WeightMixer(Protocol):
-    """Keeps the weights of a stage together with those of its replicas.
+    """Mixes a stage's weights with those of its replicas.
 
     Attributes:
-        step: updates that were made.
+        step: the number of updates so far.
     """
 
     step: int
 
     def pace(self, microbatch: int) -> None:
-        """Before a forward: returns when it may begin, with the weights that it needs."""
+        """Before a forward: block until the weights are fresh enough for it."""
 
     def request(self, rate: float) -> None:
-        """Before the backward that leads to an update at this learning rate: asks for partners; returns at once."""
+        """Before an update at this learning rate: request a group, without blocking."""
 
     def updated(self) -> None:
-        """After every update."""
+        """Count an update."""
 
     def wait(self) -> None:
-        """After the update: returns when the partners are known."""
+        """After the update: block until the group is known."""
 
     def mix(self) -> None:
-        """Changes the newest weights of the stage."""
+        """Mix the stage's newest weights."""
 
 
 class NoMixer:
-    """A stage whose replicas share gradients, or that has none."""
+    """The mixer of a stage that has no replicas, or shares only gradients with them."""
 
     def __init__(self) -> None:
         self.step = 0
@@ -135,18 +144,19 @@ class NoMixer:
 
 
 _COMPUTING = frozenset(op for op in Op if op.traits.computes)
-_EXPECTED = frozenset(op for op in Op if op.traits.receives and op.traits.hop)  # what neighbours send is announced
+_POSTED = frozenset(op for op in Op if op.traits.receives and op.traits.hop)  # receives that are posted ahead
 
 
 class Executor:
-    """Runs programs for worker `position` of a pipeline of this shape.
+    """Runs programs for worker `position` of the pipeline that `shape` describes.
 
     Args:
-        ties: the parameters that travel over the shape's links; with `tie` in its place, all that the stage knows.
-        mixer: mixes weights with other replicas. guard: held while weights or optimiser state change, so that others
-            may copy them. wrap: gives other handlers for training (a simulated straggler). look_ahead: how many actions
-            a program is read ahead.
-        clock: tells the time of a device that the host runs ahead of, and records in place of `hooks.record`.
+        ties: the tied parameters that its links carry. If `tie` is given instead, all the stage's ties are used.
+        mixer: mixes weights with other replicas.
+        guard: held while weights or optimiser state change, so that other threads can copy them safely.
+        wrap: replaces the handlers for training, for example to emulate a straggler.
+        look_ahead: how many actions a program is read ahead.
+        clock: times actions on a GPU, and records them in place of `hooks.record`.
         run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
     """
 
@@ -174,13 +184,13 @@ class Executor:
         self.mixer = mixer or NoMixer()
         self.tie = tie
         self._links = shape.links
-        self._lent = _names_by_link(ties if tie is None else stage.ties or (tie,), shape)
+        self._tied_names = _names_by_link(ties if tie is None else stage.ties or (tie,), shape)
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = shape.ordered
-        self._mail = make_buffers(position, shape)
+        self._buffers = make_buffers(position, shape)
         self.flight_recorder = FlightRecorder(position, shape)
-        self._apply = True
+        self._apply_update = True
         self._clock = clock
         self._busy_s = 0.0
         handlers = self._handlers()
@@ -204,7 +214,7 @@ class Executor:
             Op.NORM: self._norm,
             Op.UPDATE: self._update,
             Op.PACE: lambda action: self.mixer.pace(action.microbatch),
-            Op.JOIN: lambda action: self.mixer.request(self._rate(action.microbatch)),
+            Op.JOIN: lambda action: self.mixer.request(self._learning_rate(action.microbatch)),
             Op.WAIT: lambda action: self.mixer.wait(),
             Op.MIX: lambda action: self.mixer.mix(),
             Op.SEND_TIED_GRADIENT: self._send_tied_gradient,
@@ -214,7 +224,7 @@ class Executor:
         }
 
     def run(self, program: Program) -> None:
-        """Trains: carries out `program` to its end.
+        """Run a training program to its end.
 
         Raises:
             PeerLost: a neighbour did not answer in time.
@@ -225,11 +235,11 @@ class Executor:
 
     @property
     def busy_s(self) -> float:
-        """Seconds of training spent in forwards, backwards and updates so far; on a GPU, its own seconds."""
+        """Seconds of training spent in forwards, backwards and updates so far; device time on a GPU."""
         return self._busy_s if self._clock is None else self._clock.busy_s()
 
     def evaluate(self, program: Program) -> dict[str, float]:
-        """Carries out a forward-only program; returns the criterion's sums on the last stage, {} elsewhere."""
+        """Run a forward-only program; return the criterion's sums on the last stage, and {} elsewhere."""
         self.stage.train(False)
         kept, busy_s = self.stage.take_sums(), self._busy_s
         try:
@@ -243,9 +253,9 @@ class Executor:
 
     def _run(self, program: Program, handlers: Handlers) -> None:
         record, updated = self.hooks.record, self.hooks.updated
-        update = Op.UPDATE  # a look at an enum is a call in older versions of Python
-        begin = self.flight_recorder.begun.append
-        for action in self._exchanged(program) if self._ordered else self._announced(program):
+        update = Op.UPDATE  # an enum lookup is slow in older versions of Python
+        begin = self.flight_recorder.started.append
+        for action in self._run_exchanges(program) if self._ordered else self._post_receives(program):
             op = action.op
             start = perf_counter()
             begin((action, start))
@@ -259,41 +269,41 @@ class Executor:
             if op is update and updated is not None:
                 updated(action.microbatch)
         begin((None, perf_counter()))
-        assert not self.left(), f"nobody has fetched {self.left()}"
+        assert not self.pending(), f"micro-batches were left unconsumed: {self.pending()}"
 
     def _after_waiting(self, action: Action, start: float) -> float:
-        """When it would have begun if all weights had been there; the wait for them is recorded as one before it."""
+        """Return the action's start without its wait for weights, which is recorded as a separate span."""
         waited_s, self.stage.waited_s = self.stage.waited_s, 0.0
         if waited_s and self.hooks.record is not None:
             self.hooks.record(action._replace(op=Op.PACE), start, start + waited_s)
         return start + waited_s
 
-    def left(self) -> dict[str, list[int]]:
-        """Micro-batches that are still in some book of this executor or its stage; {} between two programs."""
+    def pending(self) -> dict[str, list[int]]:
+        """Return the micro-batches that are still buffered or in flight; {} between two programs."""
         in_flight = self.stage.in_flight
-        books = {name: numbers for mail in self._mail.values() for name, numbers in mail.left().items()}
-        return books | ({"in flight": in_flight} if in_flight else {})
+        buffered = {name: numbers for buffers in self._buffers.values() for name, numbers in buffers.pending().items()}
+        return buffered | ({"in flight": in_flight} if in_flight else {})
 
-    def _exchanged(self, program: Program) -> Program:
-        """Carries out the exchanges of an ordered program, which traces leave out, and yields its other actions.
+    def _run_exchanges(self, program: Program) -> Program:
+        """Run the exchanges of an ordered program, which traces omit, and yield its other actions.
 
-        It must not read ahead: that may wait for a batch number which the first stage sends only after an exchange.
+        It must not read ahead: that may wait for a batch index which the first stage sends only after an exchange.
         """
         for action in program:
             traits = action.op.traits
             if traits.is_exchange:
-                self.flight_recorder.begun.append((action, perf_counter()))
+                self.flight_recorder.started.append((action, perf_counter()))
                 self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
             else:
                 yield action
 
-    def _announced(self, program: Program) -> Program:
-        """The same actions, each when those some way ahead are known: the transport hears which messages will come."""
+    def _post_receives(self, program: Program) -> Program:
+        """Yield the same actions, reading ahead to post the receives early."""
         ahead: deque[Action] = deque()
         for action in program:
             op, microbatch, stage = action
-            if op in _EXPECTED:
-                source, channel, _ = self._mail[stage].ways[op]
+            if op in _POSTED:
+                source, channel, _ = self._buffers[stage].routes[op]
                 self.transport.post(source, channel, microbatch)
             ahead.append(action)
             if len(ahead) > self._look_ahead:
@@ -304,83 +314,88 @@ class Executor:
 
     def _load(self, action: Action) -> None:
         _, microbatch, stage = action
-        mail = self._mail[stage]
-        if mail.first and self.hooks.inputs is not None:
-            mail.inputs[microbatch] = self.hooks.inputs(microbatch)
-        if mail.last and self.hooks.targets is not None:
-            mail.targets[microbatch] = self.hooks.targets(microbatch)
+        buffers = self._buffers[stage]
+        if buffers.first and self.hooks.inputs is not None:
+            buffers.inputs[microbatch] = self.hooks.inputs(microbatch)
+        if buffers.last and self.hooks.targets is not None:
+            buffers.targets[microbatch] = self.hooks.targets(microbatch)
 
     def _receive(self, action: Action) -> None:
         op, microbatch, stage = action
-        source, channel, book = self._mail[stage].ways[op]
-        book[microbatch] = self.transport.recv(source, channel, microbatch)
+        source, channel, buffer = self._buffers[stage].routes[op]
+        buffer[microbatch] = self.transport.recv(source, channel, microbatch)
 
     def _send(self, action: Action) -> None:
         op, microbatch, stage = action
-        to, channel, book = self._mail[stage].ways[op]
-        self.transport.send(to, channel, microbatch, book.pop(microbatch))
+        to, channel, buffer = self._buffers[stage].routes[op]
+        self.transport.send(to, channel, microbatch, buffer.pop(microbatch))
 
     def _forward(self, action: Action) -> None:
         _, microbatch, stage = action
-        mail = self._mail[stage]
-        targets, counts = mail.targets.pop(microbatch, ((), None))
-        outputs = self.stage.forward(microbatch, mail.inputs.pop(microbatch), targets, counts, chunk=mail.chunk)
-        if not mail.last:
-            mail.outputs[microbatch] = outputs
+        buffers = self._buffers[stage]
+        targets, counts = buffers.targets.pop(microbatch, ((), None))
+        outputs = self.stage.forward(microbatch, buffers.inputs.pop(microbatch), targets, counts, chunk=buffers.chunk)
+        if not buffers.last:
+            buffers.outputs[microbatch] = outputs
 
     def _backward(self, action: Action) -> None:
         _, microbatch, stage = action
-        mail = self._mail[stage]
-        gradients = self.stage.backward(microbatch, mail.gradients.pop(microbatch, ()), chunk=mail.chunk)
-        if not mail.first:
-            mail.input_gradients[microbatch] = gradients
+        buffers = self._buffers[stage]
+        gradients = self.stage.backward(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
+        if not buffers.first:
+            buffers.input_gradients[microbatch] = gradients
 
     def _norm(self, action: Action) -> None:
-        """Every worker tells every other the squares of its parameters; all get the same sum, whatever the cut."""
+        """Compute the global gradient norm, independently of the partition, by all-gathering per-parameter squares."""
         mine = self.stage.gradient_squares().cpu()
         others = [worker for worker in range(self.workers) if worker != self.position]
         for worker in others:
             self.transport.send(worker, "N", action.microbatch, (mine,))
         theirs = [self.transport.recv(worker, "N", action.microbatch)[0] for worker in others]
-        self._apply = self.stage.apply_norm(_exact_sum(mine, *theirs))
+        self._apply_update = self.stage.apply_norm(_exact_sum(mine, *theirs))
 
     def _update(self, action: Action) -> None:
-        if self._apply:
-            rate = self._rate(action.microbatch)
+        if self._apply_update:
+            rate = self._learning_rate(action.microbatch)
             with self._guard:
                 self.stage.update(rate)
-        self._apply = True
+        self._apply_update = True
         self.mixer.updated()
 
-    def _rate(self, microbatch: int) -> float:
-        """The learning rate of the next update, which follows this micro-batch."""
+    def _learning_rate(self, microbatch: int) -> float:
+        """Return the learning rate of the next update, which follows this micro-batch."""
         hooks = self.hooks
         return hooks.rate_at(microbatch) if hooks.rate_at else hooks.learning_rate(self.stage.updates)
 
-    def _loans(self, link: int) -> list[BorrowedParameter]:
-        return [loan for name in self._lent[link] for loan in self.stage.borrowed if loan.owner_name == name]
+    def _borrowed_on(self, link: int) -> list[BorrowedParameter]:
+        return [
+            borrowed
+            for name in self._tied_names[link]
+            for borrowed in self.stage.borrowed
+            if borrowed.owner_name == name
+        ]
 
     def _send_tied_gradient(self, action: Action) -> None:
-        gradients = tuple(loan.take_gradient() for loan in self._loans(action.link))
+        gradients = tuple(borrowed.take_gradient() for borrowed in self._borrowed_on(action.link))
         self.transport.send(self._links[action.link][0], "T", action.microbatch, gradients)
 
     def _recv_tied_gradient(self, action: Action) -> None:
         gradients = self.transport.recv(self._links[action.link][1], "T", action.microbatch)
-        for name, gradient in zip(self._lent[action.link], gradients, strict=True):
-            if gradient.numel():  # else the borrower has not used it
+        for name, gradient in zip(self._tied_names[action.link], gradients, strict=True):
+            if gradient.numel():  # otherwise the borrower did not use it
                 self.stage.add_gradient(self.stage.weights.slot_of[name], gradient)
 
     def _send_tied_weight(self, action: Action) -> None:
-        values = tuple(self.stage.value_of(name).clone() for name in self._lent[action.link])
+        values = tuple(self.stage.value_of(name).clone() for name in self._tied_names[action.link])
         self.transport.send(self._links[action.link][1], "W", action.microbatch, values)
 
     def _recv_tied_weight(self, action: Action) -> None:
         values = self.transport.recv(self._links[action.link][0], "W", action.microbatch)
-        for loan, value in zip(self._loans(action.link), values, strict=True):
-            loan.receive(value)
+        for borrowed, value in zip(self._borrowed_on(action.link), values, strict=True):
+            borrowed.receive(value)
 
     def share_tied_weight(self, number: int) -> None:
-        """Between two programs: borrowers take over the newest tied parameters; all workers call this."""
+        """Send the newest tied parameters to their borrowers. All workers call this, between two programs."""
         for link, (owner, borrower) in enumerate(self._links):
             if self.position == owner:
                 self._send_tied_weight(Action(Op.SEND_TIED_WEIGHT, number, link))
@@ -393,32 +408,32 @@ class Executor:
 
     def _evaluate(self, action: Action) -> None:
         _, microbatch, stage = action
-        mail = self._mail[stage]
-        targets, _ = mail.targets.pop(microbatch, ((), None))
-        outputs = self.stage.evaluate(mail.inputs.pop(microbatch), targets, chunk=mail.chunk)
-        if not mail.last:
-            mail.outputs[microbatch] = outputs
+        buffers = self._buffers[stage]
+        targets, _ = buffers.targets.pop(microbatch, ((), None))
+        outputs = self.stage.evaluate(buffers.inputs.pop(microbatch), targets, chunk=buffers.chunk)
+        if not buffers.last:
+            buffers.outputs[microbatch] = outputs
 
     def _acknowledge(self, action: Action) -> None:
-        """What the stage before waits for; the first stage has nobody to answer."""
+        """Stand in for the backward during evaluation: send the previous stage an empty acknowledgement."""
         _, microbatch, stage = action
-        mail = self._mail[stage]
-        mail.gradients.pop(microbatch, None)
-        if not mail.first:
-            mail.input_gradients[microbatch] = ()
+        buffers = self._buffers[stage]
+        buffers.gradients.pop(microbatch, None)
+        if not buffers.first:
+            buffers.input_gradients[microbatch] = ()
 
 
-def _names_by_link(ties: Sequence[Tie], shape: PipelineSpec) -> list[list[str]]:
-    """The names of the parameters that travel over each link of the shape."""
-    if not set(links_of(ties)) <= set(shape.links):
-        raise ValueError(f"tied parameters need Shape(ties={links_of(ties)}); this shape has {shape.links}")
+def _names_by_link(ties: Sequence[Tie], spec: PipelineSpec) -> list[list[str]]:
+    """Return the names of the parameters that each tied-weight link carries."""
+    if not set(links_of(ties)) <= set(spec.links):
+        raise ValueError(f"tied parameters need PipelineSpec(ties={links_of(ties)}); this one has {spec.links}")
     travelling = [tie for tie in ties if not tie.frozen]
-    return [[tie.owner_name for tie in travelling if (tie.owner, tie.borrower) == link] for link in shape.links]
+    return [[tie.owner_name for tie in travelling if (tie.owner, tie.borrower) == link] for link in spec.links]
 
 
 def _exact_sum(*parts: Tensor) -> float:
-    """The sum of all float64 entries, rounded once: the same digits in whatever order and parts they come."""
+    """Return the sum of all float64 entries, rounded once, so that it does not depend on their order or grouping."""
     try:
         return math.fsum(value for part in parts for value in part.tolist())
-    except OverflowError:  # finite squares whose sum is not
+    except OverflowError:  # the squares are finite, but their sum is not
         return math.inf

@@ -1,4 +1,4 @@
-"""What a worker is doing and has just done, for those who want to know why nothing goes on."""
+"""A record of a worker's current and recent actions, for diagnosing hangs."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 
 
 class FlightRecorder:
-    """The actions of one worker, each written down when it begins; any thread may read.
+    """The recent actions of one worker, each recorded when it starts; any thread may read them.
 
     Attributes:
-        begun: (action, when), the newest last; None for an action: the program is over, and what comes next has none.
+        started: (action, start time), newest last. The action None marks the end of a program.
     """
 
-    def __init__(self, worker: int, shape: PipelineSpec) -> None:
-        self._worker, self._shape = worker, shape
-        self.begun: deque[tuple[Action | None, float]] = deque(maxlen=RECENT_ACTIONS + 1)
+    def __init__(self, worker: int, spec: PipelineSpec) -> None:
+        self._worker, self._spec = worker, spec
+        self.started: deque[tuple[Action | None, float]] = deque(maxlen=RECENT_ACTIONS + 1)
 
-    def standing(self, now: float) -> WorkerStatus:
-        """Where the worker stands at this time, on the clock of the entries."""
-        begun = self.begun.copy()
-        if not begun:
+    def status(self, now: float) -> WorkerStatus:
+        """Return the worker's status at time `now`, on the clock of the entries."""
+        started = self.started.copy()
+        if not started:
             return WorkerStatus("getting ready", 0.0, "", ())
-        action, since = begun.pop()
-        before = tuple(str(each) for each, _ in begun if each is not None)
+        action, since = started.pop()
+        before = tuple(str(each) for each, _ in started if each is not None)
         if action is None:
-            return WorkerStatus("between two stretches", now - since, "the other pipelines, or its own stages", before)
+            return WorkerStatus("between two segments", now - since, "the other pipelines, or its own stages", before)
         return WorkerStatus(str(action), now - since, self.waits_for(action), before)
 
     def waits_for(self, action: Action) -> str:
-        """Who has to do something before this action can end; "" where nobody else has a part in it."""
-        traits, shape = action.op.traits, self._shape
-        partner = shape.partner(action, self._worker)
+        """Return whom this action waits for; "" if it is local."""
+        traits, spec = action.op.traits, self._spec
+        partner = spec.partner(action, self._worker)
         if partner is not None or traits.is_exchange:
             worker = action.peer if partner is None else partner.worker
-            return f"{'stage' if shape.stages == shape.workers else 'worker'} {worker}"
+            return f"{'stage' if spec.stages == spec.workers else 'worker'} {worker}"
         if traits.meets == "pipeline":
             return "the other stages"
         return "other pipelines" if traits.needs_others else ""

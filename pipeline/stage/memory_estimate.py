@@ -1,11 +1,11 @@
-"""What a worker needs of memory, worked out from what its blocks cost and from its program, before anything is started.
+"""Estimate a worker's peak memory from its blocks' costs and its program, before anything is started.
 
 weights         the newest version of all parameters
-versions        older ones, for micro-batches that are in flight across updates
-optimiser       momenta, each as large as the weights
-gradients       ┐ at the moment at which the three together are largest, be it in a backward, an update or a stop:
-activations     │ of micro-batches in flight, and what one block's backward needs besides
-communication   ┘ messages on their way, and all that the synchroniser remembers, works on and exchanges
+versions        older versions, for micro-batches that are in flight across updates
+optimiser       moments, each as large as the weights
+gradients       ┐ at the moment when their sum peaks: in a backward, an update or at a sync point
+activations     │ of micro-batches in flight, plus the workspace of one block's backward
+communication   ┘ messages in transit, and the synchroniser's state and buffers
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pipeline.schedules.program import peak_versions, receive_buffers, recompute
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerMemory:
-    """Bytes by what they are for."""
+    """A worker's memory in bytes, by purpose."""
 
     weights: int
     versions: int
@@ -40,7 +40,7 @@ class WorkerMemory:
 
 @dataclass(frozen=True)
 class _HeldStage:
-    """The blocks of one stage; `entering`, `leaving`: bytes of the tensors at its two ends; none leave the last."""
+    """One stage's blocks, and the bytes of its input (`entering`) and output (`leaving`; 0 on the last stage)."""
 
     blocks: Sequence[BlockCost]
     entering: int
@@ -52,21 +52,23 @@ class _HeldStage:
 
     @property
     def kept(self) -> int:
-        """Of one micro-batch from its forward to its backward."""
+        """The bytes that one micro-batch holds from its forward to its backward."""
         return self.entering + sum(block.activation_bytes or 0 for block in self.blocks)
 
     def backward(self, *, fresh: bool) -> Iterator[tuple[int, int]]:
-        """(gradients, activations) of one micro-batch while each block goes back, from the last one to the first.
+        """Yield (gradient bytes, activation bytes) of one micro-batch during each block's backward, last block first.
 
-        fresh: there are no gradients yet, and those of the blocks behind are all.
+        `fresh` means that no gradients have been accumulated yet, so only those of the later blocks exist.
         """
-        kept, done = self.kept + self.leaving, 0  # the stage has its outputs in hand until all is done
+        kept, done = self.kept + self.leaving, 0  # the outputs live until the backward ends
         for block in reversed(self.blocks):
             done += block.parameter_bytes
-            beside = max(0, (block.workspace_bytes or 0) - block.parameter_bytes)  # its gradients are among both
+            workspace = max(
+                0, (block.workspace_bytes or 0) - block.parameter_bytes
+            )  # both figures include its gradients
             if not fresh:
-                beside += block.largest_bytes  # a new gradient lies beside the sum for a moment
-            yield done if fresh else self.weights, kept + beside
+                workspace += block.largest_bytes  # a new gradient briefly coexists with the accumulated one
+            yield done if fresh else self.weights, kept + workspace
             kept -= block.activation_bytes or 0
 
 
@@ -83,27 +85,31 @@ def estimate_memory(
     input_bytes: int = 0,
     recompute: bool = False,
 ) -> WorkerMemory:
-    """What worker `worker` of a pipeline needs at its worst moment, above what its process needs without a model.
+    """Return the peak memory of `worker`, on top of what its process needs without a model.
 
-    counts: blocks per stage. moments: of the optimiser, per parameter: SGD with momentum has 1, AdamW 2. input_bytes:
-    of a micro-batch as the first stage gets it. recompute: forwards are run again, and keep their inputs only. Costs
-    without `activation_bytes` are counted without activations. footprint: of the synchroniser.
+    Args:
+        costs: per block; one without `activation_bytes` is counted without activations.
+        counts: blocks per stage.
+        moments: optimiser state tensors per parameter: 1 for SGD with momentum, 2 for AdamW.
+        footprint: the synchroniser's memory.
+        input_bytes: the size of one micro-batch at the first stage.
+        recompute: forwards are recomputed, and store only their inputs.
     """
     held = _held(costs, counts, shape, worker, input_bytes)
     names = {block.name for stage in held.values() for block in stage.blocks}
     weights = sum(stage.weights for stage in held.values())
-    weights -= sum(each.nbytes for each in tied if each.borrower in names)  # leaves those that are trained here
+    weights -= sum(each.nbytes for each in tied if each.borrower in names)  # tied parameters count at their owner
     borrowed = {each.name: each for each in tied if each.borrower in names and each.owner not in names}.values()
-    feed = range(2 * shape.microbatches * shape.accumulate * shape.stages)  # until the pipe has been full for a while
+    feed = range(2 * shape.microbatches * shape.accumulate * shape.stages)  # long enough to reach the steady state
     steady = replace(shape, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
-    again = recomputed_stages(schedule, steady, worker) if recompute else set()
+    recomputed = recomputed_stages(schedule, steady, worker) if recompute else set()
     training = (
         (gradients, activations, weights * (footprint.exchange if op is Op.UPDATE else footprint.kept))
-        for op, gradients, activations in _moments(held, schedule, steady, worker, feed, again)
+        for op, gradients, activations in _candidate_peaks(held, schedule, steady, worker, feed, recomputed)
     )
     gradients, activations, exchanged = max((*training, (0, 0, weights * footprint.stop)), key=sum)
-    # one is received; and without flushes what is sent waits for the other end, which is some updates behind or ahead
+    # One copy is being received. Without flushes, sent copies also wait for a peer that is some updates away.
     links = bytes_by_link(tied, [cost.name for cost in costs], counts, workers=shape.workers)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
     lent += sum((1 + (not schedule.splits_batches)) * nbytes for (_, to), nbytes in links.items() if to == worker)
@@ -121,7 +127,7 @@ def estimate_memory(
 def bytes_by_link(
     tied: Sequence[TiedSize], blocks: Sequence[str], counts: Sequence[int], *, workers: int
 ) -> dict[TieLink, int]:
-    """The bytes of tied parameters that one worker lends another, for blocks of these names cut into `counts`."""
+    """Return the bytes of tied parameters per (owner, borrower) link, for these blocks partitioned into `counts`."""
     stages = (stage for stage, count in enumerate(counts) for _ in range(count))
     worker = {name: worker_of(stage, workers) for name, stage in zip(blocks, stages, strict=True)}
     sent = {(worker[each.owner], worker[each.borrower], each.name): each.nbytes for each in tied if not each.frozen}
@@ -135,7 +141,7 @@ def bytes_by_link(
 def _held(
     costs: Sequence[BlockCost], counts: Sequence[int], shape: PipelineSpec, worker: int, input_bytes: int
 ) -> dict[int, _HeldStage]:
-    """The stages of a worker, by number."""
+    """Return a worker's stages, by number."""
     found = {}
     for stage in shape.stages_of(worker).values():
         start = sum(counts[:stage])
@@ -146,28 +152,28 @@ def _held(
     return found
 
 
-def _moments(
-    held: dict[int, _HeldStage], schedule: Schedule, shape: PipelineSpec, worker: int, feed: range, again: set[int]
+def _candidate_peaks(
+    held: dict[int, _HeldStage], schedule: Schedule, shape: PipelineSpec, worker: int, feed: range, recomputed: set[int]
 ) -> Iterator[tuple[Op, int, int]]:
-    """(what it does, gradients, activations) at every moment of the worker's program that may be its worst."""
-    in_flight, graded = Counter[int](), set[int]()
-    waiting = {stage: each.entering if stage in again else each.kept for stage, each in held.items()}
+    """Yield (operation, gradient bytes, activation bytes) at every point of the program that may be the peak."""
+    in_flight, with_gradients = Counter[int](), set[int]()
+    waiting = {stage: each.entering if stage in recomputed else each.kept for stage, each in held.items()}
     for action in updates_of(schedule, shape, worker, feed):
         stage = action.stage_on(worker)
         if action.op.traits.ends_graph:
             in_flight[stage] -= 1
         others = sum(waiting[each] * count for each, count in in_flight.items())
-        others_graded = sum(held[each].weights for each in graded - {stage})
+        other_gradients = sum(held[each].weights for each in with_gradients - {stage})
         if action.op.traits.begins_graph:
-            yield action.op, sum(held[each].weights for each in graded), others + held[stage].kept
+            yield action.op, sum(held[each].weights for each in with_gradients), others + held[stage].kept
             in_flight[stage] += 1
         elif action.op.traits.ends_graph:
-            for gradients, activations in held[stage].backward(fresh=stage not in graded):
-                yield action.op, others_graded + gradients, others + activations
-            graded.add(stage)
+            for gradients, activations in held[stage].backward(fresh=stage not in with_gradients):
+                yield action.op, other_gradients + gradients, others + activations
+            with_gradients.add(stage)
         elif action.op is Op.UPDATE:
-            yield action.op, sum(held[each].weights for each in graded), others
-            graded.clear()
+            yield action.op, sum(held[each].weights for each in with_gradients), others
+            with_gradients.clear()
 
 
 def _received_ahead(
@@ -178,7 +184,7 @@ def _received_ahead(
     worker: int,
     feed: range,
 ) -> int:
-    """Bytes of the buffers that NCCL's receives fill ahead of their use, beyond the one that every channel has."""
+    """Return the bytes of the buffers that NCCL receives fill ahead of use, beyond the first of each channel."""
     sizes: dict[Partner | None, int] = {}
     for name, stage in shape.stages_of(worker).items():
         sizes[shape.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)] = held[stage].entering
@@ -190,7 +196,7 @@ def _received_ahead(
 
 
 def _messages(held: dict[int, _HeldStage], shape: PipelineSpec) -> int:
-    """One at every end of a stage that has a neighbour on another worker: the next that arrives, or the last sent."""
+    """Return the bytes of one message at each stage boundary that leads to another worker."""
     if shape.workers == 1:
         return 0
     before = sum(each.entering for stage, each in held.items() if stage > 0)

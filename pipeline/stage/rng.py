@@ -1,6 +1,6 @@
-"""Random numbers that depend on what is computed, not on where: one seed per micro-batch and block.
+"""Seeding per micro-batch and block, so that random numbers do not depend on the partition.
 
-Dropout of micro-batch 5 in block 3 is then the same in one process, in four stages, and when it is recomputed.
+The dropout mask of micro-batch 5 in block 3 is the same in one process, across four stages, and when it is recomputed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 T = TypeVar("T")
-WATCHED = 2  # forwards of a part, before it is believed to draw nothing
+WATCHED = 2  # forwards without RNG use after which a part counts as deterministic
 
 
 class OwnedLock:
@@ -48,7 +48,7 @@ class OwnedLock:
         self.release()
 
 
-GENERATOR_LOCK = OwnedLock()  # the global generators belong to the process; stages may be threads of one
+GENERATOR_LOCK = OwnedLock()  # the global generators are per process, and stages may be its threads
 
 
 def python_and_numpy_states() -> tuple[object, ...]:
@@ -65,49 +65,49 @@ class Generator(Protocol):
 
 
 def generators_of(device: torch.device) -> tuple[Generator, ...]:
-    """Where blocks on `device` may draw from: its own generator, and the host's (layers are skipped by its numbers)."""
+    """Return the generators that blocks on `device` may use: the device's, and the CPU's (as in layer dropping)."""
     if device.type == "cuda":
         return torch.default_generator, torch.cuda.default_generators[device.index or 0]
     return (torch.default_generator,)
 
 
 class SeededCaller:
-    """Calls the parts of a model so that what each draws follows from a seed, in a forward and in its repetition.
+    """Calls the parts of a model under a given seed, so that a forward and its recomputation draw the same numbers.
 
-    A part that draws has the generators for itself (they belong to the process) for as long as it runs. Which parts do
-    is seen by watching the generators while they run for the first times: a module's type does not tell, since any
-    forward may call `F.dropout` or `torch.rand`. Whoever has not drawn is seeded all the same, in case it begins to,
-    but holds up nobody: stages that are threads of one process compute side by side.
+    A part that uses random numbers locks the process's generators while it runs. Which parts do is detected by
+    comparing generator states around their first calls, since any forward may call `F.dropout` or `torch.rand`. The
+    other parts are still seeded, in case they start to, but take no lock, so stages that are threads of one process run
+    concurrently.
     """
 
     def __init__(self, generators: Sequence[Generator]) -> None:
         self._generators = tuple(generators)
-        self._quiet: dict[int, int] = {}  # part -> how often it was watched and drew nothing
+        self._calls_without_rng: dict[int, int] = {}  # part -> calls observed without RNG use
         self._drawing: set[int] = set()
 
     @property
     def drawing(self) -> frozenset[int]:
-        """The parts that were seen to draw."""
+        """The parts that were observed to use random numbers."""
         return frozenset(self._drawing)
 
     def call(self, part: int, seed: int, function: Callable[..., T], *arguments: Any) -> T:
-        """What `function(*arguments)` returns, where part `part` draws the numbers that follow from `seed`."""
-        if self._quiet.get(part, 0) >= WATCHED:
-            if GENERATOR_LOCK.acquire(blocking=False):  # else some other part draws from them now
-                self._sow(seed)
+        """Return `function(*arguments)`, with the generators seeded by `seed`."""
+        if self._calls_without_rng.get(part, 0) >= WATCHED:
+            if GENERATOR_LOCK.acquire(blocking=False):  # otherwise another part is using the generators
+                self._seed(seed)
                 GENERATOR_LOCK.release()
             return function(*arguments)
         with GENERATOR_LOCK:
-            self._sow(seed)
+            self._seed(seed)
             if part in self._drawing:
                 return function(*arguments)
-            before, others = self._states(), python_and_numpy_states()  # samples are read under seeds of those, too
+            before, others = self._states(), python_and_numpy_states()  # data loading seeds these too
             result = function(*arguments)
             unchanged = all(map(torch.equal, before, self._states())) and others == python_and_numpy_states()
             self._note(part, drew=not unchanged)
         return result
 
-    def _sow(self, seed: int) -> None:
+    def _seed(self, seed: int) -> None:
         for generator in self._generators:
             generator.manual_seed(seed)
 
@@ -118,4 +118,4 @@ class SeededCaller:
         if drew:
             self._drawing.add(part)
         else:
-            self._quiet[part] = self._quiet.get(part, 0) + 1
+            self._calls_without_rng[part] = self._calls_without_rng.get(part, 0) + 1

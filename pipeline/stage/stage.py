@@ -1,10 +1,10 @@
-"""A stage at work: its micro-batches in flight, its weight versions and its optimiser. It knows no neighbours.
+"""A stage: its micro-batches in flight, its weight versions and its optimiser. It does no communication.
 
-forward(5, inputs)   -> outputs       remembers the graph, and the weights it ran with
-backward(5, grads)   -> input grads   through those weights; gradients add up in `weights.gradients`
-update(lr)                            applies them to the newest weights
+    forward(5, inputs)   -> outputs       keeps the graph, and the weight version it used
+    backward(5, grads)   -> input grads   through that version; gradients accumulate in `weights.gradients`
+    update(lr)                            `optimizer.step()` on the newest version
 
-Where a worker holds several stages of the model, each is a `Chunk`; weights, optimiser and updates are common to all.
+If a worker holds several stages of the model, each is a `Chunk`; they share the weights, optimiser and updates.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "
 
 @dataclass
 class _RunningSums:
-    """Metrics added up on the device, read only when somebody asks."""
+    """Metric sums that stay on the device until they are read."""
 
     values: dict[str, Tensor] = field(default_factory=dict)
 
@@ -54,15 +54,15 @@ class _RunningSums:
 
 
 class Stage:
-    """What a worker holds of a model, with its weights and its optimiser: a run of neighbouring blocks, or several.
+    """One worker's part of a model, with its weights and optimiser: one or more runs of consecutive blocks.
 
     Args:
         chunks: one per stage of the model that is held here, in order.
-        optimizer: makes a torch optimiser of one or two parameter groups.
-        borrowed: full name here -> full name of the owner, for parameters another worker owns.
-        aliases: names that are other names of tied parameters; never part of `model_state()`.
+        optimizer: builds a torch optimiser from one or two parameter groups.
+        borrowed: full name here -> the owner's full name, for parameters that another worker owns.
+        aliases: secondary names of tied parameters; never part of `model_state()`.
         owners: such a name -> the name under which the parameter is part of `model_state()`.
-        ties: what the workers of the pipeline lend to each other.
+        ties: the tied parameters that the pipeline's workers share.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Stage:
         self.train(True)  # from_pretrained gives eval mode; and a module's own `train` may freeze parameters
         self.borrowed = borrow(self.modules, borrowed or {})
         self._aliases = aliases.union(borrowed or {}, owners or {})
-        fixed = {tie.owner_name for tie in ties if tie.frozen}  # other workers have copies that are never renewed
+        fixed = {tie.owner_name for tie in ties if tie.frozen}  # their copies on other workers are never refreshed
         unfreezable = {
             name for name in self._parameters_of(may_unfreeze) if (owners or {}).get(name, name) not in fixed
         }
@@ -100,20 +100,20 @@ class Stage:
         )
         self._states: list[dict[str, Any]] = [{} for _ in leaves]  # one per slot, common to all versions
         self._leaves_of: dict[int, list[list[nn.Parameter]]] = {}
-        self._adopt(self.weights.newest)
+        self._register_version(self.weights.newest)
         self._sums = _RunningSums()
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
         self.scaler = LossScaler(scale=scale, growth_interval=self.options.loss_scale_growth)
         self._deferred = deferred_norms(self.modules)
-        self._still = RLock()  # held while running statistics are written, and while somebody copies them
-        self.name_of: Callable[[int], int] = lambda microbatch: microbatch  # by which random numbers are drawn
+        self._statistics_lock = RLock()  # held while running statistics are written or copied
+        self.name_of: Callable[[int], int] = lambda microbatch: microbatch  # the number that seeds its forward
         self.updates = 0
         self.skipped_updates = 0
-        self.waited_s = 0.0  # by the forward under way, for weights that were still on theirs
-        self._draws = SeededCaller(generators_of(device))
+        self.waited_s = 0.0  # time that the current forward has waited for weights
+        self._seeded = SeededCaller(generators_of(device))
 
     def _prepare(self, chunk: Chunk) -> None:
-        """Changes its blocks as the options ask, and settles how they are called."""
+        """Apply the options to the chunk's blocks, and build their callables."""
         options = self.options
         chunk.blocks = [prepared(block, options) for block in chunk.blocks]
         wrap = compiler(options.compile_backend) if options.compile else (lambda module: module)
@@ -125,15 +125,15 @@ class Stage:
             chunk.statistics = BufferBackup(chunk.modules)
 
     def _parameters_of(self, chosen: Callable[[nn.Module], bool]) -> set[str]:
-        """The full names of the parameters of the chosen blocks."""
+        """Return the full names of the parameters of the chosen blocks."""
         return {name for name, _, _ in parameter_refs(each for each in self.modules if chosen(each[1]))}
 
     @cached_property
     def late_gradient_names(self) -> frozenset[str]:
-        """Slots whose gradient is not final when autograd first announces it, so that it must not leave early.
+        """The parameters whose gradient is not final when autograd's hook first fires, and so must not be sent early.
 
-        Borrowers add to that of a tied parameter, a recomputation may announce one twice, and a sparse one is made
-        dense after the backward.
+        Borrowers add to a tied parameter's gradient, a recomputation may fire the hook twice, and a sparse gradient is
+        made dense after the backward.
         """
         names = self._parameters_of(may_recompute) | self._parameters_of(may_be_sparse)
         names |= {tie.owner_name for tie in self.ties if not tie.frozen}
@@ -145,46 +145,47 @@ class Stage:
     def forward(
         self, microbatch: int, inputs: Tensors, targets: Tensors = (), counts: Any = None, *, chunk: int = 0
     ) -> Tensors:
-        """Outputs for the next stage, detached; on the last stage the loss, (1,) tensor of shape ().
+        """Run a forward; return the detached outputs for the next stage, or `(loss,)` on the last stage.
 
-        Floating inputs of all stages but the first get gradients.
+        Floating-point inputs require gradients on all stages but the first.
         """
-        here = self.chunks[chunk]
-        inputs = tuple(self._placed(tensor, here) for tensor in inputs)
-        if not here.first:
+        local = self.chunks[chunk]
+        inputs = tuple(self._to_device(tensor, local) for tensor in inputs)
+        if not local.first:
             inputs = tuple(_leaf(tensor) for tensor in inputs)
         entry = InFlight(inputs, (), self.weights.hold(), [loan.leaf for loan in self.borrowed], targets, counts)
-        here.in_flight[microbatch] = entry
-        if here.statistics is not None:
+        local.in_flight[microbatch] = entry
+        if local.statistics is not None:
             with torch.no_grad():  # on copies, since an in-place operation must not be applied twice
-                return self._compute(here, microbatch, entry, tuple(tensor.clone() for tensor in inputs))
-        entry.outputs = self._compute(here, microbatch, entry, inputs)
+                return self._compute(local, microbatch, entry, tuple(tensor.clone() for tensor in inputs))
+        entry.outputs = self._compute(local, microbatch, entry, inputs)
         return tuple(output.detach() for output in entry.outputs)
 
     def backward(self, microbatch: int, gradients: Tensors = (), *, chunk: int = 0) -> Tensors:
-        """Gradients of the floating inputs, given those of the floating outputs (none on the last stage).
+        """Run a backward from the gradients of the floating-point outputs (none on the last stage).
 
-        A tensor without elements stands for no gradient: the loss does not depend on that input or output.
+        Returns the gradients of the floating-point inputs. An empty tensor stands for "no gradient", in both
+        directions.
         """
-        here = self.chunks[chunk]
-        entry = here.in_flight.pop(microbatch)
+        local = self.chunks[chunk]
+        entry = local.in_flight.pop(microbatch)
         with self._weights_of(entry):  # for --recompute, and for torch.utils.checkpoint inside a block
-            if here.statistics is not None:
-                self._forward_again(here, here.statistics, microbatch, entry)
-            outputs, given = self._roots(here, entry, gradients)
+            if local.statistics is not None:
+                self._recompute(local, local.statistics, microbatch, entry)
+            outputs, given = self._roots(local, entry, gradients)
             self.weights.lend_gradients(entry.version)
-            if outputs:  # else all that leads to them is frozen
-                with GENERATOR_LOCK if self._recomputes else nullcontext():  # checkpoint sets the generators back
+            if outputs:  # otherwise everything upstream is frozen
+                with GENERATOR_LOCK if self._recomputes else nullcontext():  # checkpoint rewinds the generators
                     torch.autograd.backward(outputs, given)
         self.weights.collect_gradients(entry.version)
         self.weights.release(entry.version)
-        if here.first:
+        if local.first:
             return ()
         return tuple(_gradient_of(tensor) for tensor in entry.inputs if tensor.requires_grad)
 
     @contextmanager
     def _weights_of(self, entry: InFlight) -> Iterator[None]:
-        """Puts the weights of a micro-batch's forward into the modules, and collects the borrowed ones' gradients."""
+        """Install the weights that a micro-batch's forward used; on exit, collect the borrowed ones' gradients."""
         for loan, leaf in zip(self.borrowed, entry.loans, strict=True):
             leaf.grad = loan.gradient
             loan.install(leaf)
@@ -194,8 +195,8 @@ class Stage:
             loan.gradient, leaf.grad = leaf.grad, None
             loan.install(loan.leaf)
 
-    def _roots(self, here: Chunk, entry: InFlight, gradients: Tensors) -> tuple[list[Tensor], list[Tensor | None]]:
-        if here.criterion is not None:
+    def _roots(self, local: Chunk, entry: InFlight, gradients: Tensors) -> tuple[list[Tensor], list[Tensor | None]]:
+        if local.criterion is not None:
             scale = self.scaler.scale
             if not entry.outputs[0].requires_grad:
                 return [], []
@@ -206,69 +207,69 @@ class Stage:
         ]
         return [out for out, _ in pairs], [grad for _, grad in pairs]
 
-    def _forward_again(self, here: Chunk, statistics: BufferBackup, microbatch: int, entry: InFlight) -> None:
-        """Recomputes with the weights and random numbers of the first time; statistics are not counted twice."""
-        with self._still:
+    def _recompute(self, local: Chunk, statistics: BufferBackup, microbatch: int, entry: InFlight) -> None:
+        """Repeat the forward with the same weights and random numbers, without counting its statistics twice."""
+        with self._statistics_lock:
             statistics.keep()
             sums, self._sums = self._sums, _RunningSums()
-            entry.outputs = self._compute(here, microbatch, entry, entry.inputs)
+            entry.outputs = self._compute(local, microbatch, entry, entry.inputs)
             self._sums = sums
             statistics.restore()
 
-    def _compute(self, here: Chunk, microbatch: int, entry: InFlight, inputs: Tensors) -> Tensors:
+    def _compute(self, local: Chunk, microbatch: int, entry: InFlight, inputs: Tensors) -> Tensors:
         name = self.name_of(microbatch)
-        with self._still, self._autocast():
-            outputs = self._chain(here, inputs, name)
+        with self._statistics_lock, self._autocast():
+            outputs = self._run_blocks(local, inputs, name)
             self.weights.reclaim(entry.version)
-            if here.criterion is None:
+            if local.criterion is None:
                 return outputs
-            after = here.blocks[-1].index + 1
-            loss, sums = self._call(after, name, here.criterion, outputs, entry.targets, entry.counts)
+            after = local.blocks[-1].index + 1
+            loss, sums = self._call(after, name, local.criterion, outputs, entry.targets, entry.counts)
         self._sums.add(sums)
         return (loss,)
 
-    def _chain(self, here: Chunk, tensors: Tensors, microbatch: int | None) -> Tensors:
-        value = from_inputs(tensors) if here.first else unpack(tuple(map(writable, tensors)))
-        for index, call in here.steps:
+    def _run_blocks(self, local: Chunk, tensors: Tensors, microbatch: int | None) -> Tensors:
+        value = from_inputs(tensors) if local.first else unpack(tuple(map(writable, tensors)))
+        for index, call in local.steps:
             if self.weights.late:
                 self.waited_s += self.weights.reach(self._slots_of[index])
             value = call(value) if microbatch is None else self._call(index, microbatch, call, value)
-        return pack(value, str(here.blocks[-1].index)) if here.criterion is None else to_outputs(value)
+        return pack(value, str(local.blocks[-1].index)) if local.criterion is None else to_outputs(value)
 
     @cached_property
     def _slots_of(self) -> dict[int, list[int]]:
-        """Which parameters each block looks for."""
+        """Block index -> the slots of the parameters that it uses."""
         homes = [{id(module) for module, _ in slot.homes} for slot in self.weights.slots]
         blocks = {block.index: block.module for chunk in self.chunks for block in chunk.blocks}
         parts = {index: set(map(id, module.modules())) for index, module in blocks.items()}
         return {index: [slot for slot, home in enumerate(homes) if home & inside] for index, inside in parts.items()}
 
     def _call(self, part: int, microbatch: int, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Block `part`, or the criterion after the last one, with random numbers of its own for this micro-batch."""
+        """Call block `part`, or the criterion after the last block, with its own seed for this micro-batch."""
         seed = draw(self.options.seed, self.options.pipeline, microbatch, part)
-        return self._draws.call(part, seed, function, *arguments)
+        return self._seeded.call(part, seed, function, *arguments)
 
     def _autocast(self) -> AbstractContextManager[Any]:
         if self.options.amp is None:
             return nullcontext()
         return torch.autocast(self.device.type, dtype=self.options.amp)
 
-    def _placed(self, tensor: Tensor, here: Chunk) -> Tensor:
-        if here.first and self.options.channels_last and tensor.dim() == 4:
+    def _to_device(self, tensor: Tensor, local: Chunk) -> Tensor:
+        if local.first and self.options.channels_last and tensor.dim() == 4:
             return tensor.to(self.device, memory_format=torch.channels_last, non_blocking=True)
         return tensor.to(self.device, non_blocking=True)
 
     @property
     def in_flight(self) -> list[int]:
-        """Micro-batches between their forward and their backward; one comes once per stage that it is in flight on."""
+        """The micro-batches between forward and backward, listed once per chunk."""
         return [microbatch for chunk in self.chunks for microbatch in chunk.in_flight]
 
     # --- updates
 
     def gradient_squares(self) -> Tensor:
-        """Sum of squares of the accumulated gradient of each parameter this stage owns, unscaled: (slots,) float64.
+        """Return the squared norm of each owned parameter's accumulated gradient, unscaled: (slots,) float64.
 
-        Each is a matter of its parameter alone, so that it has the same digits wherever the model is cut.
+        Each depends on its parameter alone, so it has the same bits under any partition.
         """
         gradients = self.weights.all_gradients()
         squares = torch.zeros(len(gradients), dtype=torch.float64, device=self.device)
@@ -279,7 +280,7 @@ class Stage:
         return squares
 
     def apply_norm(self, squared: float) -> bool:
-        """Unscales and clips by the norm of the whole gradient; False if the update must be skipped (overflow)."""
+        """Unscale and clip the gradients, given the global squared norm; return False to skip the update (overflow)."""
         finite = squared == squared and squared != float("inf")
         factor = 1.0 / self.scaler.scale
         if finite and self.options.max_norm is not None:
@@ -289,7 +290,7 @@ class Stage:
         if not finite and self.options.amp is torch.float16:
             self.weights.forget_gradients()
             self.skipped_updates += 1
-            self._commit()
+            self._commit_statistics()
             return False
         present = [gradient for gradient in self.weights.gradients if gradient is not None]
         if factor != 1.0 and present:  # a stage may have no parameters
@@ -309,7 +310,7 @@ class Stage:
         else:  # the gradients are still arriving from servers: the next forward steps each block as it reaches it
             weights.change(partial(self._step, leaves, gradients))
         weights.forget_gradients()
-        self._commit()
+        self._commit_statistics()
         self.updates += 1
 
     def _step(self, leaves: Sequence[Tensor], gradients: Sequence[Tensor | None], slots: Collection[int]) -> None:
@@ -321,29 +322,29 @@ class Stage:
             leaves[slot].grad = None
 
     def _check_still_frozen(self) -> None:
-        """A parameter that was frozen at the start has no place in the optimiser and in what replicas exchange."""
-        graded = [name for name, parameter in self.weights.frozen.items() if parameter.grad is not None]
-        graded += [loan.name for loan in self.borrowed if loan.gradient is not None]  # which no link has carried
-        if graded:
+        """Reject a gradient for a parameter that was frozen at the start, and so is neither optimised nor synced."""
+        with_gradient = [name for name, parameter in self.weights.frozen.items() if parameter.grad is not None]
+        with_gradient += [loan.name for loan in self.borrowed if loan.gradient is not None]  # no link has carried these
+        if with_gradient:
             raise UserError(
-                f"{graded[0]} was frozen when training began, and has a gradient now; build it with "
+                f"{with_gradient[0]} was frozen when training began, and has a gradient now; build it with "
                 "requires_grad=True, and detach it in the forward until it is to be trained"
             )
 
-    def _commit(self) -> None:
-        with self._still:
+    def _commit_statistics(self) -> None:
+        with self._statistics_lock:
             for norm in self._deferred:
                 norm.commit()
 
     def _follow_newest(self) -> None:
-        """Points the optimiser at the leaves of the newest version; its state is common to all versions."""
+        """Point the optimiser at the newest version's leaves; all versions share its state."""
         version = self.weights.newest
-        groups = self._leaves_of.get(id(version)) or self._adopt(version)
+        groups = self._leaves_of.get(id(version)) or self._register_version(version)
         for group, leaves in zip(self.optimizer.param_groups, groups, strict=True):
             group["params"] = leaves
 
-    def _adopt(self, version: Version) -> list[list[nn.Parameter]]:
-        """Gives the leaves of a version that is new to the optimiser the one state there is per parameter."""
+    def _register_version(self, version: Version) -> list[list[nn.Parameter]]:
+        """Register a new version's leaves with the optimiser, under the shared per-parameter state."""
         for leaf, state in zip(version.leaves, self._states, strict=True):
             self.optimizer.state[leaf] = state
         groups = [[version.leaves[index] for index in group["slots"]] for group in self._groups]
@@ -353,18 +354,18 @@ class Stage:
     # --- mixing with replicas
 
     def make_writable(self) -> None:
-        """Makes sure that the newest weights may be written to; micro-batches in flight keep theirs."""
+        """Make the newest weights safe to modify; micro-batches in flight keep their version."""
         if self.weights.make_writable():
             self._follow_newest()
 
     @property
     def optimizer_states(self) -> list[dict[str, Any]]:
-        """What the optimiser remembers of each parameter, live, after the last update."""
+        """The live optimiser state of each parameter, after the last update."""
         self.weights.reach()
         return self._states
 
     def optimizer_tensors(self) -> list[Tensor]:
-        """The optimiser's state that is shaped like its parameter (momentum, moments), in the order of parameters.
+        """Return the optimiser's parameter-shaped state tensors (momentum, moments), in parameter order.
 
         A parameter that has had no gradient yet gets zeros, since another replica may have used it.
         """
@@ -373,21 +374,21 @@ class Stage:
         return [tensor for leaf, state in states for tensor in momenta(state, leaf)]
 
     def reset_momentum(self) -> None:
-        """Makes the optimiser forget what it has learnt of the gradients."""
+        """Zero the optimiser's momenta and step counts."""
         reset(self._parameter_states())
 
     def _parameter_states(self) -> list[tuple[nn.Parameter, dict[str, Any]]]:
         return list(zip(self.weights.newest.leaves, self.optimizer_states, strict=True))
 
     def leaf_and_group(self, slot: int) -> tuple[nn.Parameter, dict[str, Any]]:
-        """The newest leaf of a parameter, and the optimiser's group that it is in."""
+        """Return a parameter's newest leaf, and its optimiser group."""
         groups = zip(self._groups, self.optimizer.param_groups, strict=True)
         return self.weights.newest.leaves[slot], next(group for slots, group in groups if slot in slots["slots"])
 
     def floating_buffers(self) -> list[Tensor]:
-        """Running means and variances, live, past autograd: it saved them with micro-batches but never reads them.
+        """Return the live running means and variances as `.data`, since autograd saves but never reads them.
 
-        What a stage forgets at its end (deferred statistics that are not complete) is not among them.
+        Non-persistent buffers, such as uncommitted deferred statistics, are left out.
         """
         return floating_buffers(self.modules)
 
@@ -395,14 +396,14 @@ class Stage:
 
     @torch.no_grad()
     def evaluate(self, inputs: Tensors, targets: Tensors = (), *, chunk: int = 0) -> Tensors:
-        """Forward with the newest weights and running statistics; the last stage adds to its sums."""
-        here = self.chunks[chunk]
+        """Run a forward with the newest weights and without gradients; the last stage adds to its metric sums."""
+        local = self.chunks[chunk]
         with self._autocast():
-            outputs = self._chain(here, tuple(self._placed(tensor, here) for tensor in inputs), None)
+            outputs = self._run_blocks(local, tuple(self._to_device(tensor, local) for tensor in inputs), None)
             self.weights.reclaim(self.weights.newest)
-            if here.criterion is None:
+            if local.criterion is None:
                 return outputs
-            _, sums = here.criterion(outputs, targets, here.criterion.count(targets))
+            _, sums = local.criterion(outputs, targets, local.criterion.count(targets))
         self._sums.add(sums)
         return ()
 
@@ -411,23 +412,23 @@ class Stage:
             module.train(training)
 
     def add_gradient(self, slot: int, gradient: Tensor) -> None:
-        """Adds the gradient that a borrower of parameter `slot` computed."""
+        """Add the gradient that a borrower of parameter `slot` computed."""
         self.weights.add_gradient(slot, gradient)
 
     def value_of(self, name: str) -> Tensor:
-        """The newest value of a parameter that this stage owns, by its full name."""
+        """Return the newest value of a parameter that this stage owns, by its full name."""
         return self.weights.value(name)
 
     def take_sums(self) -> dict[str, Tensor]:
-        """The criterion's sums since the last call, still on the device; {} where there is no criterion."""
+        """Return and reset the criterion's sums, which stay on the device; {} without a criterion."""
         return self._sums.take()
 
     def restore_sums(self, sums: dict[str, Tensor]) -> None:
-        """Goes on from sums taken earlier (an evaluation came in between)."""
+        """Continue from sums that were taken before an evaluation."""
         self._sums.values = sums
 
     def model_state(self) -> dict[str, Tensor]:
-        """Parameters and persistent buffers under 'model.' and the unsplit model's names; views of the live tensors."""
+        """Return views of the parameters and persistent buffers, keyed by 'model.' + their name in the whole model."""
         weights, leaves = self.weights, self.weights.newest.leaves
         state = model_state(self.modules, self._aliases)
         # A backward may have an older version in the modules, and a tied parameter may have its name elsewhere.
@@ -440,27 +441,27 @@ class Stage:
         }
 
     def snapshot(self, live: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Copies, on the CPU, of these tensors of a state, for another thread that keeps updates away meanwhile.
+        """Return CPU copies of these state tensors; called by another thread, which blocks updates meanwhile.
 
-        Running statistics are those between two forwards, which wait for no more than this small part of the copy.
+        Running statistics are copied between two forwards, which wait only for that small part of the copy.
         """
         statistics = buffer_names(self.modules) & live.keys()
-        with self._still:
+        with self._statistics_lock:
             copies = {name: copied(live[name]) for name in statistics}
         return {name: copies[name] if name in copies else copied(tensor) for name, tensor in live.items()}
 
     def borrowed_state(self) -> dict[str, Tensor]:
-        """Where to put a borrowed parameter when weights are loaded: 'model.' + its owner's name."""
+        """Return the borrowed parameters as targets for loading weights, keyed by 'model.' + the owner's name."""
         return {f"model.{loan.owner_name}": loan.leaf.detach() for loan in self.borrowed}
 
     def frozen_copies(self) -> dict[str, Tensor]:
-        """The part of `borrowed_state` that the owner never sends, and that a joining replica has to be given."""
+        """Return the part of `borrowed_state` that the owner never sends, and that a joining replica must be given."""
         frozen = {f"model.{tie.owner_name}" for tie in self.ties if tie.frozen}
         return {name: tensor for name, tensor in self.borrowed_state().items() if name in frozen}
 
 
 def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str, Any]]:
-    """Slot numbers per parameter group; the second group has no weight decay."""
+    """Return the slots of each parameter group; the second group has no weight decay."""
     if decay_norm_and_bias:
         return [{"slots": list(range(len(weights.slots)))}]
     flat = [index for index, slot in enumerate(weights.slots) if len(slot.shape) <= 1]

@@ -1,8 +1,8 @@
-"""What the modules of a stage hold, under the names of the unsplit model: parameters, and buffers beside them.
+"""The parameters and buffers of a stage's modules, under their names in the whole model.
 
-model.layer1.0.conv1.weight                  a parameter: the optimiser moves it (`weights.py`)
-model.layer1.0.bn1.running_mean              a floating buffer: forwards move it, replicas average it
-model.layer1.0.bn1.num_batches_tracked       another buffer: stands in checkpoints
+model.layer1.0.conv1.weight                  a parameter: the optimiser updates it (`weights.py`)
+model.layer1.0.bn1.running_mean              a floating-point buffer: forwards update it, replicas average it
+model.layer1.0.bn1.num_batches_tracked       any other buffer: only saved in checkpoints
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Modules = Sequence[tuple[str, nn.Module]]  # (prefix of its names, module)
 
 
 def model_state(modules: Modules, aliases: frozenset[str]) -> dict[str, Tensor]:
-    """Parameters and persistent buffers, but for those named in `aliases`; views of the live tensors."""
+    """Return views of the parameters and persistent buffers, except those named in `aliases`."""
     return {
         f"model.{prefix}{name}": tensor
         for prefix, module in modules
@@ -26,12 +26,12 @@ def model_state(modules: Modules, aliases: frozenset[str]) -> dict[str, Tensor]:
 
 
 def buffer_names(modules: Modules) -> set[str]:
-    """Names of all buffers (running statistics), as in `model_state`."""
+    """Return the names of all buffers (running statistics), as in `model_state`."""
     return {f"model.{prefix}{name}" for prefix, module in modules for name, _ in module.named_buffers()}
 
 
 def floating_buffers(modules: Modules) -> list[Tensor]:
-    """Persistent ones, each once: live, past autograd."""
+    """Return the `.data` of each persistent floating-point buffer."""
     parts = [part for _, module in modules for part in module.modules()]
     kept = [
         buffer.data
@@ -43,18 +43,19 @@ def floating_buffers(modules: Modules) -> list[Tensor]:
 
 
 def copied(tensor: Tensor) -> Tensor:
-    """A copy on the CPU, without a graph."""
+    """Return a detached copy on the CPU."""
     return tensor.detach().to("cpu", copy=True)
 
 
 class BufferBackup:
-    """Buffers of a stage (running statistics), kept and restored around a recomputation; one kernel per dtype."""
+    """Saves and restores a stage's buffers (running statistics) around a recomputation, with one kernel per dtype."""
 
     def __init__(self, modules: Modules) -> None:
         live: dict[torch.dtype, list[Tensor]] = {}
         for _, module in modules:
             for buffer in module.buffers():
-                live.setdefault(buffer.dtype, []).append(buffer.data)  # past autograd, which saved but never reads them
+                # `.data`: autograd saves these but never reads them
+                live.setdefault(buffer.dtype, []).append(buffer.data)
         self._pairs = [(tensors, [torch.empty_like(tensor) for tensor in tensors]) for tensors in live.values()]
 
     def keep(self) -> None:

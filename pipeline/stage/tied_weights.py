@@ -1,11 +1,11 @@
-r"""Parameters that several workers use: one trains them, the others borrow copies that they never update.
+r"""Tied parameters that several workers use: the owner trains them, and the borrowers hold read-only copies.
 
     owner      F0 B0 ------- + -- update --- F1       updates with the sum of all gradients
                             /             \
-    borrower   F0 B0 gradient              F1         forwards with the version that the owner forwarded with
+    borrower   F0 B0 gradient              F1         uses the version that the owner's forward used
 
-The owner is the worker of the first block that uses the parameter. All parameters that one worker lends to another
-travel in one message, over a *link*. A frozen parameter never changes, so it does not travel.
+The owner is the worker of the first block that uses the parameter. All parameters that one worker shares with another
+are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pipeline.stage.weights import ParameterRef, new_leaf, parameter_refs
 
 @dataclass(frozen=True)
 class Tie:
-    """A parameter that one worker lends to another: its name in checkpoints, and its name at the borrower."""
+    """A parameter that `borrower` gets from `owner`, with its name in checkpoints and its name at the borrower."""
 
     owner: int
     borrower: int
@@ -31,13 +31,13 @@ class Tie:
 
 
 def links_of(ties: Iterable[Tie]) -> tuple[TieLink, ...]:
-    """The pairs (owner, borrower) of workers between which something travels, in a fixed order."""
+    """Return the sorted (owner, borrower) pairs of workers that exchange tied parameters."""
     return tuple(sorted({(tie.owner, tie.borrower) for tie in ties if not tie.frozen}))
 
 
 @dataclass
 class BorrowedParameter:
-    """A parameter whose owner is another worker: the copy in use here, and its gradient since the last update."""
+    """The local copy of a parameter that another worker owns, and its gradient since the last update."""
 
     name: str
     owner_name: str
@@ -46,7 +46,7 @@ class BorrowedParameter:
     gradient: Tensor | None = None
 
     def receive(self, value: Tensor) -> None:
-        """Uses the owner's new version from the next forward on; micro-batches in flight keep theirs."""
+        """Use the owner's new version from the next forward on; micro-batches in flight keep theirs."""
         self.leaf = new_leaf(value, like=self.leaf)
         self.install(self.leaf)
 
@@ -55,13 +55,13 @@ class BorrowedParameter:
             module._parameters[name] = leaf
 
     def take_gradient(self) -> Tensor:
-        """The gradient since the last call; a tensor without elements if there was none."""
+        """Return and clear the accumulated gradient; an empty tensor if there is none."""
         gradient, self.gradient = self.gradient, None
         return self.leaf.new_empty(0) if gradient is None else gradient.to_dense()
 
 
 def borrow(modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str]) -> list[BorrowedParameter]:
-    """One `BorrowedParameter` per parameter of these modules (prefix, module) that another worker owns.
+    """Return one `BorrowedParameter` per parameter of these (prefix, module) pairs that another worker owns.
 
     Args:
         borrowed: full name here -> the owner's name.
@@ -71,5 +71,5 @@ def borrow(modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str]
         if name in borrowed:
             loans.setdefault(borrowed[name], BorrowedParameter(name, borrowed[name], [], parameter)).homes.append(home)
     for loan in loans.values():
-        loan.receive(loan.leaf.detach())  # a leaf of its own, since workers that are threads may have the same
+        loan.receive(loan.leaf.detach())  # a private leaf: workers that are threads may share the original
     return list(loans.values())

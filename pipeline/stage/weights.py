@@ -1,19 +1,18 @@
-"""The weights of one stage: flat buffers, and as many versions of them as micro-batches in flight still need.
+"""The weights of one stage: flat buffers, in as many versions as micro-batches in flight need (weight stashing).
 
-    version 7   | conv1.weight | bn1.weight | ...        <- F8 ran with this one; B8 will go back through it
+    version 7   | conv1.weight | bn1.weight | ...        <- F8 used this one, so B8 will too
     version 8   | conv1.weight | bn1.weight | ...        <- newest: the next forward and the next update use it
 
-A forward holds the newest version until its backward is over. An update writes in place when nobody holds the newest
-version, and into a copy when somebody does (copy on write), so gpipe and 1f1b keep one version and pipedream
-`stages - stage`, without being told. Gradients from an old version are applied to the newest (PipeDream, section 3.3).
+A forward holds the newest version until its backward is over. An update writes in place if the newest version is not
+held, and into a copy otherwise (copy on write). So GPipe and 1F1B need one version, and PipeDream `stages - stage`,
+without configuration. Gradients of an old version are applied to the newest (PipeDream, section 3.3).
 
-There is one flat buffer per dtype, as a rule one. A frozen parameter (`requires_grad=False`) has no versions: it stays
-where its module has it, and nobody writes to it, unless its block's own code may unfreeze it later.
+There is one flat buffer per dtype. A frozen parameter (`requires_grad=False`) has no versions and stays in its module,
+unless its block's code may unfreeze it later.
 
-Each version has its own leaf tensors; installing a version puts them where the modules look for their parameters.
-autograd keeps the leaves of the version a forward ran with, and notices if an update wrote to one of them since. An
-update whose gradients are still on their way moves each leaf when a forward comes to it
-(`pipeline.stage.deferred_update`).
+Each version has its own leaf tensors, and installing a version makes them the modules' parameters. Autograd keeps the
+leaves that a forward used, and detects writes to them. An update whose gradients are still arriving is applied to each
+leaf when a forward reaches it (`deferred_update.py`).
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ from torch import Tensor, nn
 from pipeline.errors import UserError
 from pipeline.stage.deferred_update import DeferredUpdate, ForParameters
 
-ParameterRef = tuple[nn.Module, str]  # where a module looks for a parameter
+ParameterRef = tuple[nn.Module, str]  # (module, attribute name) of a parameter
 
 
 @dataclass(frozen=True)
 class Slot:
-    """Where one parameter lies: its full name, the modules that look for it, and its place in its dtype's buffer."""
+    """One parameter's full name, the module attributes that refer to it, and its place in its dtype's buffer."""
 
     name: str
     homes: tuple[ParameterRef, ...]
@@ -47,13 +46,13 @@ class Slot:
     size: int
 
     def view(self, flats: Mapping[torch.dtype, Tensor]) -> Tensor:
-        """The parameter's own view of the buffer of its dtype (or of a part of a tensor), in its memory format."""
+        """Return the parameter's view of its dtype's buffer, in its memory format; the buffer may itself be a view."""
         flat = flats[self.dtype]
         return flat.as_strided(self.shape, self.stride, flat.storage_offset() + self.offset)
 
 
 class Version:
-    """One set of values of all parameters: a buffer per dtype, a leaf tensor per parameter, and who still needs it."""
+    """One version of all parameters: a buffer per dtype, a leaf per parameter, and a count of its holders."""
 
     def __init__(self, flats: Mapping[torch.dtype, Tensor], slots: Sequence[Slot], like: Sequence[Tensor]) -> None:
         self.flats = dict(flats)
@@ -65,7 +64,7 @@ class Version:
 
 
 def new_leaf(value: Tensor, *, like: Tensor) -> nn.Parameter:
-    """A parameter over the memory of `value` that stands in for `like`: its flag, attributes and gradient hooks."""
+    """Return a parameter over the memory of `value`, with the `requires_grad`, attributes and hooks of `like`."""
     leaf = nn.Parameter(value)
     vars(leaf).update(vars(like))
     for hook in (like._backward_hooks or {}).values():
@@ -83,22 +82,22 @@ def _refuse_stale_reference(name: str, gradient: Tensor) -> None:
 
 
 class Weights:
-    """All trained parameters of a stage in flat buffers per version, with the newest one installed in the modules.
+    """All trained parameters of a stage, in flat buffers per version; the newest is installed in the modules.
 
     Args:
         modules: (prefix, module) pairs; a parameter's full name is prefix + local name.
-        exclude: full names of parameters that live elsewhere (borrowed ones).
-        owners: other name of a tied parameter -> the name of its slot.
-        unfreezable: full names of frozen parameters that get a slot all the same.
+        exclude: full names of borrowed parameters.
+        owners: secondary name of a tied parameter -> the name of its slot.
+        unfreezable: full names of frozen parameters that get a slot anyway.
 
     Attributes:
         slot_of: every name of a trained parameter -> the number of its slot.
-        versions: how many versions have been allocated; the most that were needed at one time.
-        frozen: full name -> parameter, of those that are not trained.
-        gradients: what has been accumulated per slot since the last update, None where nothing was.
-        coming: where gradients are still on their way: returns when so many numbers of theirs are there, which lie, and
-            come, as those of the weights do; of weights of one dtype.
-        late: whether a part of the newest version is still to be changed.
+        versions: the number of versions allocated, which is the peak needed at one time.
+        frozen: full name -> parameter, for those that are not trained.
+        gradients: the gradient accumulated per slot since the last update, or None.
+        coming: set while gradients are still arriving, in the order of the flat buffer (one dtype only); `coming(n)`
+            blocks until the first n elements are there.
+        late: whether a deferred update of the newest version is pending.
     """
 
     def __init__(
@@ -128,9 +127,9 @@ class Weights:
                 slot.view(flats).copy_(original)
         self._on_leaf: Callable[[int, nn.Parameter], object] | None = None
         self._newest = Version(flats, self.slots, originals)
-        self._pinned = False  # whether the modules keep their version, whatever becomes the newest
+        self._pinned = False  # the modules keep their version even if a newer one appears
         self._installing = Lock()
-        self._late: DeferredUpdate | None = None
+        self._deferred: DeferredUpdate | None = None
         self._free: list[Version] = []
         self.versions = 1
         self.coming: Callable[[int], object] | None = None
@@ -143,12 +142,12 @@ class Weights:
                 original.register_hook(partial(_refuse_stale_reference, slot.name))
 
     def on_new_leaf(self, hook: Callable[[int, nn.Parameter], object]) -> None:
-        """Calls `hook(index, leaf)` for every leaf tensor there is and will be."""
+        """Call `hook(index, leaf)` for every present and future leaf tensor."""
         self._on_leaf = hook
         for version in (self._newest, *self._free):
-            self._announce(version)
+            self._notify_new_leaves(version)
 
-    def _announce(self, version: Version) -> None:
+    def _notify_new_leaves(self, version: Version) -> None:
         if self._on_leaf is not None:
             for index, leaf in enumerate(version.leaves):
                 trained = leaf.requires_grad
@@ -165,51 +164,51 @@ class Weights:
 
     @property
     def newest(self) -> Version:
-        """The version that forwards compute with and updates write to; waits for what is still to come of it."""
+        """The version that forwards use and updates write to; reading it completes any deferred update."""
         self.reach()
         return self._newest
 
     @property
     def late(self) -> bool:
-        return self._late is not None
+        return self._deferred is not None
 
     def change(self, change: ForParameters) -> None:
-        """Changes parameters of the newest version, whose gradients may be on their way: then when they are needed."""
+        """Apply `change` to all slots of the newest version: now, or on demand if its inputs are still arriving."""
         if self.coming is None:
             change(range(len(self.slots)))
         else:
-            self._late = DeferredUpdate(len(self.slots), self._take_coming(), change)
+            self._deferred = DeferredUpdate(len(self.slots), self._take_coming(), change)
 
     def _take_coming(self) -> ForParameters:
-        """Waits for what is on its way for some slots."""
+        """Consume `coming`, and return a function that waits for the data of the given slots."""
         coming, self.coming = self.coming or (lambda count: None), None
         stops = [slot.offset + slot.size for slot in self.slots]
         return lambda slots: coming(max((stops[slot] for slot in slots), default=0))
 
     def reach(self, slots: Collection[int] | None = None) -> float:
-        """Returns when these parameters of the newest version, or all, are what they are to be; the seconds waited."""
-        late = self._late
+        """Complete the deferred update of these slots (default: all), and return the seconds spent waiting."""
+        late = self._deferred
         if late is None:
             return 0.0
         waited_s = late.reach(range(len(self.slots)) if slots is None else slots)
         if late.is_over:
-            self._late = None
+            self._deferred = None
         return waited_s
 
     def hold(self) -> Version:
-        """The newest version, kept as it is until `release`; who computes with a part of it calls `reach` first."""
+        """Return the newest version, unmodified by later updates until `release`; call `reach` before using a slot."""
         self._newest.holders += 1
         return self._newest
 
     def release(self, version: Version) -> None:
-        """The micro-batch that held `version` has finished its backward."""
+        """Release a version after its micro-batch's backward."""
         version.holders -= 1
         if version.holders == 0 and version is not self._newest:
             self._free.append(version)
 
     @contextmanager
     def installed(self, version: Version) -> Iterator[None]:
-        """Has the modules compute with `version` instead of the newest, for recomputation."""
+        """Make the modules use `version` instead of the newest, for recomputation."""
         with self._installing:
             self._pinned = True
             if version is not self._newest:
@@ -223,7 +222,7 @@ class Weights:
                     self._install(self._newest)
 
     def reclaim(self, version: Version) -> None:
-        """After a forward: moves parameters that it has given other memory (`weight.data = ...`) back into the buffer.
+        """After a forward, move parameters that it has rebound (`weight.data = ...`) back into the buffer.
 
         Version copies and synchronisers work on the buffer, and would miss every later update of such a parameter.
 
@@ -241,14 +240,14 @@ class Weights:
             leaf.data = slot.view(version.flats).data.copy_(leaf.data)
 
     def lend_gradients(self, version: Version) -> None:
-        """Before a backward through `version`: it adds to what other versions have accumulated."""
+        """Before a backward through `version`, give its leaves the accumulated gradients to add to."""
         if self._empty:
             return
         for leaf, gradient in zip(version.leaves, self.gradients, strict=True):
             leaf.grad = gradient
 
     def collect_gradients(self, version: Version) -> None:
-        """After a backward through `version`: takes over what its leaves have accumulated."""
+        """After a backward through `version`, take the accumulated gradients back from its leaves."""
         gradients = self.gradients
         for index, leaf in enumerate(version.leaves):
             gradient, leaf.grad = leaf.grad, None
@@ -258,23 +257,23 @@ class Weights:
         self._empty = False
 
     def add_gradient(self, slot: int, gradient: Tensor) -> None:
-        """Adds a gradient of parameter `slot` that was computed elsewhere."""
+        """Add a gradient of parameter `slot` that was computed elsewhere."""
         present = self.gradients[slot]
         self.gradients[slot] = gradient if present is None else present.add_(gradient)
         self._empty = False
 
     def all_gradients(self) -> list[Tensor | None]:
-        """`gradients`, when none of them is on its way any more."""
+        """Wait until all gradients have arrived, and return `gradients`."""
         self._take_coming()(range(len(self.slots)))
         return self.gradients
 
     def forget_gradients(self) -> None:
-        """Starts the next update from nothing."""
+        """Clear the accumulated gradients."""
         self.gradients[:] = [None] * len(self.slots)
         self._empty = True
 
     def make_writable(self) -> bool:
-        """Makes sure that nobody holds the newest version, by a copy if need be; says whether it is another now."""
+        """Copy the newest version if a micro-batch holds it, and return whether it was copied."""
         newest = self.newest
         if newest.holders == 0:
             return False
@@ -296,11 +295,11 @@ class Weights:
         self.versions += 1
         flats = {dtype: torch.empty_like(flat) for dtype, flat in self._newest.flats.items()}
         version = Version(flats, self.slots, self._newest.leaves)
-        self._announce(version)
+        self._notify_new_leaves(version)
         return version
 
     def value(self, name: str) -> Tensor:
-        """The newest value of a parameter, by its full name; a view, not a copy."""
+        """Return a view of a parameter's newest value, by its full name."""
         if name in self.frozen:
             return self.frozen[name].detach()
         slot = self.slot_of[name]
@@ -316,7 +315,7 @@ def _device_of(modules: Sequence[tuple[str, nn.Module]]) -> torch.device:
 
 
 def parameter_refs(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[str, ParameterRef, nn.Parameter]]:
-    """(full name, home, parameter) in the order of the modules; a parameter comes once for each of its names."""
+    """Yield (full name, reference, parameter) in module order, once for each name of a parameter."""
     for prefix, module in modules:
         for path, child in module.named_modules(remove_duplicate=False):
             for local, parameter in child._parameters.items():
@@ -327,7 +326,7 @@ def parameter_refs(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[s
 def _lay_out(
     parameters: Iterable[tuple[str, ParameterRef, nn.Parameter]], owners: Mapping[str, str]
 ) -> tuple[Slot, ...]:
-    """One slot per distinct parameter, in this order."""
+    """Return one slot per distinct parameter, in order."""
     homes: dict[int, list[ParameterRef]] = {}
     first: dict[int, tuple[str, nn.Parameter]] = {}
     for name, home, parameter in parameters:
@@ -343,7 +342,7 @@ def _lay_out(
 
 
 def _sizes(slots: Sequence[Slot]) -> dict[torch.dtype, int]:
-    """Entries in the buffer of each dtype."""
+    """Return the number of elements in each dtype's buffer."""
     sizes: dict[torch.dtype, int] = {}
     for slot in slots:
         sizes[slot.dtype] = _padded(slot.offset + slot.size)
@@ -351,10 +350,10 @@ def _sizes(slots: Sequence[Slot]) -> dict[torch.dtype, int]:
 
 
 def _padded(offset: int) -> int:
-    """`offset` rounded up, so that every parameter starts on a boundary vector units and GPUs like (64 bytes)."""
+    """Round `offset` up to 16 elements (64 bytes in float32), for aligned SIMD and GPU access."""
     return -(-offset // 16) * 16
 
 
 def _dense_stride(parameter: Tensor) -> tuple[int, ...]:
-    """The strides of a dense copy that keeps `channels_last` where the parameter has it."""
+    """Return the strides of a dense copy of the parameter, preserving `channels_last`."""
     return torch.empty_like(parameter, memory_format=torch.preserve_format).stride()

@@ -245,7 +245,7 @@ class Trainer:
         throughput, participants = self.live_stats.pace(), self.replicas.participants()
         return {
             "rank": self.world.rank,
-            "standing": self.executor.flight_recorder.standing(perf_counter()),
+            "standing": self.executor.flight_recorder.status(perf_counter()),
             "pipeline": self.world.pipeline,
             "stage": self.world.stage,
             "device": str(self.world.device),

@@ -241,8 +241,8 @@ class TimedWorker(VirtualWorker):
     def _messages(self) -> Handlers:
         """Return the handlers that send and receive activations and their gradients."""
         me, found = self.place.stage, defaultdict[Op, dict[int | None, Act]](dict)
-        for name, mail in make_buffers(me, self.shape).items():
-            for op, (other, channel, _) in mail.ways.items():
+        for name, buffers in make_buffers(me, self.shape).items():
+            for op, (other, channel, _) in buffers.routes.items():
                 edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
                 found[op][name] = edge.put if op.traits.sends else edge.take
         return {op: _by_stage(handlers) for op, handlers in found.items()}

@@ -1,4 +1,4 @@
-"""What optimisers of this project have in common: a rule that moves all parameters at once."""
+"""The optimiser factory type, and a base class for optimisers written with `torch._foreach_*` operations."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
 
 
 class ForeachOptimizer(torch.optim.Optimizer):
-    """Moves all parameters that have a gradient; what it remembers of them begins at zero."""
+    """Updates all parameters that have a gradient, one group at a time; state tensors start at zero."""
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """One update."""
+        """Make one update."""
         for group in self.param_groups:
             weights = [weight for weight in group["params"] if weight.grad is not None]
             if weights:
-                self._move(weights, [weight.grad for weight in weights], group)
+                self._update_group(weights, [weight.grad for weight in weights], group)
 
-    def _move(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
+    def _update_group(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
         raise NotImplementedError
 
-    def _remembered(self, weights: list[Tensor], key: str) -> list[Tensor]:
+    def _state_tensors(self, weights: list[Tensor], key: str) -> list[Tensor]:
         for weight in weights:
             if key not in self.state[weight]:
                 self.state[weight][key] = torch.zeros_like(weight)

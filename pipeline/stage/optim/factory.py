@@ -1,8 +1,8 @@
-"""Update rules by name: what an optimiser does with the mean gradient of an update.
+"""Build optimisers by name (`registry.py` describes them).
 
     make_optimizer("sgd", learning_rate=0.1)(parameters)
 
-All that describes a rule is plain values, so that another process can be told them.
+All arguments are plain values, so that they can be sent to a parameter server.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pipeline.stage.optim.mxnet import Adagrad, SignMomentum
 
 
 class Sgd(torch.optim.SGD):
-    """torch's SGD, whose fused step fails when one parameter gets its first gradient later than another."""
+    """torch's SGD, with a fix: its fused step fails if one parameter gets its first gradient later than another."""
 
     def step(self, closure: Any = None) -> Any:
         for group in self.param_groups:
@@ -34,7 +34,7 @@ class Sgd(torch.optim.SGD):
             return _SGD_STEP(self, closure)
 
 
-_SGD_STEP = inspect.unwrap(torch.optim.SGD.step)  # without its hooks, which `Sgd.step` has, and the compiler's import
+_SGD_STEP = inspect.unwrap(torch.optim.SGD.step)  # skips the compiler import, and the hooks, which `Sgd.step` runs
 
 
 def make_optimizer(
@@ -49,25 +49,25 @@ def make_optimizer(
     warmup_strategy: str = "linear",
     fused: bool = True,
 ) -> OptimizerFactory:
-    """A function from parameters (or groups of them) to a torch optimiser; the name is one of the rules below.
+    """Return a function that builds the named optimiser from parameters or parameter groups.
 
-    SGD: g += decay w; v = momentum v + g; w -= rate v. AdamW decouples the decay. `eps` is the reference's 1e-7 for
-    AdamW and the papers' 1e-6 for LAMB and 1e-8 for Adam, unless given. lbsgd is SGD at rates that the caller raises,
-    but where its `warmup_strategy` is "lars" every layer has a rate of its own.
+    SGD: g += decay w; v = momentum v + g; w -= lr v. AdamW decouples the decay. `eps` defaults to SDPipe's 1e-7 for
+    AdamW, and to the papers' 1e-6 for LAMB and 1e-8 for Adam. lbsgd is SGD whose warm-up is up to the caller, except
+    that `warmup_strategy="lars"` gives each layer its own rate.
 
-    torch's fused rules take one pass over memory, on CPU 3 to 6 times faster. Where a flat tensor is cut does not
-    change their bits if the parts are multiples of 16 elements; in a tail the last bit may differ. LARS, LAMB and lbsgd
-    with "lars" measure whole parameters: they are not for a flat tensor, or a part of one.
+    torch's fused steps make one pass over memory, which is 3 to 6 times faster on a CPU. Splitting a flat tensor does
+    not change their results if the parts are multiples of 16 elements; in a tail the last bit may differ. LARS, LAMB
+    and lbsgd with "lars" need whole parameters, not a flat tensor or a slice of one.
 
     Raises:
-        UserError: an unknown name.
+        UserError: the name is unknown.
     """
     sgd = partial(Sgd, lr=learning_rate, momentum=momentum, nesterov=nesterov, weight_decay=weight_decay, fused=fused)
     adam = partial(torch.optim.Adam, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused)
     adamw = partial(torch.optim.AdamW, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused)
     lars = partial(Lars, lr=learning_rate, momentum=momentum, weight_decay=weight_decay)
     lamb = partial(Lamb, lr=learning_rate, betas=betas, weight_decay=weight_decay)
-    rules: dict[str, OptimizerFactory] = {
+    factories: dict[str, OptimizerFactory] = {
         "sgd": sgd,
         "adamw": partial(adamw, eps=1e-7 if eps is None else eps),
         "lars": lars,
@@ -78,6 +78,6 @@ def make_optimizer(
         "adagrad": partial(Adagrad, lr=learning_rate, weight_decay=weight_decay),
         "signum": partial(SignMomentum, lr=learning_rate, momentum=momentum, weight_decay=weight_decay),
     }
-    if name not in rules:
-        raise UserError(f"unknown optimizer {name!r}; choose from {', '.join(rules)}")
-    return rules[name]
+    if name not in factories:
+        raise UserError(f"unknown optimizer {name!r}; choose from {', '.join(factories)}")
+    return factories[name]

@@ -1,4 +1,4 @@
-"""The place of an optimiser whose updates are made elsewhere: it keeps the gradients for whoever sends them there."""
+"""A stand-in for the optimiser when parameter servers make the updates: it only stashes the gradients."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from torch import Tensor
 
 
 class GradientStash(torch.optim.Optimizer):
-    """`step` changes no weight; the gradients then lie in flat buffers as the weights do in theirs, one per dtype.
+    """An optimiser whose `step` copies the gradients to flat buffers laid out like the weights', one per dtype.
 
     Attributes:
-        unused: (dtype, offset) of the parameters that had no gradient in the last step; zeros lie in their place.
+        unused: (dtype, offset) of the parameters that had no gradient in the last step; their entries are zero.
     """
 
     def __init__(self, params: Any) -> None:
@@ -39,5 +39,5 @@ class GradientStash(torch.optim.Optimizer):
         return self._flats[weight.dtype]
 
     def kept(self) -> list[Tensor]:
-        """The buffers, live; none before the first step."""
+        """Return the live buffers; there are none before the first step."""
         return list(self._flats.values())

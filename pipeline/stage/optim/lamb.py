@@ -1,4 +1,4 @@
-"""LAMB: Adam whose layers move by a part of their own length (You et al., ICLR 2020, algorithm 2).
+"""LAMB: Adam with a layer-wise trust ratio (You et al., ICLR 2020, algorithm 2).
 
 m <- b1 m + (1 - b1) g;  v <- b2 v + (1 - b2) g^2
 r = (m / (1 - b1^t)) / (sqrt(v / (1 - b2^t)) + eps) + lambda w
@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from pipeline.stage.optim.base import ForeachOptimizer
-from pipeline.stage.optim.lars import lengths
+from pipeline.stage.optim.lars import l2_norms
 
 
 class Lamb(ForeachOptimizer):
-    """The rule above. Norms and biases without decay move at rate eta, as in the authors' code."""
+    """LAMB. Norm and bias parameters without weight decay have a trust ratio of 1, as in the authors' code."""
 
     def __init__(
         self,
@@ -30,13 +30,13 @@ class Lamb(ForeachOptimizer):
     ) -> None:
         super().__init__(params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay})
 
-    def _move(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
-        moves = self._directions(weights, gradients, group)
-        torch._foreach_mul_(moves, _ratios(weights, moves, group["weight_decay"]))
-        torch._foreach_sub_(weights, moves, alpha=group["lr"])
+    def _update_group(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
+        updates = self._directions(weights, gradients, group)
+        torch._foreach_mul_(updates, _ratios(weights, updates, group["weight_decay"]))
+        torch._foreach_sub_(weights, updates, alpha=group["lr"])
 
     def _directions(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> list[Tensor]:
-        """r of every parameter."""
+        """Return the update direction r of every parameter."""
         b1, b2 = group["betas"]
         states = [self._state(weight) for weight in weights]
         m, v = [state["exp_avg"] for state in states], [state["exp_avg_sq"] for state in states]
@@ -62,9 +62,9 @@ class Lamb(ForeachOptimizer):
         return state
 
 
-def _ratios(weights: list[Tensor], moves: list[Tensor], decay: float) -> list[Tensor]:
-    """|w| / |r| of each."""
-    w, r = lengths(weights), lengths(moves)
+def _ratios(weights: list[Tensor], updates: list[Tensor], decay: float) -> list[Tensor]:
+    """Return the trust ratio |w| / |r| of every parameter."""
+    w, r = l2_norms(weights), l2_norms(updates)
     ratios = torch.where((w > 0) & (r > 0), w / r, 1.0)
     one = ratios.new_ones(())
     return [ratio if decay or weight.dim() > 1 else one for weight, ratio in zip(weights, ratios, strict=True)]

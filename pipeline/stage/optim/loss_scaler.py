@@ -1,4 +1,4 @@
-"""The factor on a float16 loss, which keeps small gradients from vanishing and follows what the numbers can hold."""
+"""Dynamic loss scaling, which keeps small float16 gradients from underflowing."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 @dataclass
 class LossScaler:
-    """Dynamic loss scaling for float16 (Micikevicius et al., 2018, section 3.2); every stage keeps an equal one."""
+    """The loss scale (Micikevicius et al., 2018, section 3.2); every stage keeps an identical copy."""
 
     scale: float = 1.0
     growth_interval: int = 2000
     good_steps: int = 0
 
     def update(self, finite: bool) -> None:
-        """Halves the scale after an overflow, doubles it after `growth_interval` updates without one."""
+        """Halve the scale after an overflow, and double it after `growth_interval` updates without one."""
         if not finite:
             self.scale, self.good_steps = max(self.scale / 2, 1.0), 0
             return

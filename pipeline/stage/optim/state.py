@@ -1,8 +1,8 @@
-"""What optimisers remember about a parameter: momenta of its shape, and how many steps they have made.
+"""Per-parameter optimiser state: momenta shaped like the parameter, and a step count.
 
-state[parameter]    momentum_buffer                  SGD, where it has momentum
-                    velocity                         LARS, where it has momentum
-                    exp_avg, exp_avg_sq, step        AdamW, LAMB; the step count corrects the bias of the young moments
+state[parameter]    momentum_buffer                  SGD with momentum
+                    velocity                         LARS with momentum
+                    exp_avg, exp_avg_sq, step        Adam, AdamW, LAMB; the step count is for bias correction
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ OptimizerDict = dict[str, Any]
 
 
 def is_momentum(key: str, value: Any, parameter: Tensor) -> bool:
-    """Whether a value of a parameter's state is a momentum or moment; a step count is none, whatever its shape."""
+    """Return whether a state entry is a momentum or moment; a step count never is, whatever its shape."""
     return key != STEP and isinstance(value, Tensor) and value.shape == parameter.shape and value.is_floating_point()
 
 
 def momenta(state: OptimizerDict, parameter: Tensor) -> list[Tensor]:
-    """Those of one parameter, in the order of their names."""
+    """Return one parameter's momenta, sorted by key."""
     return [state[key] for key in sorted(state) if is_momentum(key, state[key], parameter)]
 
 
 @torch.no_grad()
 def reset(states: Iterable[tuple[Tensor, OptimizerDict]]) -> None:
-    """Momentum policy "reset": (parameter, its state) as if no step had been made; moments of zero are young again."""
+    """Zero the momenta and step count of each (parameter, state) pair, so that bias correction restarts too."""
     for parameter, state in states:
         for tensor in momenta(state, parameter):
             tensor.zero_()
@@ -45,7 +45,7 @@ def reset(states: Iterable[tuple[Tensor, OptimizerDict]]) -> None:
 
 
 def fill_missing(states: Sequence[tuple[Tensor, OptimizerDict]]) -> None:
-    """Gives each (parameter, its state) without a state one of zeros, with the keys that another parameter's has."""
+    """Fill each empty state among the (parameter, state) pairs with zeros, under the keys of a non-empty one."""
     other, example = next((each for each in states if each[1]), (None, {}))
     for parameter, state in states:
         if other is not None and not state:
@@ -55,7 +55,7 @@ def fill_missing(states: Sequence[tuple[Tensor, OptimizerDict]]) -> None:
 
 
 def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:
-    """The names of the tensors that this optimiser keeps per parameter; None where nobody knows."""
+    """Return the keys of the tensors that this optimiser keeps per parameter; None for an unknown optimiser."""
     if isinstance(optimizer, GradientStash):
         return frozenset()
     if isinstance(optimizer, torch.optim.SGD):
@@ -78,10 +78,10 @@ def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:
 
 
 def allocate_state(key: str, shape: torch.Size, parameter: Tensor, group: Mapping[str, Any]) -> Tensor:
-    """Memory for a value of a parameter's state, where torch's own `load_state_dict` would put it.
+    """Return zeros for one state entry, with the dtype and device that torch's `load_state_dict` would choose.
 
-    A step count is float32 and lies beside its parameter where a fused or capturable rule reads it, on the CPU
-    elsewhere; all else has the parameter's dtype and device, and what has its shape also its memory format.
+    A step count is float32, on the parameter's device for a fused or capturable optimiser and on the CPU otherwise.
+    Other entries have the parameter's dtype and device, and its memory format if they have its shape.
     """
     if key == STEP:
         there = bool(group.get("fused") or group.get("capturable"))

@@ -24,20 +24,20 @@ from tests.helpers.tiny_task import even_cut
 def flight_recorder(text: str, worker: int = 0) -> FlightRecorder:
     """Of the first of two workers that has begun these actions, one a second."""
     book = FlightRecorder(worker, PipelineSpec(stages=2))
-    book.begun.extend((action, float(second)) for second, action in enumerate(parse(text)))
+    book.started.extend((action, float(second)) for second, action in enumerate(parse(text)))
     return book
 
 
 def test_a_worker_stands_in_the_last_action_that_it_began_and_knows_ten_before() -> None:
-    assert flight_recorder("F0 SA0 RG0").standing(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
+    assert flight_recorder("F0 SA0 RG0").status(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
     many = " ".join(f"F{i}" for i in range(40))
-    assert flight_recorder(many).standing(39.0).before == tuple(f"F{i}" for i in range(39 - RECENT_ACTIONS, 39))
-    assert FlightRecorder(0, PipelineSpec(stages=2)).standing(5.0).doing == "getting ready"
+    assert flight_recorder(many).status(39.0).before == tuple(f"F{i}" for i in range(39 - RECENT_ACTIONS, 39))
+    assert FlightRecorder(0, PipelineSpec(stages=2)).status(5.0).doing == "getting ready"
 
 
 def test_whom_an_action_waits_for_follows_from_the_shape() -> None:
     whom = {
-        text: flight_recorder(text, worker=1).standing(0.0).waits_for for text in ("RA3", "SG3", "F3", "N3", "R3", "W3")
+        text: flight_recorder(text, worker=1).status(0.0).waits_for for text in ("RA3", "SG3", "F3", "N3", "R3", "W3")
     }
     assert whom == {
         "RA3": "stage 0", "SG3": "stage 0", "F3": "", "N3": "the other stages", "R3": "other pipelines",

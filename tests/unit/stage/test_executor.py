@@ -76,12 +76,12 @@ def test_devices_send_along_the_edges_and_every_book_is_empty_afterwards(stages:
     job = mlp_job(stages, schedule, options=StageOptions(**norm))
     watched = [Watched(end, stage) for stage, end in enumerate(local_transports(stages, timeout_s=60))]
     executors, _ = run_threads(job, watched)
-    assert [executor.left() for executor in executors] == [{}] * stages
+    assert [executor.pending() for executor in executors] == [{}] * stages
     assert all(executor.stage.weights.newest.holders == 0 for executor in executors)
     assert all(gradient is None for executor in executors for gradient in executor.stage.weights.gradients)
     sums = evaluate_all(executors, 5)
     assert sums[-1]["samples"] == 5 * 6 and not any(sums[:-1])
-    assert [executor.left() for executor in executors] == [{}] * stages
+    assert [executor.pending() for executor in executors] == [{}] * stages
 
     used = {each for bag in watched for each in bag.sent if each[2] not in HOST_CHANNELS}
     shape = PipelineSpec(stages=stages, microbatches=job.microbatches, accumulate=2, norm=bool(norm))
@@ -98,7 +98,7 @@ def test_a_tied_weight_has_edges_of_its_own(schedule: str) -> None:
     job = bert_job(4, schedule, microbatches=3 if flushed else 1, batches=3, options=options)
     watched = [Watched(end, stage) for stage, end in enumerate(local_transports(4, timeout_s=60))]
     executors, _ = run_threads(job, watched)
-    assert [executor.left() for executor in executors] == [{}] * 4
+    assert [executor.pending() for executor in executors] == [{}] * 4
     assert all(loan.gradient is None for executor in executors for loan in executor.stage.borrowed)
     used = {each for bag in watched for each in bag.sent if each[2] not in HOST_CHANNELS}
     shape = PipelineSpec(stages=4, microbatches=job.microbatches, norm=True, tie=(0, 3))
