@@ -50,10 +50,13 @@ def parse_variants(texts: Sequence[str], command: Sequence[str] = ()) -> list[Va
 
 def _all_synchronisers(command: Sequence[str]) -> list[Variant]:
     given = _names(command)
-    required = [(name, sync.beside) for name, sync in SYNCHRONISERS.items()]
+    required = [(name, sync.recommended_flags) for name, sync in SYNCHRONISERS.items()]
     return [
-        Variant(name, ("--sync", name, *(() if beside[:1] and beside[0] in given else beside)))
-        for name, beside in required
+        Variant(
+            name,
+            ("--sync", name, *(() if recommended_flags[:1] and recommended_flags[0] in given else recommended_flags)),
+        )
+        for name, recommended_flags in required
     ]
 
 

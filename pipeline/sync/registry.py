@@ -34,7 +34,7 @@ class SynchroniserEntry(RegistryEntry):
         buckets: it compresses per parameter, or per bucket under `--compress-together`.
         local: it takes `--local-steps`.
         schedule: the value of `--pipeline` that selects it.
-        beside: further options that it needs in order to train well.
+        recommended_flags: further options that it needs in order to train well.
         momentum, learning_rate: its defaults under SGD, where the general defaults do not train; None keeps those.
         footprint: its memory with the default compressor and two neighbours, as `bench/sync_memory.py` measures it.
         neighbour: the memory that each further gossip neighbour adds.
@@ -51,7 +51,7 @@ class SynchroniserEntry(RegistryEntry):
     buckets: bool = False
     local: bool = False
     schedule: str = ""
-    beside: tuple[str, ...] = ()
+    recommended_flags: tuple[str, ...] = ()
     momentum: float | None = None
     learning_rate: float | None = None
     footprint: Footprint = AVERAGING
@@ -118,7 +118,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         home="pipeline.sync.gradient.ef21:ef21",
         help="EF21 with momentum (Fatkhullin et al., 2023): all-gather of gradient differences compressed by "
         "`--compressor`; suits non-IID data",
-        beside=("--momentum", "0"),
+        recommended_flags=("--momentum", "0"),
         momentum=0.0,
         mixes=False,
         compresses=True,
@@ -129,7 +129,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         home="pipeline.sync.gradient.signum:signum",
         help="Signum with majority vote (Bernstein et al., 2019): each replica sends the sign of its momentum, one "
         "bit per weight, and every weight moves by `--learning-rate`, which must be small",
-        beside=("--momentum", "0"),
+        recommended_flags=("--momentum", "0"),
         momentum=0.0,
         learning_rate=0.003,
         mixes=False,
@@ -139,7 +139,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         home="pipeline.sync.gradient.signum:sign_sgd",
         help="signSGD (Bernstein et al., 2018) as in ChocoSGD: like `signum`, but with the mean of the signs instead "
         "of their majority",
-        beside=("--momentum", "0"),
+        recommended_flags=("--momentum", "0"),
         momentum=0.0,
         learning_rate=0.003,
         mixes=False,
@@ -256,7 +256,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         home="pipeline.sync.decentralized.motef:motef",
         help="MoTEF (Islamov et al., 2025): compressed gossip with momentum tracking and error feedback, for non-IID "
         "data; `--compressor`, `--motef-lambda`",
-        beside=("--momentum", "0"),
+        recommended_flags=("--momentum", "0"),
         momentum=0.0,
         gossips=True,
         compresses=True,
@@ -267,7 +267,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "beer": SynchroniserEntry(
         home="pipeline.sync.decentralized.motef:beer",
         help="BEER (Zhao et al., 2022): compressed gossip with gradient tracking; `motef` with lambda 1",
-        beside=("--momentum", "0"),
+        recommended_flags=("--momentum", "0"),
         momentum=0.0,
         gossips=True,
         compresses=True,
@@ -279,7 +279,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         home="pipeline.sync.decentralized.relaysum:relaysum",
         help="RelaySGD (Vogels et al., 2021): sums of weights are relayed along a tree, so that all replicas have "
         "equal weight, for non-IID data; `--topology chain`, `star` or `binary-trees`",
-        beside=("--topology", DEFAULT_TREE),
+        recommended_flags=("--topology", DEFAULT_TREE),
         gossips=True,
         footprint=Footprint(5, 8.1, 9.1),
         neighbour=Footprint(2, 3, 3),

@@ -89,7 +89,11 @@ def sync_argv(args: ParsedArgs) -> Iterator[str]:
     if args["n_sub_process"] > 1 and name != ALLREDUCE:
         yield from ("--team", str(args["n_sub_process"]))
     given = {"--momentum": {"momentum_factor", "use_nesterov"}, "--topology": {"graph_topology"}}
-    recommended = () if sync.beside and given[sync.beside[0]] & args.given and name not in VOTING else sync.beside
+    recommended = (
+        ()
+        if sync.recommended_flags and given[sync.recommended_flags[0]] & args.given and name not in VOTING
+        else sync.recommended_flags
+    )
     if sync.gossips and "--topology" not in recommended and neighbourhoods(args):  # the call validates the topology
         yield from ("--topology", canonical_topology_name(args["graph_topology"]))
     yield from recommended
