@@ -88,7 +88,7 @@ class _Run:
         early = self.early and action.op is Op.REDUCE
         if not early:  # otherwise it arrived when it opened the reduction
             arrived[worker.place] = worker.clock
-        if not all(place in arrived for place in met(worker.place, action, self.workers)):
+        if not all(place in arrived for place in participants(worker.place, action, self.workers)):
             return None
         return max(arrived.values()) + (self.travel(*worker.place, action) if early else 0.0)
 
@@ -169,7 +169,7 @@ def collective_key(place: WorkerId, action: Action) -> tuple[Op, int, int]:
     return action.op, place[_common(action)], action.microbatch
 
 
-def met(place: WorkerId, action: Action, workers: Iterable[WorkerId]) -> list[WorkerId]:
+def participants(place: WorkerId, action: Action, workers: Iterable[WorkerId]) -> list[WorkerId]:
     """Return the participants of the collective `action` of the worker at `place`, itself included."""
     common = _common(action)
     return [other for other in workers if other[common] == place[common]]

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from pipeline.core.actions import Action, Op, parse
 from pipeline.core.trace import Span
-from pipeline.schedules.validator import MessageKey, WorkerId, collective_key, message_key, met
+from pipeline.schedules.validator import MessageKey, WorkerId, collective_key, message_key, participants
 
 MAX_MICROBATCHES = 500  # micro-batches analysed
 NOISE = 0.01  # fraction of the total time attributed to clock error and noise
@@ -205,7 +205,7 @@ def _with_both_ends(done: Mapping[WorkerId, Sequence[Span]]) -> dict[WorkerId, l
 
     def is_whole(worker_id: WorkerId, action: Action) -> bool:
         if action.op.traits.meets:
-            return came[collective_key(worker_id, action)] == set(met(worker_id, action, done))
+            return came[collective_key(worker_id, action)] == set(participants(worker_id, action, done))
         return not (action.op.traits.sends or action.op.traits.receives) or _message(worker_id, action) in both
 
     return {
