@@ -12,12 +12,14 @@ from tests.simulated_gpu import JobResult
 from tests.simulated_gpu.jobs import run_command, wrap_script
 
 
+@pytest.mark.integration
 def test_without_a_gpu_it_says_so_in_one_line_and_writes_nothing(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert gpu_report.main(["--out", str(tmp_path / "report.md")]) == 0
     assert capsys.readouterr().out.splitlines() == [gpu_report.NO_GPU] and not list(tmp_path.iterdir())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("flags", [["--only", "no such job"], ["--limit", "0"], ["--limit", "nan"]])
 def test_bad_options_are_refused(flags):
     with pytest.raises(SystemExit, match="2"):
@@ -29,6 +31,7 @@ def result(status, loss, output=""):
     return JobResult(status, output, events, [])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "on_gpu, benchmark_status, status, expected",
     [
@@ -63,6 +66,7 @@ def test_job_names_are_unique():
     assert len({job.name for job in JOBS}) == len(JOBS)
 
 
+@pytest.mark.integration
 @thorough
 def test_a_job_that_hangs_prints_its_stacks_and_is_stopped(tmp_path):
     (tmp_path / "source").mkdir()
@@ -73,6 +77,7 @@ def test_a_job_that_hangs_prints_its_stacks_and_is_stopped(tmp_path):
     assert status is None and "most recent call first" in output
 
 
+@pytest.mark.integration
 @thorough
 def test_a_job_is_run_and_reported_on_the_simulated_gpu(tmp_path):
     status = gpu_report.main(["--simulated", "--only", "pipeline dp", "--out", str(tmp_path / "report.md")])
