@@ -34,6 +34,7 @@ from torch import Tensor
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from pipeline.cluster.devices import configure_cuda
 from pipeline.core.trace import Recorder
 from pipeline.data.loader import InputSupply, TargetSupply
 from pipeline.models import build_blocks, build_whole, make_model, tie
@@ -301,7 +302,7 @@ def worker(arguments: argparse.Namespace) -> None:
     device = torch.device("cuda", 0) if arguments.device == "cuda" else torch.device("cpu")
     if device.type == "cuda":
         torch.cuda.set_device(device)
-        torch.backends.cudnn.benchmark = True
+        configure_cuda(tf32="on", cudnn_benchmark="on")  # as in training
     dist.init_process_group("gloo", store=dist.FileStore(arguments.store, 2), rank=rank, world_size=2)
     (name,) = arguments.models
     case = (TINY if arguments.tiny else CASES)[name]

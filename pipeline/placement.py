@@ -213,7 +213,7 @@ def load_placement(spec: str | None, *, directory: Path) -> Placement:
     if name not in tables:
         raise UserError(f"{given}: {path} has no {name}; it has {', '.join(layouts) or 'no layouts'}")
     if not _is_table(tables[name]):
-        raise UserError(f"{given}: {name} in {path} is no table of devices; write rows of devices, as in [[gpu(0)]]")
+        raise UserError(f"{given}: {name} in {path} is not a table of devices; write rows of devices, as in [[gpu(0)]]")
     _check_size(given, sum(map(len, tables[name])))
     canonical_name = next((key for key, value in layouts.items() if value is tables[name]), name)
     siblings = tuple(
@@ -295,7 +295,7 @@ def _check_shared(placement: Placement) -> None:
         if uses[device] > 1 and not device.shared:
             call = f"gpu({device.index}" if device.host == LOCAL else f"rgpu({device.host!r}, {device.index}"
             raise UserError(
-                f"layout {placement.name}: {device} stands in {uses[device]} places; "
+                f"layout {placement.name}: {device} is used by {uses[device]} workers; "
                 f"if workers are to share it, write {call}, shared=True) in all of them"
             )
 

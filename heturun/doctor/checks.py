@@ -1,7 +1,7 @@
-"""What is to be said of the hosts, a line per question: all is well, or what is not, and the remedy.
+"""Turn the hosts' reports into one line per check, with a remedy where something is wrong.
 
-well   python       3.11.4 on all hosts
-WRONG  torch        2.14.0 on w0, 2.13.1 on w1; install the same on every host
+ok     python        3.11.4
+WRONG  torch         2.14.0 on w0; 2.13.1 on w1; install the same on every host
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from heturun.doctor.host_info import HostInfo
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult
 from heturun.launch.error_hints import hint_for, login
 
-SKEW_S = 0.1  # timelines of several hosts are laid over each other by their clocks
+SKEW_S = 0.1  # traces of different hosts are aligned by their clocks
 PORTS_PER_WORKER = 64  # connections to the launcher, the coordinator, its neighbours and replicas, and MPI's own
 FILES_PER_WORKER = 64
 FEWEST_FILES = 1024
-LEAST_SHARED_BYTES = 1 << 30  # what processes that read data, MPI and NCCL exchange goes through it
+LEAST_SHARED_BYTES = 1 << 30  # used by data loader processes, MPI and NCCL
 SLOW_BYTES_PER_S = 125e6
 
 
 class Finding(NamedTuple):
-    """A line; without a remedy all is well."""
+    """The result of one check; it has passed if `remedy` is empty."""
 
     about: str
     text: str
@@ -30,7 +30,7 @@ class Finding(NamedTuple):
 
     def __str__(self) -> str:
         end = f"; {self.remedy}" if self.remedy else ""
-        return f"{'WRONG' if self.remedy else 'well '}  {self.about:<12}  {self.text}{end}"
+        return f"{'WRONG' if self.remedy else 'ok   '}  {self.about:<12}  {self.text}{end}"
 
 
 class ReachedHost(NamedTuple):
@@ -45,32 +45,32 @@ class ReachedHost(NamedTuple):
 
 
 def findings(
-    seen: Sequence[HostReport], roads: Sequence[LinkResult], *, directory: str, nccl: Sequence[NcclResult] = ()
+    reports: Sequence[HostReport], links: Sequence[LinkResult], *, directory: str, nccl: Sequence[NcclResult] = ()
 ) -> list[Finding]:
-    """All there is to say; hosts that were not reached come first, for nothing else is known of them."""
-    known = [ReachedHost(visit, visit.facts) for visit in seen if visit.facts is not None]
-    lost = [_not_reached(visit) for visit in seen if visit.facts is None]
-    if not known:
+    """Run all checks. Unreachable hosts are listed first."""
+    reached_hosts = [ReachedHost(visit, visit.facts) for visit in reports if visit.facts is not None]
+    lost = [_not_reached(visit) for visit in reports if visit.facts is None]
+    if not reached_hosts:
         return lost
-    reached = ", ".join(f"{each.host}{' (this machine)' if each.visit.here else ''}" for each in known)
+    reached = ", ".join(f"{each.host}{' (this machine)' if each.visit.here else ''}" for each in reached_hosts)
     return [
         *lost,
         Finding("hosts", f"reached {reached}"),
-        *(finding for check in CHECKS for finding in check(known)),
-        _directory(known, directory),
-        *map(_road, roads),
+        *(finding for check in CHECKS for finding in check(reached_hosts)),
+        _directory(reached_hosts, directory),
+        *map(_link, links),
         *map(_nccl, nccl),
     ]
 
 
 def _not_reached(visit: HostReport) -> Finding:
-    node, said = visit.node, visit.trouble.strip().splitlines() or ["no word"]
+    node, lines = visit.node, visit.trouble.strip().splitlines() or ["no output"]
     remedy = hint_for(visit.trouble, node) or f"try ssh {login(node)}"
-    return Finding("hosts", f"{node.host} was not reached: {said[-1]}", remedy)
+    return Finding("hosts", f"{node.host} was not reached: {lines[-1]}", remedy)
 
 
 def shared(values: Sequence[tuple[str, str]]) -> str:
-    """What hosts have, said once where it is the same.
+    """Summarise (host, value) pairs, grouping the hosts that have the same value.
 
     >>> shared([("w0", "3.11"), ("w1", "3.11")]), shared([("w0", "3.11"), ("w1", "3.10"), ("w2", "3.11")])
     ('3.11', '3.11 on w0, w2; 3.10 on w1')
@@ -86,10 +86,10 @@ def shared(values: Sequence[tuple[str, str]]) -> str:
 def _same(
     about: str, value: Callable[[HostInfo], str], remedy: str
 ) -> Callable[[Sequence[ReachedHost]], list[Finding]]:
-    """A check that all hosts have the same."""
+    """Return a check that `value` is the same on all hosts."""
 
-    def check(known: Sequence[ReachedHost]) -> list[Finding]:
-        values = [(each.host, value(each.facts)) for each in known]
+    def check(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
+        values = [(each.host, value(each.facts)) for each in reached_hosts]
         return [Finding(about, shared(values), remedy if len({value for _, value in values}) > 1 else "")]
 
     return check
@@ -98,11 +98,11 @@ def _same(
 def _each(
     about: str, value: Callable[[ReachedHost], str], remedy: Callable[[ReachedHost], str]
 ) -> Callable[[Sequence[ReachedHost]], list[Finding]]:
-    """A check of every host by itself: one line where all are well, else one for each that is not."""
+    """Return a per-host check, which gives one line per failing host, or one line for all if none fails."""
 
-    def check(known: Sequence[ReachedHost]) -> list[Finding]:
-        wrong = [Finding(about, f"{each.host}: {value(each)}", why) for each in known if (why := remedy(each))]
-        return wrong or [Finding(about, shared([(each.host, value(each)) for each in known]))]
+    def check(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
+        wrong = [Finding(about, f"{each.host}: {value(each)}", why) for each in reached_hosts if (why := remedy(each))]
+        return wrong or [Finding(about, shared([(each.host, value(each)) for each in reached_hosts]))]
 
     return check
 
@@ -122,7 +122,7 @@ def _network_remedy(each: ReachedHost) -> str:
 
 
 def address_is_local(address: str) -> bool:
-    """Whether it leads nowhere but to the host itself."""
+    """Whether `address` is a loopback address."""
     return address.startswith("127.") or address == "::1"
 
 
@@ -137,7 +137,7 @@ def _gpus_remedy(each: ReachedHost) -> str:
     return ""
 
 
-def _cuda(known: Sequence[ReachedHost]) -> list[Finding]:
+def _cuda(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
     """Check the driver and the compute capabilities against torch's wheel, on the hosts that have GPUs."""
 
     def describe(each: ReachedHost) -> str:
@@ -145,7 +145,7 @@ def _cuda(known: Sequence[ReachedHost]) -> list[Finding]:
         driver, cuda = each.facts.driver or "unknown", each.facts.cuda or "none"
         return f"driver {driver}, compute capability {capabilities}, torch for CUDA {cuda}"
 
-    with_gpus = [each for each in known if each.facts.gpus]
+    with_gpus = [each for each in reached_hosts if each.facts.gpus]
     return _each("CUDA", describe, lambda each: each.facts.wheel_problem())(with_gpus) if with_gpus else []
 
 
@@ -164,14 +164,16 @@ def _nccl(result: NcclResult) -> Finding:
     )
 
 
-def _clocks(known: Sequence[ReachedHost]) -> Iterator[Finding]:
-    """Against this machine's."""
-    most = max(known, key=lambda each: abs(each.visit.skew_s) - each.visit.unsure_s)
+def _clocks(reached_hosts: Sequence[ReachedHost]) -> Iterator[Finding]:
+    """Check the hosts' clocks against this machine's."""
+    most = max(reached_hosts, key=lambda each: abs(each.visit.skew_s) - each.visit.unsure_s)
     off_s = abs(most.visit.skew_s)
     surely_off = off_s - most.visit.unsure_s > SKEW_S
-    way = "ahead" if most.visit.skew_s > 0 else "behind"
+    direction = "ahead" if most.visit.skew_s > 0 else "behind"
     if surely_off:
-        yield Finding("clocks", f"{most.host} is {off_s:.3g} s {way}", "let chrony or ntpd set the clocks of all hosts")
+        yield Finding(
+            "clocks", f"{most.host} is {off_s:.3g} s {direction}", "let chrony or ntpd set the clocks of all hosts"
+        )
     else:
         yield Finding("clocks", f"agree within {max(off_s, most.visit.unsure_s) * 1e3:.2g} ms")
 
@@ -192,7 +194,7 @@ def _files_remedy(each: ReachedHost) -> str:
 def _memory_remedy(each: ReachedHost) -> str:
     free = each.facts.shared_bytes
     few = free is not None and free < LEAST_SHARED_BYTES
-    return "1 GB or more is wanted: docker run --shm-size=8g, or mount -o remount,size=8G /dev/shm" if few else ""
+    return "1 GB or more is needed: docker run --shm-size=8g, or mount -o remount,size=8G /dev/shm" if few else ""
 
 
 CHECKS: tuple[Callable[[Sequence[ReachedHost]], list[Finding] | Iterator[Finding]], ...] = (
@@ -218,18 +220,20 @@ CHECKS: tuple[Callable[[Sequence[ReachedHost]], list[Finding] | Iterator[Finding
 )
 
 
-def _directory(known: Sequence[ReachedHost], directory: str) -> Finding:
-    lacking = [each.host for each in known if not each.facts.directory]
+def _directory(reached_hosts: Sequence[ReachedHost], directory: str) -> Finding:
+    lacking = [each.host for each in reached_hosts if not each.facts.directory]
     if lacking:
-        return Finding("directory", f"{', '.join(lacking)}: no {directory}", "make it there, or share the folder")
-    return Finding("directory", f"{directory} is on all hosts" if len(known) > 1 else directory)
+        return Finding("directory", f"{', '.join(lacking)}: no {directory}", "create it there, or share the directory")
+    return Finding("directory", f"{directory} is on all hosts" if len(reached_hosts) > 1 else directory)
 
 
-def _road(road: LinkResult) -> Finding:
-    about = f"{road.source} to {road.to}"
-    if road.carried is None:
-        return Finding(about, road.why, "open TCP between the hosts in their firewalls, or choose another `interface:`")
-    latency_s, rate = road.carried
+def _link(link: LinkResult) -> Finding:
+    about = f"{link.source} to {link.to}"
+    if link.carried is None:
+        return Finding(about, link.why, "open TCP between the hosts in their firewalls, or choose another `interface:`")
+    latency_s, rate = link.carried
     slow = rate < SLOW_BYTES_PER_S
-    remedy = f"keep pipelines inside hosts, or cut for it: --bandwidth {rate * 8e-6:.0f}Mbit" if slow else ""
+    remedy = (
+        f"keep pipelines inside hosts, or partition for this link: --bandwidth {rate * 8e-6:.0f}Mbit" if slow else ""
+    )
     return Finding(about, f"{latency_s * 1e3:.2g} ms, {rate * 8e-9:.3g} Gbit/s", remedy)

@@ -1,4 +1,4 @@
-"""What a host has of all that a job needs, as it says so itself."""
+"""Collect a host's versions, network, GPUs and limits, on that host."""
 
 from __future__ import annotations
 
@@ -23,13 +23,18 @@ CONNECTIONS = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 
 @dataclass(frozen=True, kw_only=True)
 class HostInfo:
-    """One host.
+    """What a probe reports about its host. None means absent or unknown.
 
     Attributes:
-        torch, cuda: torch's version and the CUDA that it was built for. mpirun: Open MPI's major version.
-        address: what others are told; no_address: why there is none. networks: interface -> its addresses.
-        ports: that are free for connections. gpus: one line each. directory: whether the working directory is there.
-        shared_bytes: free in /dev/shm. None, everywhere: there is none, or it cannot be told.
+        edition: heturun's version and source hash.
+        torch, cuda: the versions of torch and of the CUDA that it was built for.
+        mpirun: Open MPI's major version.
+        address, no_address: the address that other hosts are given, or why there is none.
+        networks: interface -> its addresses.
+        ports: the number of free ephemeral ports.
+        gpus, driver, capabilities: a line per GPU, the NVIDIA driver's version, and the compute capabilities.
+        shared_bytes: free space in /dev/shm.
+        directory: whether the working directory exists.
     """
 
     hostname: str
@@ -64,11 +69,12 @@ class HostInfo:
 
 
 def look(*, address: str | None, interface: str | None, connected: str, directory: str) -> HostInfo:
-    """This host.
+    """Inspect this host.
 
     Args:
-        address, interface: as the cluster file has them. connected: its address on the way to the launcher.
-        directory: where the job would run.
+        address, interface: from the cluster file.
+        connected: this host's address on the route to the launcher.
+        directory: the job's working directory.
     """
     version, cuda = nvidia.installed_torch()
     count = nvidia.count_gpus(os.environ)
@@ -99,7 +105,7 @@ def look(*, address: str | None, interface: str | None, connected: str, director
 
 
 def free_ports() -> int | None:
-    """How many ports the kernel still has for connections; None where it does not say."""
+    """Return the number of unused ephemeral ports, or None if the kernel does not report it."""
     try:
         first, last = map(int, PORTS.read_text().split())
     except (OSError, ValueError):
@@ -112,7 +118,7 @@ def free_ports() -> int | None:
 
 
 def _networks() -> dict[str, list[str]]:
-    """Interfaces that are up, but not the loopback, and their addresses but those of the link alone."""
+    """Return the addresses of the interfaces that are up, without loopback and link-local ones."""
     import psutil
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}

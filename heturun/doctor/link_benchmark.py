@@ -1,9 +1,9 @@
-"""How long a byte takes between two hosts, and how many come through in a second: a host that answers, one that asks.
+"""Measure the latency and bandwidth between two hosts.
 
-asks      token "e" e e e ...             ──►  answers     e e e ...      half the way there and back
-asks      token "p"  counts for a while   ◄──  answers     as fast as it can, until nobody reads
+    client    token "e" x x x ...    ──►  responder echoes each byte            latency: half a round trip
+    client    token "p"              ◄──  responder sends as fast as it can     bandwidth: until the client closes
 
-Who does not know the token gets no byte. What is sent means nothing, so it needs no secrecy.
+A client without the token gets no data. The payload is meaningless, so it is not encrypted.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ CHUNK = 1 << 18
 
 
 class LinkSpeed(NamedTuple):
-    """A link in one direction."""
+    """The speed of a link in one direction."""
 
     latency_s: float
     bytes_per_s: float
 
 
 class Responder:
-    """Answers those who know the token, in threads, until this process ends."""
+    """Serves clients that present the token, in background threads, until this process exits."""
 
     def __init__(self, token: bytes) -> None:
         self._token = token
@@ -43,9 +43,9 @@ class Responder:
     def _accept(self) -> None:
         while True:
             sock, _ = self._listener.accept()
-            threading.Thread(target=self._answer, args=(sock,), daemon=True).start()
+            threading.Thread(target=self._serve, args=(sock,), daemon=True).start()
 
-    def _answer(self, sock: socket.socket) -> None:
+    def _serve(self, sock: socket.socket) -> None:
         with sock, contextlib.suppress(OSError):
             sock.settimeout(CONNECT_S)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -62,10 +62,10 @@ class Responder:
 
 
 def measure(address: str, port: int, token: bytes) -> LinkSpeed:
-    """The link from a responder to this host.
+    """Measure the link from a responder to this host.
 
     Raises:
-        OSError: it cannot be reached, or does not answer.
+        OSError: the responder is unreachable or does not reply.
     """
     with _connected(address, port, token + b"e") as sock:
         latency_s = median(_echo(sock) for _ in range(ECHOES)) / 2
@@ -88,14 +88,14 @@ def _echo(sock: socket.socket) -> float:
 
 
 def _speed(sock: socket.socket) -> float:
-    """Bytes per second, from the end of the first moment to the last byte that came in time."""
-    room = bytearray(CHUNK)
+    """Return the received bytes per second, after a warm-up of SETTLE_S."""
+    buffer = bytearray(CHUNK)
     began = counted_from = last = time.perf_counter()
     count = 0
     while last - began < SETTLE_S + COUNT_S:
-        got = sock.recv_into(room)
+        got = sock.recv_into(buffer)
         if not got:
-            raise ConnectionError("it hung up")
+            raise ConnectionError("connection closed by the peer")
         last = time.perf_counter()
         if last - began < SETTLE_S:
             counted_from = last
@@ -109,13 +109,13 @@ def _read(sock: socket.socket, count: int) -> bytes:
     while len(found) < count:
         more = sock.recv(count - len(found))
         if not more:
-            raise ConnectionError("it hung up")
+            raise ConnectionError("connection closed by the peer")
         found += more
     return found
 
 
 def rounds(names: Sequence[str]) -> list[list[tuple[str, str]]]:
-    """All pairs, in as few rounds as can be if nobody is in two pairs of a round: links are then measured undisturbed.
+    """Schedule all pairs in the fewest rounds with no host twice in a round, so measurements do not interfere.
 
     >>> rounds(["a", "b", "c"])
     [[('b', 'c')], [('a', 'c')], [('a', 'b')]]

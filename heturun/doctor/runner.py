@@ -1,4 +1,4 @@
-"""The doctor's rounds: starts a probe on every host at once, asks it, and has the hosts measure their links."""
+"""Start a probe on every host in parallel, collect their reports, and have them test their links and NCCL."""
 
 from __future__ import annotations
 
@@ -30,22 +30,24 @@ from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.errors import UserError
 
 CONNECT_S = 5  # for ssh
-LINK_S = 6.0  # for one link: two connections, echoes and a moment of full speed
+LINK_S = 6.0  # for one link: two connections, the echoes and the bandwidth test
 CLOCKS = 3
 NCCL_TIMEOUT_S = 120  # includes importing torch once per GPU
 NCCL_VARIABLES = ("NCCL_", "TORCH_NCCL_", "LD_LIBRARY_PATH")  # passed on from here, as in a job
 
 
 class ProbeError(Exception):
-    """A host has not answered; the words are what it or ssh has said instead."""
+    """A probe did not reply; the message is its output, or ssh's."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class HostReport:
-    """What became of a host.
+    """The result of probing one host.
 
-    facts: None, and `trouble` in ssh's words, if it was not reached. skew_s: how far its clock is ahead of this one's,
-    give or take `unsure_s`. port: where its responder listens.
+    Attributes:
+        facts: None if the host was unreachable; `trouble` then has ssh's error.
+        skew_s, unsure_s: how far its clock is ahead of this machine's, and the uncertainty of that.
+        port: where its link responder listens.
     """
 
     node: Node
@@ -58,7 +60,7 @@ class HostReport:
 
 
 class LinkResult(NamedTuple):
-    """How bytes get from one host to another; `why` they do not."""
+    """The measured link from `source` to `to`; if `carried` is None, `why` has the error."""
 
     source: str
     to: str
@@ -75,14 +77,14 @@ class NcclResult(NamedTuple):
 
 
 class Probe:
-    """A probe at work, here or at the other end of an ssh."""
+    """A running probe process, local or behind ssh."""
 
     def __init__(self, argv: Sequence[str], token: bytes) -> None:
         self._process = subprocess.Popen(
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
-        self._answers: SimpleQueue[dict[str, Any] | None] = SimpleQueue()  # None: there will be no more
-        self._words: list[str] = []
+        self._replies: SimpleQueue[dict[str, Any] | None] = SimpleQueue()  # None marks the end
+        self._output: list[str] = []
         threading.Thread(target=self._listen, daemon=True).start()
         self._write(token.hex())
 
@@ -90,34 +92,34 @@ class Probe:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             if line.startswith(MARK):
-                self._answers.put(json.loads(line.removeprefix(MARK)))
+                self._replies.put(json.loads(line.removeprefix(MARK)))
             elif line.strip():
-                self._words.append(line.strip())
-        self._answers.put(None)
+                self._output.append(line.strip())
+        self._replies.put(None)
 
     def _write(self, line: str) -> None:
         assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # its last words tell
+        with suppress(BrokenPipeError):  # its output explains why
             self._process.stdin.write(f"{line}\n")
             self._process.stdin.flush()
 
-    def ask(self, kind: str, *, within_s: float, **question: Any) -> dict[str, Any]:
-        """The answer to a question.
+    def ask(self, kind: str, *, within_s: float, **request: Any) -> dict[str, Any]:
+        """Send a request and return the reply.
 
         Raises:
-            ProbeError: there is none.
+            ProbeError: the probe has exited, or did not reply in time.
         """
-        self._write(json.dumps({"type": kind, **question}))
+        self._write(json.dumps({"type": kind, **request}))
         try:
-            answer = self._answers.get(timeout=within_s)
+            reply = self._replies.get(timeout=within_s)
         except Empty:
             raise ProbeError(f"no answer within {within_s:g} s") from None
-        if answer is None:
-            raise ProbeError("\n".join(self._words) or f"it ended with status {self._process.wait()}")
-        return answer
+        if reply is None:
+            raise ProbeError("\n".join(self._output) or f"it ended with status {self._process.wait()}")
+        return reply
 
     def end(self) -> None:
-        """Ends it, and with it the probe behind an ssh, whose questions end."""
+        """Stop the process. A remote probe exits when its input closes."""
         with suppress(BrokenPipeError):
             assert self._process.stdin is not None
             self._process.stdin.close()
@@ -128,33 +130,34 @@ class Probe:
 def examine(
     cluster: Cluster, *, identity: Path | None, directory: str, within_s: float
 ) -> tuple[list[HostReport], list[LinkResult], list[NcclResult]]:
-    """All hosts of a cluster, and this one if it is none of them; and every link between those that were reached.
+    """Probe a cluster's hosts and this machine, then test the links and NCCL between those that replied.
 
     Args:
-        directory: where a job would run. within_s: for a host to tell of itself.
+        directory: the job's working directory.
+        within_s: the time limit for a host's report.
     """
     here = [node for node in cluster.nodes if hosts.is_here(node.host, node.address)]
     nodes = [*cluster.nodes, *([] if here else [Node(host=hosts.LOCAL)])]
     here = here or nodes[-1:]
-    far = [node for node in nodes if node not in here]
+    remote = [node for node in nodes if node not in here]
     token, probes = secrets.token_bytes(TOKEN_BYTES), dict[str, Probe]()
     with tempfile.TemporaryDirectory(prefix="heturun-") as folder, _ending(probes), ThreadPoolExecutor(32) as pool:
         config = Path(folder) / "ssh_config"
-        if far:
-            ssh.write_config(config, far, identity=identity)
-        own = _own_address(here[0], config, far)
+        if remote:
+            ssh.write_config(config, remote, identity=identity)
+        own = _own_address(here[0], config, remote)
 
         def visit(node: Node) -> HostReport:
-            at_home = node in here
+            is_local = node in here
             try:
-                probes[node.host] = Probe(_argv(None if at_home else config, node), token)
-                return _visited(probes[node.host], node, own if at_home else None, directory, within_s)
+                probes[node.host] = Probe(_argv(None if is_local else config, node), token)
+                return _report(probes[node.host], node, own if is_local else None, directory, within_s)
             except (ProbeError, OSError) as error:
-                return HostReport(node=node, here=at_home, trouble=str(error))
+                return HostReport(node=node, here=is_local, trouble=str(error))
 
-        seen = list(pool.map(visit, nodes))
+        reports = list(pool.map(visit, nodes))
         env = {name: value for name, value in os.environ.items() if name.startswith(NCCL_VARIABLES)} | dict(cluster.env)
-        return seen, _ways(seen, probes, pool.map), check_nccl(seen, probes, pool.map, env=env)
+        return reports, _measure_links(reports, probes, pool.map), check_nccl(reports, probes, pool.map, env=env)
 
 
 def check_nccl(
@@ -212,7 +215,7 @@ def _ending(probes: Mapping[str, Probe]) -> Iterator[None]:
 
 
 def _argv(config: Path | None, node: Node) -> list[str]:
-    """Starts a probe; `config`: of ssh, for another host."""
+    """Return the command that starts a probe; through ssh if `config`, an ssh config file, is given."""
     python = isolated_command("heturun.doctor.probe")
     if config is None:
         return python
@@ -220,51 +223,53 @@ def _argv(config: Path | None, node: Node) -> list[str]:
     return [program, "-o", f"ConnectTimeout={CONNECT_S}", *rest]
 
 
-def _own_address(node: Node, config: Path, far: Sequence[Node]) -> str:
-    """This machine's, as the first of the other hosts that has an address would call it."""
-    with suppress(ValueError):  # what is wrong with it, its own probe tells
+def _own_address(node: Node, config: Path, remote: Sequence[Node]) -> str:
+    """Return this machine's address on the route to the first remote host that resolves."""
+    with suppress(ValueError):  # the host's probe reports this error
         if node.interface is not None:
             return interface_address(node.interface)
-    for other in far:
+    for other in remote:
         with suppress(UserError):
             return hosts.address_towards(other.address or ssh.real_name(config, other))
     return LOOPBACK
 
 
-def _visited(probe: Probe, node: Node, own: str | None, directory: str, within_s: float) -> HostReport:
+def _report(probe: Probe, node: Node, own: str | None, directory: str, within_s: float) -> HostReport:
     asked = {"address": node.address, "interface": node.interface, "connected": own, "directory": directory}
-    told = probe.ask("look", within_s=within_s, **asked)
+    reply = probe.ask("look", within_s=within_s, **asked)
     skew_s, unsure_s = min((_clock(probe, within_s) for _ in range(CLOCKS)), key=lambda clock: clock.within_s)
-    facts = HostInfo(**told["facts"])
-    return HostReport(node=node, here=own is not None, facts=facts, skew_s=skew_s, unsure_s=unsure_s, port=told["port"])
+    facts = HostInfo(**reply["facts"])
+    return HostReport(
+        node=node, here=own is not None, facts=facts, skew_s=skew_s, unsure_s=unsure_s, port=reply["port"]
+    )
 
 
 def _clock(probe: Probe, within_s: float) -> HostClock:
-    """How far its clock is ahead of the one here."""
+    """Measure how far the probe's clock is ahead of this machine's."""
     asked, began = time.time(), time.perf_counter()
     theirs = probe.ask("clock", within_s=within_s)["time"]
     return estimate_offset(asked, theirs, asked + time.perf_counter() - began)
 
 
-def _ways(seen: Sequence[HostReport], probes: Mapping[str, Probe], together: Callable[..., Any]) -> list[LinkResult]:
-    """Every link in both directions; `together`: as `map`, at the same time."""
-    known = {each.node.host: each for each in seen if each.facts is not None and each.facts.address is not None}
+def _measure_links(
+    reports: Sequence[HostReport], probes: Mapping[str, Probe], parallel_map: Callable[..., Any]
+) -> list[LinkResult]:
+    """Measure every link in both directions."""
+    known = {each.node.host: each for each in reports if each.facts is not None and each.facts.address is not None}
 
-    def way(source: str, to: str) -> LinkResult:
-        """`to` asks, so that it also learns whether `source` lets it in."""
+    def measure(source: str, to: str) -> LinkResult:
+        """Have `to` connect to `source`, which also tests the firewall of `source`."""
         facts = known[source].facts
         assert facts is not None
         try:
-            answer = probes[to].ask("link", within_s=LINK_S, address=facts.address, port=known[source].port)
+            reply = probes[to].ask("link", within_s=LINK_S, address=facts.address, port=known[source].port)
         except ProbeError as error:
             return LinkResult(source, to, None, str(error))
         return (
-            LinkResult(source, to, None, answer["why"])
-            if "why" in answer
-            else LinkResult(source, to, LinkSpeed(**answer))
+            LinkResult(source, to, None, reply["why"]) if "why" in reply else LinkResult(source, to, LinkSpeed(**reply))
         )
 
     def both(pair: tuple[str, str]) -> list[LinkResult]:
-        return [way(*pair), way(*reversed(pair))]
+        return [measure(*pair), measure(*reversed(pair))]
 
-    return [way for pairs in rounds(list(known)) for ways in together(both, pairs) for way in ways]
+    return [link for pairs in rounds(list(known)) for results in parallel_map(both, pairs) for link in results]

@@ -172,16 +172,16 @@ class MicrobatchFeed:
             except (ConnectionError, EOFError) as error:
                 self.close()
                 _kill_workers(loader)
-                raise RuntimeError(f"a process that reads data died: its connection is broken ({error})") from error
+                raise RuntimeError(f"a data loader process died: its connection is broken ({error})") from error
             except RuntimeError as error:
                 self.close()
                 _kill_workers(loader)
                 if "timed out" not in str(error):
                     raise
                 raise UserError(
-                    f"the processes that read data sent nothing for {self._timeout_s:g} s; "
+                    f"the data loader processes sent nothing for {self._timeout_s:g} s; "
                     f"{self._samples.describe_reads()}; "
-                    "is the file system there? (--timeout gives it more time, --workers 0 reads without processes)"
+                    "is the file system responding? (--timeout gives it more time, --workers 0 reads without processes)"
                 ) from error
             yield _as_tensors(loaded)
 

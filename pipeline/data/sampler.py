@@ -105,7 +105,7 @@ class TrainSampler:
 
     def _too_small(self) -> str:
         enough, fewer = self.microbatches * self.least, self.batch_size // self.least
-        cut = f"a batch of {self.batch_size} cannot be cut into {self.microbatches} micro-batches"
+        cut = f"a batch of {self.batch_size} cannot be split into {self.microbatches} micro-batches"
         if self.least > 1:
             cut += f" of {self.least} samples or more, without which BatchNorm has no variance"
         remedy = f"give --batch-size {enough} or more"
@@ -124,7 +124,7 @@ class TrainSampler:
         if self.drop_last or self.least == 1 or not count:
             return ""
         return (
-            f"{count * self.pipelines} of {self.size} samples are left out of every epoch, others each time: "
+            f"{count * self.pipelines} of {self.size} samples are left out of every epoch, different ones each time: "
             f"they would make a micro-batch of fewer than {self.least}, without which BatchNorm has no variance"
         )
 

@@ -50,7 +50,7 @@ def decode(
     except Pillow.DecompressionBombError as error:
         most = 2 * (Pillow.MAX_IMAGE_PIXELS or 0) / MEGAPIXEL
         raise UserError(f"{place}: has more than {most:.0f} million pixels; make it smaller, or delete it") from error
-    except (OSError, SyntaxError, ValueError, Pillow.UnidentifiedImageError) as error:
+    except (OSError, SyntaxError, ValueError) as error:  # UnidentifiedImageError is an OSError
         raise UserError(f"{place}: {_reason(error)}") from error
 
 

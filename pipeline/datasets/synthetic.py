@@ -90,7 +90,7 @@ class CountingSequences:
     def __post_init__(self) -> None:
         if self.length < 8 or self.vocab_size < FIRST_WORD + 8:
             raise UserError(
-                f"made-up sequences of {self.length} tokens out of {self.vocab_size}; "
+                f"synthetic sequences of {self.length} tokens out of {self.vocab_size}; "
                 f"give 8 or more tokens out of a vocabulary of {FIRST_WORD + 8} or more"
             )
 

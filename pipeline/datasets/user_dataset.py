@@ -209,7 +209,7 @@ def _size_bytes(half: Batch) -> int:
 
 @dataclass(frozen=True, eq=False)
 class PairComponent:
-    """The inputs (0) or the labels (1) of pairs."""
+    """The inputs (`which` = 0) or the labels (1) of a `PairReader`, as a data set."""
 
     pairs: PairReader
     which: int

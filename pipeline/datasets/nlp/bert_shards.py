@@ -43,7 +43,7 @@ _CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # per key and f
 
 def load(options: Options) -> Splits:
     """Load the `*.hdf5` shards of a directory; those with `_test_` in their names are the validation set."""
-    remedy = "give --data DIR with *.hdf5 shards in it, made by python -m datasets.prepare_wiki"
+    remedy = "give --data DIR with *.hdf5 shards in it, made by heturun prepare-wiki"
     folder = required_data_dir(options.data_dir, what="wiki", remedy=remedy)
     files = sorted(folder.glob("*.hdf5"), key=_natural)
     train = [file for file in files if "_test_" not in file.name]

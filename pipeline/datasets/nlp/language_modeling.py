@@ -104,7 +104,7 @@ def batchify(text: Tensor, places: int, *, padding: int) -> Tensor:
     width = -(-len(text) // places)
     if width < 2:
         raise UserError(
-            f"a text of {len(text)} words cannot be read at {places} places at once; give fewer pipelines or a "
+            f"a text of {len(text)} words is too short for {places} parallel streams; give fewer pipelines or a "
             f"smaller --batch-size"
         )
     return torch.nn.functional.pad(text, (0, width * places - len(text)), value=padding).view(places, width)

@@ -59,7 +59,7 @@ def read_vocabulary(path: Path) -> dict[str, int]:
         twice = next(token for token, count in Counter(tokens).items() if count > 1)
         first, second, *_ = (number for number, token in enumerate(tokens, 1) if token == twice)
         what = quoted(twice) if twice else "an empty line"
-        raise UserError(f"{path}: {what} stands there twice (lines {first} and {second}); give every token one line")
+        raise UserError(f"{path}: {what} occurs twice (lines {first} and {second}); give every token one line")
     return vocabulary
 
 

@@ -88,7 +88,7 @@ def chunks(read: Callable[[int, int], bytes], size: int) -> Iterator[Chunk]:
         magic, word = HEAD.unpack(head)
         flag, length = word >> 29, word & LONGEST
         if magic != MAGIC or flag not in ((MIDDLE, LAST) if inside else (WHOLE, FIRST)):
-            raise ValueError(f"not RecordIO: {head.hex()} stands at byte {at}, where a record should go on or begin")
+            raise ValueError(f"not RecordIO: found {head.hex()} at byte {at}, expected a record header")
         chunk = Chunk(flag, at, at + HEAD.size, at + HEAD.size + length)
         at, inside = chunk.stop + -length % 4, flag in (FIRST, MIDDLE)
         if at > size:

@@ -60,7 +60,7 @@ def read_list(lines: Iterable[str], say: Callable[[str], None]) -> Iterator[List
         try:
             yield _listed([field.strip() for field in line.strip().split("\t")])
         except ValueError as error:
-            say(f"line {place} passed over: {error}")
+            say(f"line {place} skipped: {error}")
 
 
 def _listed(fields: list[str]) -> ListEntry:

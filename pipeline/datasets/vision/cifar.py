@@ -136,4 +136,4 @@ class _NumpyOnly(pickle.Unpickler):
         allowed = {"_reconstruct", "ndarray", "dtype", "_frombuffer", "scalar"}
         if (module.split(".")[0] == "numpy" and name in allowed) or (module, name) == ("_codecs", "encode"):
             return super().find_class(module, name)
-        raise pickle.UnpicklingError(f"{module}.{name} has no place in it")
+        raise pickle.UnpicklingError(f"{module}.{name} is not allowed in a CIFAR file")

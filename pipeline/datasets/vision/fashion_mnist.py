@@ -58,7 +58,7 @@ def read_idx(path: Path) -> Tensor:
         _, kind, dimensions = struct.unpack_from("!HBB", data)
         shape = struct.unpack_from(f"!{dimensions}I", data, 4)
         if kind != BYTES:
-            raise ValueError(f"it has numbers of type {kind}, not bytes")
+            raise ValueError(f"it has values of type {kind}, not bytes")
         return torch.frombuffer(bytearray(data[4 + 4 * dimensions :]), dtype=torch.uint8).view(shape)
     except (OSError, EOFError, struct.error, ValueError, RuntimeError) as error:
         raise UserError(f"{path}: cannot be read as IDX: {error}") from None

@@ -69,7 +69,7 @@ class LmdbImages:
             image, label = memoryview(image).tobytes(), whole_number(np.asarray(label).item())
         except (*_NOT_MESSAGEPACK, lmdb.Error):
             raise UserError(
-                f"{self.place(index)}: expected a picture and its class in MessagePack; "
+                f"{self.place(index)}: expected an image and its class in MessagePack; "
                 "pack it again with TENSORPACK_SERIALIZE=msgpack, or give folders to --dataset imagenet"
             ) from None
         if not 0 <= label < NUM_CLASSES:
@@ -115,7 +115,7 @@ def _split(path: Path, transform: Step, seed: int) -> Split:
         reason = str(error).removeprefix(f"{path}: ")
         raise UserError(f"{path}: cannot be read as an LMDB ({reason}); {_REMEDY}") from None
     if not keys:
-        raise UserError(f"{path}: no pictures in it; {_REMEDY}")
+        raise UserError(f"{path}: no images in it; {_REMEDY}")
     images = LmdbImages(path, np.array(keys))
     images.entry(0)  # detect another format before training
     inputs = Images(images, len(keys), transform, seed)
@@ -142,7 +142,7 @@ def _opened(path: Path) -> lmdb.Environment:
             needed = (found.info()["last_pgno"] + 1) * found.stat()["psize"]
             if file.st_size < needed:  # reading there would end the process by SIGBUS
                 found.close()
-                raise UserError(f"{path}: cut off after {file.st_size} of {needed} bytes; copy it again")
+                raise UserError(f"{path}: truncated after {file.st_size} of {needed} bytes; copy it again")
             _OPEN[identity] = found
         return _OPEN[identity]
 

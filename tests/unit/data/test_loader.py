@@ -160,7 +160,7 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
     ("wrong", "message"),
     [
         ({"size": 15}, "15 training samples are fewer than one batch of 8 for each of 2 pipelines"),
-        ({"microbatches": 9}, "a batch of 8 cannot be cut into 9 micro-batches"),
+        ({"microbatches": 9}, "a batch of 8 cannot be split into 9 micro-batches"),
         (
             {"least": 2, "microbatches": 5},
             "into 5 micro-batches of 2 .* BatchNorm .* --batch-size 10 .* --microbatches 4",
@@ -381,13 +381,18 @@ def test_a_killed_worker_is_an_error_and_no_hang(state: str) -> None:
     assert run.returncode == 1
     last = run.stderr.strip().splitlines()[-1]  # torch may be waiting, or fetching a tensor, when the worker dies
     assert last.startswith("RuntimeError: ")
-    assert "DataLoader worker" in last or "a process that reads data died" in last, run.stderr
+    assert "DataLoader worker" in last or "a data loader process died" in last, run.stderr
 
 
 @pytest.mark.parametrize(
     ("size", "batch_size", "microbatches", "said"),
     [
-        (9, 4, 1, "1 of 9 samples are left out of every epoch, others each time: .* fewer than 2, .* BatchNorm"),
+        (
+            9,
+            4,
+            1,
+            "1 of 9 samples are left out of every epoch, different ones each time: .* fewer than 2, .* BatchNorm",
+        ),
         (11, 8, 2, "3 of 11 samples"),
         (12, 8, 2, ""),
     ],
@@ -399,4 +404,4 @@ def test_a_last_microbatch_of_one_is_left_out_where_the_model_needs_two(
     assert re.match(said, plan.left_out) if said else not plan.left_out
     assert plan.shortest >= 2
     seen = {index for epoch in range(30) for batch in epoch_of(plan, epoch) for index in batch}
-    assert seen == set(range(size)), "others each time"
+    assert seen == set(range(size)), "different ones each time"

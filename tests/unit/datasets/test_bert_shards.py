@@ -163,8 +163,8 @@ def refused(message: str, folder: Path, **options: Any) -> None:
 
 
 def test_a_missing_folder_and_one_without_shards_are_named(tmp_path: Path) -> None:
-    refused(f"wiki: no folder {tmp_path}/x; .*prepare_wiki", tmp_path / "x")
-    refused(rf"wiki: no \*.hdf5 shards to train on in {tmp_path}; .*prepare_wiki", tmp_path)
+    refused(f"wiki: no folder {tmp_path}/x; .*prepare-wiki", tmp_path / "x")
+    refused(rf"wiki: no \*.hdf5 shards to train on in {tmp_path}; .*prepare-wiki", tmp_path)
     with pytest.raises(UserError, match="wiki: no folder given"):
         datasets.load("wiki", kind="tokens")
 
@@ -307,5 +307,5 @@ def test_synthetic_training_and_validation_sequences_differ() -> None:
 
 
 def test_a_vocabulary_too_small_for_sequences_is_refused() -> None:
-    with pytest.raises(UserError, match="made-up sequences of 128 tokens out of 5"):
+    with pytest.raises(UserError, match="synthetic sequences of 128 tokens out of 5"):
         datasets.load("synthetic", kind="tokens", vocab_size=5)

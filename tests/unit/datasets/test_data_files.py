@@ -116,7 +116,7 @@ def packed(path):
 def test_a_list_gives_the_same_records_however_it_was_saved(save, separator, pictures, tmp_path, capsys):
     save("pets.lst", LIST.replace("/", separator))
     assert im2rec(tmp_path / "pets", pictures) == 0
-    assert packed(tmp_path / "pets.rec") == PACKED and "passed over" not in capsys.readouterr().out
+    assert packed(tmp_path / "pets.rec") == PACKED and "skipped" not in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

@@ -474,7 +474,7 @@ def test_damaged_cifar_files_are_named(tmp_path: Path) -> None:
     after(lambda: file.write_bytes(b""), ": damaged")
     after(lambda: file.write_bytes(b"no pickle"), ": damaged")
     after(lambda: file.write_bytes(pickle.dumps([1])), ": holds a list")
-    after(lambda: file.write_bytes(pickle.dumps({"data": Path("x")})), ": damaged .*has no place in it")
+    after(lambda: file.write_bytes(pickle.dumps({"data": Path("x")})), ": damaged .*is not allowed in a CIFAR file")
     after(lambda: rewrite(file, labels=None), ": no 'labels' in it")
     after(lambda: rewrite(file, data=np.zeros((12, 100), np.uint8)), r": uint8 images \(12, 100\)")
     after(lambda: rewrite(file, data=np.zeros((12, 3072), np.float32)), ": float32 images")

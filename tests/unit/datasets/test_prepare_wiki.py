@@ -225,7 +225,7 @@ def test_a_line_of_a_vocabulary_does_not_end_at_unicode_separators(ending: str, 
     ("content", "message"),
     [
         ("[PAD]\n[UNK]\n[CLS]\n[SEP]\na\n", r"no \[MASK\] in it"),
-        ("\n".join([*SPECIAL, "a", "b", "a"]), "'a' stands there twice"),
+        ("\n".join([*SPECIAL, "a", "b", "a"]), "'a' occurs twice"),
         (b"\xff\xfe", "not a readable vocabulary"),
         (None, "not a readable vocabulary"),
     ],

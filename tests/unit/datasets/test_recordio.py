@@ -134,7 +134,7 @@ def test_a_list_is_read_as_it_was_written_and_what_is_no_line_of_one_is_said() -
     assert lines[0] == "4\t3.000000\tape/1 2.jpg\n"
     said: list[str] = []
     assert list(read_list([lines[0], "5\tx.jpg\n", "six\t1\tx.jpg\n", lines[1]], said.append)) == images
-    assert [line.split(":")[0] for line in said] == ["line 2 passed over", "line 3 passed over"]
+    assert [line.split(":")[0] for line in said] == ["line 2 skipped", "line 3 skipped"]
 
 
 # ---- who reads what ----------------------------------------------------------------------------------------------
@@ -391,7 +391,7 @@ def test_a_truncated_file_is_named_wherever_it_ends(indexed: bool, tmp_path: Pat
 
 def test_a_foreign_file_is_named(tmp_path: Path) -> None:
     noise(8, 8).save(tmp_path / "train.rec", "PNG")
-    refused(tmp_path, r"train\.rec: not RecordIO: 89504e47.* stands at byte 0, .*im2rec\.py")
+    refused(tmp_path, r"train\.rec: not RecordIO: found 89504e47.* at byte 0, .*im2rec\.py")
     (tmp_path / "train.rec").write_bytes(b"")
     refused(tmp_path, r"train\.rec: no record in it")
     refused(tmp_path / "nothing", "nothing: no such file; give a .rec")

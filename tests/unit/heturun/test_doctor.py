@@ -59,7 +59,7 @@ def test_hosts_that_are_well_get_one_line_per_question_and_no_remedy() -> None:
     found = said(host("w0"), host("w1"), roads=(LinkResult("w0", "w1", LinkSpeed(1e-4, 1.25e9)),))
     assert not any(finding.remedy for finding in found)
     assert len({finding.about for finding in found}) == len(found)
-    assert str(found[-1]) == "well   w0 to w1      0.1 ms, 10 Gbit/s"
+    assert str(found[-1]) == "ok     w0 to w1      0.1 ms, 10 Gbit/s"
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_hosts_that_are_well_get_one_line_per_question_and_no_remedy() -> None:
         ({"skew_s": -2.5}, "clocks .* w1 is 2.5 s behind; let chrony"),
         ({"open_files": 256}, "open files .* w1: up to 256; raise it to 1024"),
         ({"shared_bytes": 64 << 20}, "/dev/shm .* w1: 0.0671 GB free; 1 GB or more"),
-        ({"directory": False}, "directory .* w1: no /home/me; make it there"),
+        ({"directory": False}, "directory .* w1: no /home/me; create it there"),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
@@ -103,8 +103,8 @@ def test_what_is_wrong_with_a_host_is_one_line_that_names_it_and_the_remedy(
         ("ssh: Could not resolve hostname w1: Name or service not known", "`address:`"),
         ("ssh: connect to host w1 port 22: Connection refused", "ssh server"),
         ("ssh: connect to host w1 port 22: Connection timed out", "switched on"),
-        ("ModuleNotFoundError: No module named 'heturun'", "install heturun there"),
-        ("exec: /opt/venv/bin/python: not found", "install heturun there"),
+        ("ModuleNotFoundError: No module named 'heturun'", "install heturun and its dependencies there"),
+        ("exec: /opt/venv/bin/python: not found", "install heturun and its dependencies there"),
         ("something new", "try ssh alice@w1"),
     ],
 )
@@ -155,6 +155,7 @@ def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> N
     assert "2 GPU(s) of w2 failed: not finished" in lines[2].text
 
 
+@pytest.mark.integration
 def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
     error = run_ranks([0], size=1, init_method=None, env={"CUDA_VISIBLE_DEVICES": ""}, timeout_s=100)
     assert error == "GPU 0: torch finds 0 GPU(s), so there is no GPU 0"
@@ -183,7 +184,7 @@ def test_two_hosts_are_examined_with_one_command_and_a_third_that_is_not_there_i
     assert done.returncode == 1 and "WRONG  hosts         nowhere.invalid was not reached" in output, output
     assert "reached w0 (this machine), w1" in lines["hosts"]
     for about in ("heturun", "python", "torch", "mpirun", "network", "clocks", "directory"):
-        assert lines[about].startswith("well"), output
+        assert lines[about].startswith("ok"), output
     assert all(f"{net.addresses[name]} (e0) on {name}" in lines["network"] for name in net.addresses)
     for about in ("w0 to w1", "w1 to w0"):
         assert "Gbit/s" in lines[about], output

@@ -114,7 +114,7 @@ def test_samples_alone_are_those_of_a_batch() -> None:
     ("name", "files", "expected"),
     [
         ("wikitext2", (), "wikitext2: no wiki.train.tokens in .*; give --data DIR with wiki.train.tokens and"),
-        ("ptb", ("ptb.train.txt",), "a text of 2 words cannot be read at 2 places at once; give fewer"),
+        ("ptb", ("ptb.train.txt",), "a text of 2 words is too short for 2 parallel streams; give fewer"),
     ],
 )
 def test_a_text_that_cannot_be_read_is_refused(tmp_path: Path, name: str, files: Sequence[str], expected: str) -> None:

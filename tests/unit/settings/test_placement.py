@@ -73,7 +73,7 @@ def test_a_layout_survives_its_json() -> None:
 def test_one_cpu_may_hold_many_workers_but_a_gpu_must_say_so() -> None:
     assert layout([cpu(0), cpu(0)]).num_pipelines == 2
     assert layout([gpu(0, shared=True)], [cpu(0)], [gpu(0, shared=True)]).num_stages == 3
-    with pytest.raises(UserError, match=r"localhost:gpu0 stands in 2 places; .*gpu\(0, shared=True\)"):
+    with pytest.raises(UserError, match=r"localhost:gpu0 is used by 2 workers; .*gpu\(0, shared=True\)"):
         layout([gpu(0), gpu(0)])
     with pytest.raises(UserError, match=r"rgpu\('w0', 3, shared=True\)"):
         layout([rgpu("w0", 3)], [rgpu("w0", 4)], [rgpu("w0", 3, shared=True)])
@@ -131,8 +131,8 @@ def test_another_file_may_be_named_and_may_import_its_neighbours(tmp_path: Path)
     ("text", "spec", "expected"),
     [
         ("a = [[cpu(0)]]\nb = 3", "c", r"--placement c: .*device_list.py has no c; it has a$"),
-        ("a = [[cpu(0)]]\nb = 3", "b", r"b in .*device_list.py is no table of devices; write rows"),
-        ("b = [cpu(0), cpu(1)]", "b", r"is no table of devices"),
+        ("a = [[cpu(0)]]\nb = 3", "b", r"b in .*device_list.py is not a table of devices; write rows"),
+        ("b = [cpu(0), cpu(1)]", "b", r"is not a table of devices"),
         ("b = [", "b", r"device_list.py, line 2: SyntaxError: "),
         ("\nb = [[nix(0)]]", "b", r"device_list.py, line 3: NameError: name 'nix' is not defined"),
         ("b = [[gpu('x')]]", "b", r"device_list.py: device 'x' of localhost: expected a whole number"),
