@@ -294,11 +294,11 @@ def test_times_count_from_the_first_op() -> None:
     assert watch.said == ["F0", "F1", "F2", "wait 2", "F3"]
 
 
-def test_a_device_is_waited_for_and_what_is_ready_leaves_before_a_pause() -> None:
+def test_a_straggler_waits_for_its_device_before_a_pause() -> None:
     watch = Watch()
-    options = {"synchronize": watch.say("settle"), "release": watch.say("release")}
+    options = {"synchronize": watch.say("settle")}
     handlers_of(watch, "random:probability=1,seconds=7", **options)[Op.FORWARD](Action(Op.FORWARD, 0))
-    assert watch.said == ["settle", "release", "wait 7", "F0"]
+    assert watch.said == ["settle", "wait 7", "F0"]
     watch.said.clear()
     handlers_of(watch, "slow:factor=2", **options)[Op.FORWARD](Action(Op.FORWARD, 1))
     assert watch.said == ["settle", "F1", "settle", "wait 2"]
