@@ -1,4 +1,4 @@
-"""From a plan to the replicas of one rank: those that all live, or those that come and go."""
+"""Build the replicas of a rank from the plan: static ones, or elastic ones with their reducer and mixer."""
 
 from __future__ import annotations
 
@@ -43,46 +43,45 @@ from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, 
 from pipeline.train.stateful import Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
 
-MANY = 3  # waits of a dialogue, one after another, each of which has its own deadline
+BACKGROUND_TIMEOUTS = 3  # the deadline of a background job, in timeouts: it may wait several times
 
 
 @dataclass(frozen=True)
 class SyncComponents:
-    """The replicas of a rank, and what they remember."""
+    """A rank's `Replicas`, and the parts of them that have state to checkpoint."""
 
     replicas: Replicas
     stateful: tuple[Stateful, ...] = ()
 
 
 def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
-    """The run cut at its stops, and what each ticket holds: a batch of this pipeline, or of whoever gets it."""
+    """Return the run's segments, and the sampler that maps a global batch index to its samples."""
     pipelines, step_schedule = collectives.world.num_pipelines, plan.step_schedule
-    handed_out = isinstance(collectives, ElasticCollectives)
-    share = plan.settings.team if handed_out else pipelines  # pipelines that do a ticket together
+    dispatched = isinstance(collectives, ElasticCollectives)
+    per_index = plan.settings.team if dispatched else pipelines  # pipelines that share one global batch index
     sync = make_synchroniser(plan.settings)
-    rows = handed_out and sync.even and averages_gradients(sync)  # all take part in the last update of an epoch
-    cut = pipelines if rows else share
-    own = make_sampler(
+    interleaved = dispatched and sync.even and averages_gradients(sync)  # all take part in the last update of an epoch
+    shards = pipelines if interleaved else per_index
+    sampler = make_sampler(
         plan.settings,
         samples_read(plan.settings, task.train.size, pipelines=pipelines),
-        pipelines=cut,
-        pipeline=collectives.world.pipeline % cut,
+        pipelines=shards,
+        pipeline=collectives.world.pipeline % shards,
         least=plan.least,
         begun=plan.position,
         order=task.order
-        or partitioned_order(plan.settings, task.train, pipelines=pipelines, team=share if handed_out else 1),
+        or partitioned_order(plan.settings, task.train, pipelines=pipelines, team=per_index if dispatched else 1),
     )
-    if rows:
-        own = interleaved_sampler(
-            own, team=share, keep_tail=plan.settings.elastic
-        )  # all-reduce reads what processes read
+    if interleaved:
+        # The pipelines then read the same samples as those of a static job.
+        sampler = interleaved_sampler(sampler, team=per_index, keep_tail=plan.settings.elastic)
     segments = Segments(
         step_schedule=step_schedule,
-        pipelines=pipelines // share,
-        global_batches_per_epoch=own.batches_per_epoch,
-        first_batch_index=own.first_batch,
+        pipelines=pipelines // per_index,
+        global_batches_per_epoch=sampler.batches_per_epoch,
+        first_batch_index=sampler.first_batch,
     )
-    return segments, own
+    return segments, sampler
 
 
 def make_sync_components(
@@ -98,11 +97,12 @@ def make_sync_components(
     on_rejoin: Callable[[], object],
     uneven: bool = True,
 ) -> SyncComponents:
-    """The replicas of this rank's stage.
+    """Build the replicas of this rank's stage.
 
     Args:
-        guard: held while weights change. on_consensus_distance: is called with (update, distance between replicas).
-        on_rejoin: is called when this pipeline was lost, or late, and has joined the others.
+        guard: held while the weights change.
+        on_consensus_distance: called with (update, distance between the replicas).
+        on_rejoin: called whenever this pipeline has joined a running job.
         uneven: as `Criterion.uneven`.
     """
     if isinstance(collectives, ElasticCollectives):
@@ -114,7 +114,7 @@ def make_sync_components(
             segments=segments,
             sampler=sampler,
             guard=guard,
-            tell=on_consensus_distance,
+            on_distance=on_consensus_distance,
             on_rejoin=on_rejoin,
             uneven=uneven,
         )
@@ -131,7 +131,7 @@ def _elastic(
     segments: Segments,
     sampler: TrainSampler,
     guard: AbstractContextManager[Any],
-    tell: Callable[[int, float], object],
+    on_distance: Callable[[int, float], object],
     on_rejoin: Callable[[], object],
     uneven: bool,
 ) -> SyncComponents:
@@ -157,7 +157,7 @@ def _elastic(
             StageVector(stage).flat_weights,
             every=settings.consensus_every,
             stages=world.num_stages,
-            tell=tell,
+            tell=on_distance,
         ),
         begin=lambda: begin_anew(
             sync, vector.flat_weights().clone(), vector.parts, elastic_group.comm_context.standing
@@ -194,7 +194,7 @@ def _make_reducer(
 ) -> Reducer:
     if "gradients" not in sync.acts_on:
         return NoReducer()
-    comm_context, longest_s = collectives.elastic_group.comm_context, MANY * collectives.world.timeout_s
+    comm_context, longest_s = collectives.elastic_group.comm_context, BACKGROUND_TIMEOUTS * collectives.world.timeout_s
     make = partial(
         SynchroniserReducer,
         stage.weights,
@@ -211,20 +211,20 @@ def _make_reducer(
     if not sync.sends_early:
         return make()
     background = ThreadRunner("exchanging gradients", longest_s=longest_s)
-    early = _early(stage, vector, background)
-    background_runner = background if _takes_early(stage, sync) else None
+    early = _early_gradients(stage, vector, background)
+    background_runner = background if _updates_incrementally(stage, sync) else None
     return make(early, background_runner)
 
 
-def _early(stage: Stage, vector: StageVector, background: BackgroundRunner) -> EarlyGradientsFactory:
+def _early_gradients(stage: Stage, vector: StageVector, background: BackgroundRunner) -> EarlyGradientsFactory:
     return lambda send: EarlyGradients(
         stage.weights, vector, late=stage.late_gradient_names, send=send, background=background
     )
 
 
-def _takes_early(stage: Stage, sync: FullSynchroniser) -> bool:
-    """Whether parameters can be changed one after another, as what the synchroniser gives them comes."""
-    known = state_keys(stage.optimizer) is not None  # a rule that looks at each parameter alone
+def _updates_incrementally(stage: Stage, sync: FullSynchroniser) -> bool:
+    """Return whether parameters can be updated one by one, as the synchroniser's result arrives."""
+    known = state_keys(stage.optimizer) is not None  # such optimisers treat each parameter separately
     return sync.gives_early and known and len(stage.weights.newest.flats) == 1
 
 
@@ -246,7 +246,7 @@ def _make_mixer(
     elif plan.settings.replica_transport == "nccl":
         how = "parameter servers" if sync.uses_servers else "a background thread"
         collectives.report_tcp_fallback(f"{plan.settings.synchroniser}, as it is set, mixes through {how}")
-    longest_s, receives = MANY * collectives.world.timeout_s, _takes_early(stage, sync)
+    longest_s, receives = BACKGROUND_TIMEOUTS * collectives.world.timeout_s, _updates_incrementally(stage, sync)
     pushes = pushes_early(sync, norm=plan.shape.norm)
     waits = sync.timing == "blocking" and not receives and not pushes
     background = InlineRunner() if waits else ThreadRunner("mixing in the background", longest_s=longest_s)
@@ -257,7 +257,7 @@ def _make_mixer(
         guard=guard,
         background=background,
         momentum=_momentum_policy(plan.settings, sync, stage),
-        early=_early(stage, vector, background) if pushes else None,
+        early=_early_gradients(stage, vector, background) if pushes else None,
         settle=transport.settle if on_device else lambda: None,
     )
 

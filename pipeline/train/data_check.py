@@ -75,15 +75,15 @@ def same_labels(one: DataFingerprint, other: DataFingerprint) -> bool:
     return one.digest == other.digest and math.isclose(one.checksum, other.checksum, abs_tol=tolerance)
 
 
-def check_same_data(task: Task, others: Collectives) -> None:
-    """Compare this rank's data with the job's; all ranks call it, after `others.connect()`.
+def check_same_data(task: Task, collectives: Collectives) -> None:
+    """Compare this rank's data with the job's; all ranks call it, after `collectives.connect()`.
 
     A rank that joins a running job compares its data with what the job started with, and waits for nobody.
 
     Raises:
         UserError: on all ranks, if the data of any rank differ; in a running job only on the rank that joins.
     """
-    world = others.world
+    world = collectives.world
     if world.size == 1 or world.identity.threads:  # one process, and so one data set
         return
     mine = {
@@ -92,7 +92,7 @@ def check_same_data(task: Task, others: Collectives) -> None:
         "training": list(fingerprint(task.train)),
         "validation": list(fingerprint(task.val)),
     }
-    problem = others.first_problem(_difference(others.reference_value(mine), mine))
+    problem = collectives.first_problem(_difference(collectives.reference_value(mine), mine))
     if problem is not None:
         raise UserError(problem)
 

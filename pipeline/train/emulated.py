@@ -1,4 +1,4 @@
-"""What --emulate trains: the model that waits, on numbers made up here, so that no data set has to be there."""
+"""The task of --emulate: a model that only waits, on synthetic samples, so that no data set is needed."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import EmulatedTiming, Task
 
-STEPS = 100  # updates of an epoch unless --max-steps says
+STEPS = 100  # updates per epoch without --max-steps
 
 
 @dataclass(frozen=True, eq=False)
 class RowSamples:
-    """Sample i is row i; (size, ...)."""
+    """Samples that are the rows of an array, (size, ...)."""
 
     rows: NDArray[np.float32]
 
@@ -36,13 +36,13 @@ class RowSamples:
         return (torch.from_numpy(self.rows[[key if isinstance(key, int) else key[1]]])[0],)
 
     def together(self, keys: list[tuple[int, int]]) -> Batch:
-        """Samples of a micro-batch, stacked; NumPy is five times as fast as torch at picking so few."""
+        """Return a stacked micro-batch; NumPy is five times as fast as torch at selecting so few rows."""
         return (torch.from_numpy(self.rows[[index for _, index in keys]]),)
 
 
 @dataclass(frozen=True, kw_only=True)
 class NumberedSamples:
-    """Samples whose targets are their numbers; there is nothing to compare with but the weights."""
+    """A synthetic split whose targets are the first column of its inputs."""
 
     inputs: RowSamples
     targets: RowSamples
@@ -50,30 +50,31 @@ class NumberedSamples:
 
 
 def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: DeadlineClock | None = None) -> Task:
-    """The task of a run with --emulate: an epoch is as many updates as --max-steps says, or 100.
+    """Return the task of a run with --emulate; an epoch has --max-steps updates, or 100.
 
-    stages: of the layout, each a worker.
+    Args:
+        stages: the workers per pipeline.
 
     Raises:
-        UserError: an --emulate that makes no sense.
+        UserError: --emulate is invalid.
     """
     emulation = parse_emulate(settings.emulate or "")
     _warm_up(emulation)
     accumulate = batches_per_update(settings, pipelines=pipelines)
     size = settings.batch_size * pipelines * accumulate * (settings.max_steps or STEPS)
     rows = samples(size, draw(settings.seed)).numpy()
-    pace = {Op.FORWARD: emulation.forward_ms / 1e3, Op.BACKWARD: emulation.backward_ms / 1e3}
+    seconds = {Op.FORWARD: emulation.forward_ms / 1e3, Op.BACKWARD: emulation.backward_ms / 1e3}
     return Task(
         model=emulated_model(stages * settings.num_stages_per_worker, emulation),
         criterion=EmulatedCriterion(),
         train=NumberedSamples(inputs=RowSamples(rows), targets=RowSamples(rows[:, 0]), size=size),
         val=None,
-        pace=EmulatedTiming(pace, clock or SleepClock()),
+        pace=EmulatedTiming(seconds, clock or SleepClock()),
     )
 
 
 def _warm_up(emulation: Emulation) -> None:
-    """Torch's first steps take longer than an emulated one lasts."""
+    """Run two steps, since torch's first ones take longer than an emulated step."""
     block, inputs = EmulatedBlock(emulation), torch.zeros(1, 2)
     optimizer = build_optimizer(make_optimizer("sgd", learning_rate=0.1), block.parameters())
     for _ in range(2):

@@ -34,7 +34,7 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
         UserError: the weights cannot be read or are another model's, or there is nothing to validate on.
     """
     if task.val is None:
-        raise UserError("to validate takes samples: give data with a part for validation")
+        raise UserError("evaluation needs validation samples: give a data set that has a validation split")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     task = replace(task, model=with_all_ties(task.model))
     set_log_level(settings.log_level)

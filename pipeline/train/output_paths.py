@@ -1,11 +1,11 @@
-"""Where results go: tried before the first step by whoever will write there, and where weights go if it fails later.
+"""Check before training that the outputs can be written, and rescue the weights if writing them fails later.
+
+Each output is checked by the ranks that will write it:
 
     --out, --profile          rank 0
-    --runs, --metrics         the last stage of pipeline 0, which speaks
-    --checkpoint, --export    the stages of pipeline 0, which saves
-    --trace                   everybody
-
-A place that cannot be written is the user's mistake, and is told while nothing is lost.
+    --runs, --metrics         the last stage of pipeline 0
+    --checkpoint, --export    the stages of pipeline 0
+    --trace                   all ranks
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pipeline.settings import Settings, option
 
 
 class Output(NamedTuple):
-    """A place of results: the setting that names it, and whether it is a folder, a file, or a file put there whole."""
+    """An output path, with the name of its setting. A "whole file" is written elsewhere and renamed into place."""
 
     name: str
     path: Path
@@ -34,7 +34,7 @@ class Output(NamedTuple):
 
 
 def rank_outputs(settings: Settings, *, pipeline: int, stage: int, stages: int) -> list[Output]:
-    """What this rank will write once training has begun."""
+    """Return the outputs that this rank will write."""
     kinds = {"trace": "folder"}
     if pipeline == 0:
         kinds |= {"checkpoint": "folder", "export": "whole file"}
@@ -47,12 +47,13 @@ def rank_outputs(settings: Settings, *, pipeline: int, stage: int, stages: int) 
 
 
 def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None, host: str = "") -> None:
-    """Writes a trial of each, which is taken away again; folders that are made stay.
+    """Write and remove a trial file for each output; directories that are created stay.
 
-    rank, host: of the process, where there are several.
+    Args:
+        rank, host: name this process in the error, in a job of several.
 
     Raises:
-        UserError: one of them cannot be written.
+        UserError: an output cannot be written.
     """
     for name, path, kind in outputs:
         try:
@@ -63,9 +64,7 @@ def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None
         except OSError as error:
             why = describe_write_error(error, path.parent)
             found = "" if rank is None else f", as rank {rank} on {host} found"
-            raise UserError(
-                f"{option(name)} {path}: cannot be written ({why}){found}; give a place that can be"
-            ) from None
+            raise UserError(f"{option(name)} {path}: cannot be written ({why}){found}; give a writable path") from None
 
 
 def _try_folder(path: Path) -> None:
@@ -78,7 +77,7 @@ def _try_folder(path: Path) -> None:
 
 
 def _try_file(path: Path, *, whole: bool) -> None:
-    """A file put there whole takes the place of what is there; any other is written where it is."""
+    """Check the directory for a file that is new or will be replaced `whole`, else the file itself."""
     if path.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
     if whole or not path.exists():
@@ -97,11 +96,12 @@ def rescue_weights(
     folder: Path | None = None,
     metadata: Mapping[str, str] | None = None,
 ) -> str:
-    """Writes a stage's part of the weights into a fresh temporary folder, as safetensors; says where, or why not.
+    """Write a stage's weights as safetensors into a new temporary directory; return where, or why that failed.
 
     Args:
-        state: 'model.NAME' -> tensor. ties: a borrower's name -> its owner's; whoever holds the owner writes both.
-        folder: where to make it, if not in the system's place for temporary files.
+        state: 'model.NAME' -> tensor.
+        ties: name of a tied copy -> its owner's name; the stage that holds the owner writes both.
+        folder: the parent directory, if not the system's temporary one.
         metadata: of the safetensors file.
     """
     from safetensors.torch import save_file
@@ -110,11 +110,11 @@ def rescue_weights(
     named |= {borrower: named[owner] for borrower, owner in ties.items() if owner in named}
     if not all(bool(tensor.isfinite().all()) for tensor in named.values() if tensor.is_floating_point()):
         return f"the weights of stage {stage} are not finite, and were not put anywhere else"
-    own = {name: tensor.clone() for name, tensor in named.items()}  # safetensors refuses shared memory
+    cloned = {name: tensor.clone() for name, tensor in named.items()}  # safetensors refuses shared memory
     part = "model.safetensors" if stages == 1 else f"model-stage-{stage}-of-{stages}.safetensors"
     try:
         path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / part
-        save_file(own, path, metadata=dict(metadata or {"format": "pt"}))
+        save_file(cloned, path, metadata=dict(metadata or {"format": "pt"}))
     except Exception as error:  # safetensors has an error of its own; training is over, and this was the last resort
         return f"nor could the weights of stage {stage} be put anywhere else on {host} ({error})"
     return f"the weights of stage {stage} are in {path} on {host}"

@@ -1,6 +1,6 @@
-"""What is trained on what, and everything that follows from the settings before anything is started.
+"""The task to train, and the plan of a run: everything that follows from the settings before training starts.
 
-settings, task ─► cut, ties ─► data ─► calendar ─► shape ─► schedule, proved ─► RunPlan, the same on every rank
+settings, task ─► partition, ties ─► sampler ─► step schedule ─► pipeline spec ─► deadlock check ─► RunPlan
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from pipeline.train.sgd_defaults import with_sgd_defaults
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-NO_SLOWDOWNS = Slowdowns()  # nobody is slowed down
+NO_SLOWDOWNS = Slowdowns()
 AMP = {"off": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 class Split(Protocol):
-    """What `datasets` gives to train or validate on: inputs and targets apart, so that a stage reads only its own."""
+    """A training or validation split. Inputs and targets are separate, so that a stage reads only what it needs."""
 
     @property
     def inputs(self) -> Samples: ...
@@ -59,7 +59,7 @@ class Split(Protocol):
 
 @dataclass(frozen=True)
 class EmulatedTiming:
-    """How long forwards and backwards last at least, in seconds, by whose clock: an emulation."""
+    """The minimum duration of each forward and backward under --emulate, and the clock that measures it."""
 
     seconds: Mapping[Op, float]
     clock: DeadlineClock
@@ -67,13 +67,16 @@ class EmulatedTiming:
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """What is trained on what: the model as blocks, its loss, and the data; and how fast, if it is emulated.
+    """What to train: a model as blocks, its criterion and its data.
 
-    photos: whether inputs take time to decode, and rates are ImageNet's where none are asked for.
-    order: of the samples in every epoch, where it is not a random one.
-    listen: a pipeline's number -> who hears, besides the log, whatever its last stage notes.
-    keep: gets the number of epochs made and the weights of a stage, after every epoch, on the pipeline that would write
-        checkpoints; names are as in `Stage.model_state`.
+    Attributes:
+        photos: whether the data are ImageNet-style images that must be decoded. Selects the default number of loader
+            workers and the decay of `--lr-schedule reference`.
+        order: the order of the samples in each epoch, if it is not random.
+        pace: the duration of the computation, if it is emulated.
+        listen: pipeline number -> an additional writer for the events of that pipeline's last stage.
+        keep: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and the
+            stage's weights, named as in `Stage.model_state`.
     """
 
     model: LayeredModel
@@ -88,11 +91,11 @@ class Task:
 
     @cached_property
     def least_samples(self) -> int:
-        """As `pipeline.models.min_batch_size` finds it, once for all workers that are threads of one process."""
+        """The smallest micro-batch that the model accepts; cached, since workers that are threads share the task."""
         return least_samples(self.model)
 
     def first_loss(self, samples: int, device: torch.device) -> Callable[[Tensors], Tensor]:
-        """The loss of a model's outputs for so many samples, of which the first ones tell what is right."""
+        """Return a function from the model's outputs to the loss against the first `samples` training targets."""
         rows = [self.train.targets[number % self.train.size] for number in range(samples)]
         targets = tuple(torch.stack(column).to(device) for column in zip(*rows, strict=True))
         count = self.criterion.count(targets)
@@ -101,7 +104,7 @@ class Task:
 
 @dataclass(frozen=True, kw_only=True)
 class RunPlan:
-    """Everything that follows from the settings and is the same on every rank."""
+    """The plan of a run, the same on every rank."""
 
     settings: Settings
     counts: tuple[int, ...]  # blocks per stage of the model
@@ -110,12 +113,12 @@ class RunPlan:
     step_schedule: StepSchedule
     ties: tuple[Tie, ...]
     pipelines: int
-    least: int = 1  # samples in a micro-batch
-    resume: ResumeState | None = None  # where it goes on from
+    least: int = 1  # the fewest samples in a micro-batch
+    resume: ResumeState | None = None
 
     @property
     def position(self) -> DataPosition:
-        """Where the run begins in the data."""
+        """The position in the data at which the run starts."""
         return START_OF_DATA if self.resume is None else self.resume.position
 
     @property
@@ -132,14 +135,16 @@ def plan_run(
     elastic: bool = False,
     resume: ResumeState | None = None,
 ) -> RunPlan:
-    """Settles the run and proves, before anything is started, that its programs fit together.
+    """Plan a run, and check that its stages' programs cannot deadlock.
 
-    `elastic`: how many batches a pipeline does is not known beforehand, and replicas mix weights after updates.
-    `resume`: the run that is gone on with.
+    Args:
+        counts: the blocks per stage.
+        elastic: whether the coordinator dispatches the batches and a synchroniser keeps the replicas together.
+        resume: the checkpoint that the run resumes.
 
     Raises:
-        UserError: settings that contradict each other or the data.
-        DeadlockError: programs that would wait for each other for ever.
+        UserError: the settings contradict each other or the data.
+        DeadlockError: the programs would wait for each other for ever.
     """
     position = START_OF_DATA if resume is None else resume.position
     if not settings.evaluate:
@@ -147,13 +152,13 @@ def plan_run(
         settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
         if warning := staleness_warning(settings, settings, stages=len(counts)):
             logger.warning(warning, extra=STDOUT)
-    with GENERATOR_LOCK:  # blocks are built for a look at them
+    with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
         ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
         least = min_microbatch_size(settings, task, position, pipelines=pipelines)
     size = samples_read(settings, task.train.size, pipelines=pipelines)
-    if size < (there := task.train.size):
+    if size < (total := task.train.size):
         logger.warning(
-            f"--partition-data {settings.partition_data}: {there - size} of {there} samples are left out of an epoch, "
+            f"--partition-data {settings.partition_data}: {total - size} of {total} samples are left out of an epoch, "
             "since all pipelines have whole batches of their own; smaller batches leave out fewer",
             extra=STDOUT,
         )
@@ -165,11 +170,12 @@ def plan_run(
     if elastic and _runs_across_epochs(settings, step_schedule, stale=len(counts) > 1 and not schedule.splits_batches):
         step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
-    shape = _shape(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
-    _prove(schedule, shape, step_schedule)
+    shape = _pipeline_spec(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
+    _check_deadlock_free(schedule, shape, step_schedule)
     if shape.norm and not schedule.splits_batches and shape.workers > 1:
         logger.warning(
-            f"--pipeline {schedule.name} agrees on a norm at every update: stages wait for each other", extra=STDOUT
+            f"--pipeline {schedule.name} all-reduces the gradient norm at every update: stages wait for each other",
+            extra=STDOUT,
         )
     return RunPlan(
         settings=settings,
@@ -184,27 +190,27 @@ def plan_run(
     )
 
 
-def _prove(schedule: Schedule, shape: PipelineSpec, step_schedule: StepSchedule) -> None:
+def _check_deadlock_free(schedule: Schedule, shape: PipelineSpec, step_schedule: StepSchedule) -> None:
     validate(schedule, shape, (step_schedule.total_batches - step_schedule.start) * shape.microbatches)
 
 
 def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
-    """The plan with or without NCCL's shared order of transfers; with it, proved again with sends that block."""
+    """Return the plan with or without NCCL's global order of transfers; a changed plan is checked again."""
     if ordered == plan.shape.ordered:
         return plan
     plan = replace(plan, shape=replace(plan.shape, ordered=ordered))
-    _prove(plan.schedule, plan.shape, plan.step_schedule)
+    _check_deadlock_free(plan.schedule, plan.shape, plan.step_schedule)
     return plan
 
 
 def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> None:
-    """UserError where each pipeline has a part of the data for itself, and others would do its batches, too."""
-    own = "" if settings.partition_data == "random" else f"--partition-data {settings.partition_data}"
-    own = own if task.order is None else f"--dataset {settings.dataset}"
-    if own and elastic and not make_synchroniser(settings).even:
+    """Raise `UserError` if each pipeline has its own data, but the synchroniser lets fast ones take over batches."""
+    partitioned = "" if settings.partition_data == "random" else f"--partition-data {settings.partition_data}"
+    partitioned = partitioned if task.order is None else f"--dataset {settings.dataset}"
+    if partitioned and elastic and not make_synchroniser(settings).even:
         raise UserError(
-            f"{own} with --sync {settings.synchroniser}: who is fast does batches of others, too; choose a "
-            "synchroniser in which all do as many, as d_psgd"
+            f"{partitioned} with --sync {settings.synchroniser}: fast pipelines would train on the data of others; "
+            "choose a synchroniser in which all train equally many batches, such as d_psgd"
         )
 
 
@@ -214,15 +220,15 @@ def _runs_across_epochs(settings: ReplicaConfig, step_schedule: StepSchedule, *,
     Draining changes the result only where weights are `stale`, and only if no validation or checkpoint drains anyway.
     Threads count their batches from 0, so after a resume within an epoch they cannot tell where accumulation ends.
     """
-    stops_anyway = step_schedule.validate_every == 1 or step_schedule.checkpoint_every is not None
+    drains_anyway = step_schedule.validate_every == 1 or step_schedule.checkpoint_every is not None
     aligned = step_schedule.accumulate == 1 or step_schedule.start % step_schedule.batches_per_epoch == 0
-    return stale and aligned and not settings.elastic and not stops_anyway
+    return stale and aligned and not settings.elastic and not drains_anyway
 
 
 def _step_schedule(
     settings: Settings, data: TrainSampler, task: Task, *, resume: ResumeState | None, syncs_at_epoch_end: bool
 ) -> StepSchedule:
-    """When the run stops, and for what."""
+    """Return the schedule of the run's validations and checkpoints."""
     if settings.lr_schedule == "plateau" and task.val is None:
         raise UserError("--lr-schedule plateau follows the validation loss, and these data have none; choose step")
     return StepSchedule(
@@ -238,7 +244,7 @@ def _step_schedule(
     )
 
 
-def _shape(
+def _pipeline_spec(
     settings: Settings,
     counts: tuple[int, ...],
     data: TrainSampler,
@@ -248,7 +254,7 @@ def _shape(
     pipelines: int,
     elastic: bool,
 ) -> PipelineSpec:
-    """What the programs of this run are made for."""
+    """Return the specification from which the stages' programs are generated."""
     sync = make_synchroniser(settings)
     acts_on = sync.acts_on if elastic else frozenset({"gradients"})
     return PipelineSpec(
@@ -268,27 +274,27 @@ def _shape(
 
 
 def microbatch_size(settings: ScheduleConfig) -> int:
-    """The samples of a micro-batch, as blocks are measured with them."""
+    """Return the samples per micro-batch, as used for profiling."""
     return max(1, settings.batch_size // settings.num_microbatches)
 
 
 def min_microbatch_size(settings: ScheduleConfig, task: Task, position: DataPosition, *, pipelines: int) -> int:
-    """The fewest samples of a micro-batch: one, unless it came to that and the model cannot do with one."""
-    if position.samples:  # what is left of that epoch is cut anew, and may end in a smaller batch than whole ones
+    """Return the smallest allowed micro-batch; the model is only probed if a single sample could occur."""
+    if position.samples:  # the rest of that epoch is batched again, and may end in a smaller batch
         return task.least_samples
     plans = [make_sampler(settings, task.train.size, pipelines=n, pipeline=0) for n in (pipelines, 1)]
     return 1 if min(plan.shortest for plan in plans) > 1 else task.least_samples
 
 
 def samples_read(settings: Settings, size: int, *, pipelines: int) -> int:
-    """Of so many samples those that are read in an epoch; where each pipeline has its own, all make whole batches."""
+    """Return the samples per epoch: all `size`, or whole batches only if each pipeline has its own data."""
     if settings.partition_data == "random":
         return size
     return whole_batches(size, together=settings.batch_size * pipelines)
 
 
 def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team: int) -> EpochOrder | None:
-    """The order in which each of the teams of pipelines finds its own samples, if they have any."""
+    """Return the sample order that gives each team of pipelines its own partition; None for --partition-data random."""
     if settings.partition_data == "random":
         return None
     if settings.partition_data == "fixed":  # which does not look at the labels
@@ -300,8 +306,8 @@ def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team:
         )
     else:
         labels = torch.tensor([int(train.targets[index][0]) for index in range(train.size)])
-    own = shares(labels, pipelines // team, how=settings.partition_data, seed=settings.seed)
-    return InterleavedOrder(own, batch_size=settings.batch_size * team)
+    partitions = shares(labels, pipelines // team, how=settings.partition_data, seed=settings.seed)
+    return InterleavedOrder(partitions, batch_size=settings.batch_size * team)
 
 
 def make_sampler(
@@ -314,7 +320,7 @@ def make_sampler(
     begun: DataPosition = START_OF_DATA,
     order: EpochOrder | None = None,
 ) -> TrainSampler:
-    """Which samples which pipeline sees when, from `begun` on."""
+    """Return the training sampler of one pipeline, starting at a position in the data."""
     return TrainSampler(
         size=size,
         batch_size=settings.batch_size,

@@ -1,19 +1,17 @@
-"""Who has state: the one list that saving, resuming, giving to a joiner and taking from a giver all go by.
+"""The stateful parts of a rank, in the one list that checkpoints and joining replicas both use.
 
-    name           tensors                         values          whose
+    name           tensors                         values          scope
     weights        model.<parameter or buffer>                     shared
-    optimizer      optim.<parameter>.<key>                         of this replica
-    updates                                        made, skipped   of this replica
-    loss scale                                     scale ...       shared, and of float16 only
-    plateau                                        best loss ...   shared, and of --lr-schedule plateau only
-    synchroniser   sync.<parameter>.<key>          steps ...       shared; an error memory: of this replica
+    optimizer      optim.<parameter>.<key>                         per replica
+    updates                                        made, skipped   per replica
+    loss scale                                     scale ...       shared; float16 only
+    plateau                                        best loss ...   shared; --lr-schedule plateau only
+    synchroniser   sync.<parameter>.<key>          steps ...       shared; error-feedback residuals per replica
 
-Tensors are named by parameter, so that any other number of stages finds its part. What is shared is equal on all
-replicas at a stop; of the rest a checkpoint has the saver's, and all replicas go on from that, unless it is among what
-each saves for itself (`pipeline.train.checkpointing.replica_state`). How many steps a synchroniser counts follows from
-the position.
-
-What a rank lends to its replicas: copies of its stage's state, and the chance to replace it between two programs.
+Tensors are named by parameter, so that a run with another partition finds its part. Shared state is equal on all
+replicas at a sync point. Of the rest, a checkpoint holds the writer pipeline's, and all replicas resume from that
+unless they have saved their own (`checkpointing/manager.py`). A synchroniser's step count follows from the position in
+the data.
 """
 
 from __future__ import annotations
@@ -38,12 +36,12 @@ FAMILIES = {"model": "weights", "optim": "the optimizer's", "sync": "the synchro
 
 
 class Stateful(Protocol):
-    """One who has state.
+    """A part of a rank's state.
 
     Attributes:
-        name: under which its values are kept, and by which people are told of it.
-        shared: equal on all replicas at a stop; else each has its own.
-        kinds: of tensors (`kind_of` a name) that it hopes for, or its name where that is values.
+        name: the key of its values in a checkpoint, and its name in messages.
+        shared: whether it is equal on all replicas at a sync point.
+        kinds: the tensor kinds (`kind_of`) that it expects, or its name if it has only values.
     """
 
     @property
@@ -54,23 +52,23 @@ class Stateful(Protocol):
     def kinds(self) -> frozenset[str]: ...
 
     def tensors(self) -> dict[str, Tensor]:
-        """Its tensors by name; views of the live ones."""
+        """Return views of the live tensors, by name."""
 
     def values(self) -> dict[str, Any]:
-        """The rest, as JSON."""
+        """Return the state that is not tensors, as JSON values."""
 
     def accepts(self, kind: str) -> bool:
-        """Whether it goes on from tensors of this kind."""
+        """Return whether it loads tensors of this kind."""
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """Where to put those of these tensors that it takes, and those that it cannot be without."""
+        """Return tensors to load into: for the offered `shapes` that it accepts, and for all that it requires."""
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        """Goes on from what now stands in its room, and from these values; {} and {}: from nothing."""
+        """Continue from the filled `load_targets` and these values; if both are empty, reset."""
 
 
 class LoadReport(NamedTuple):
-    """What became of the states that were given, in words."""
+    """The kinds of state that were loaded, that were ignored, and that were missing and so reinitialised."""
 
     taken: tuple[str, ...]
     left_out: tuple[str, ...]
@@ -78,10 +76,10 @@ class LoadReport(NamedTuple):
 
     def __str__(self) -> str:
         """
-        >>> str(Told(("weights",), ("loss scale",), ()))
+        >>> str(LoadReport(("weights",), ("loss scale",), ()))
         'with weights; left out: loss scale'
         """
-        rest = {"left out": self.left_out, "begun anew": self.reinitialised}
+        rest = {"left out": self.left_out, "reinitialised": self.reinitialised}
         parts = [
             f"with {', '.join(self.taken)}",
             *(f"{what}: {', '.join(names)}" for what, names in rest.items() if names),
@@ -90,7 +88,7 @@ class LoadReport(NamedTuple):
 
 
 class States:
-    """The list: everybody who has state, in the order in which it is loaded."""
+    """All stateful parts of a rank, in the order in which they are loaded."""
 
     def __init__(self, members: Sequence[Stateful]) -> None:
         self.members = tuple(members)
@@ -103,41 +101,41 @@ class States:
         return {name: values for name, values in found if values}
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        return {name: memory for member in self.members for name, memory in member.load_targets(shapes).items()}
+        return {name: target for member in self.members for name, target in member.load_targets(shapes).items()}
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Mapping[str, Any]]) -> None:
-        """Goes on from a `load_targets` that was filled, and from the values beside it."""
+        """Pass each member its part of the filled `load_targets` and of the values."""
         for member in self.members:
-            own = {name: tensor for name, tensor in tensors.items() if member.accepts(kind_of(name))}
-            member.load(own, values.get(member.name, {}))
+            accepted = {name: tensor for name, tensor in tensors.items() if member.accepts(kind_of(name))}
+            member.load(accepted, values.get(member.name, {}))
 
     @torch.no_grad()
     def copy_from(self, tensors: Mapping[str, Tensor], values: Mapping[str, Mapping[str, Any]]) -> None:
-        """Becomes whoever gave this, bit for bit; micro-batches in flight keep the weights that they have.
+        """Copy another replica's state bit for bit; micro-batches in flight keep their weights.
 
         Raises:
-            ValueError: the state of another stage or model.
+            ValueError: the state is of another stage or model.
         """
-        load_targets = self.load_targets({name: tensor.shape for name, tensor in tensors.items()})
-        missing = sorted(load_targets.keys() - tensors.keys())
+        targets = self.load_targets({name: tensor.shape for name, tensor in tensors.items()})
+        missing = sorted(targets.keys() - tensors.keys())
         if missing:
             raise ValueError(f"the state of another stage was given: it has no {missing[0]}")
-        for name, memory in load_targets.items():
-            memory.copy_(tensors[name])
-        self.load(load_targets, values)
+        for name, target in targets.items():
+            target.copy_(tensors[name])
+        self.load(targets, values)
 
     def load_report(self, names: Iterable[str], values: Iterable[str]) -> LoadReport:
-        """Which of the given states (names of tensors, and of those who have values) are used here."""
+        """Report what would become of a stored state, given the names of its tensors and the keys of its values."""
         kinds, wanted = {kind_of(name) for name in names}, {kind for member in self.members for kind in member.kinds}
-        taken = {kind for kind in kinds if self._takes(kind)} | (wanted & set(values))
+        taken = {kind for kind in kinds if self._accepts(kind)} | (wanted & set(values))
         unknown = set(values) - {member.name for member in self.members}
-        return LoadReport(*(_in_words(part) for part in (taken, (kinds | unknown) - taken, wanted - taken)))
+        return LoadReport(*(_describe(part) for part in (taken, (kinds | unknown) - taken, wanted - taken)))
 
-    def _takes(self, kind: str) -> bool:
+    def _accepts(self, kind: str) -> bool:
         return any(member.accepts(kind) for member in self.members)
 
 
-def _in_words(kinds: Iterable[str]) -> tuple[str, ...]:
+def _describe(kinds: Iterable[str]) -> tuple[str, ...]:
     found = ((kind.partition("."), kind) for kind in sorted(kinds))
     return tuple(
         f"{FAMILIES.get(family, family)} {key}" if key else FAMILIES.get(kind, kind) for (family, _, key), kind in found
@@ -145,7 +143,7 @@ def _in_words(kinds: Iterable[str]) -> tuple[str, ...]:
 
 
 def kind_of(name: str) -> str:
-    """What a tensor is, whosever it is: "model", or "optim" or "sync" with its key, less the number of one of several.
+    """Return a tensor's kind: "model", or "optim" or "sync" with the state's key, without any "-N" suffix.
 
     >>> kind_of("model.conv1.weight"), kind_of("optim.conv1.weight.exp_avg"), kind_of("sync.conv1.weight.sums-2")
     ('model', 'optim.exp_avg', 'sync.sums')
@@ -172,20 +170,20 @@ class WeightsState:
         return kind in self.kinds
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """The live tensors themselves, past autograd, which saved running statistics but never reads them.
+        """Return the live tensors' `.data`: autograd has saved the running statistics, but never reads them.
 
-        Borrowed parameters are among them where their owner's is given.
+        Copies of tied parameters are included if the owner's tensor is offered.
         """
         self._stage.make_writable()
         borrowed = {name: tensor for name, tensor in self._stage.borrowed_state().items() if name in shapes}
         return {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        return None  # they have been written to
+        return None  # they were loaded in place
 
 
 class OptimizerState:
-    """What the optimiser remembers per parameter, common to all versions of its weights."""
+    """The optimiser's state per parameter, shared by all versions of the weights."""
 
     name, shared = "optimizer", False
 
@@ -210,13 +208,13 @@ class OptimizerState:
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         parameters = self._stage.weights.slot_of  # a tied parameter may be stored under any of its names
-        memory = {}
+        target = {}
         for name, shape in shapes.items():
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
             if self.accepts(kind_of(name)) and parameter in parameters:
                 leaf, group = self._stage.leaf_and_group(parameters[parameter])
-                memory[name] = allocate_state(key, shape, leaf, group)
-        return memory
+                target[name] = allocate_state(key, shape, leaf, group)
+        return target
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         states = self._stage.optimizer_states
@@ -227,8 +225,8 @@ class OptimizerState:
             states[self._stage.weights.slot_of[parameter]][key] = tensor
 
 
-class _Numbers:
-    """The part of those who have numbers and no tensors, and can do without them."""
+class _ValuesOnly:
+    """Base of the parts that have only values, all of them optional."""
 
     kinds: frozenset[str] = frozenset()
 
@@ -242,8 +240,8 @@ class _Numbers:
         return {}
 
 
-class UpdatesState(_Numbers):
-    """How many updates the stage has made, and how many more it skipped after an overflow."""
+class UpdatesState(_ValuesOnly):
+    """The number of updates that the stage has made, and of those skipped after an overflow."""
 
     name, shared = "updates", False
 
@@ -257,8 +255,8 @@ class UpdatesState(_Numbers):
         self._stage.updates, self._stage.skipped_updates = values.get("made", 0), values.get("skipped", 0)
 
 
-class LossScaleState(_Numbers):
-    """The dynamic loss scale; only a stage that computes in float16 has one to speak of."""
+class LossScaleState(_ValuesOnly):
+    """The dynamic loss scale of float16 training."""
 
     name, shared, kinds = "loss scale", True, frozenset({"loss scale"})
 
@@ -273,8 +271,8 @@ class LossScaleState(_Numbers):
             self._scaler.scale, self._scaler.good_steps = values["scale"], values["good_steps"]
 
 
-class PlateauState(_Numbers):
-    """How far the learning rate has fallen, and for how long the validation loss has not."""
+class PlateauState(_ValuesOnly):
+    """The state of --lr-schedule plateau."""
 
     name, shared, kinds = "plateau", True, frozenset({"plateau"})
 
@@ -289,7 +287,7 @@ class PlateauState(_Numbers):
 
 
 class SynchroniserState:
-    """What a synchroniser remembers: vectors like the weights, cut into parameters and put together again."""
+    """A synchroniser's state: vectors shaped like the flat weights, stored per parameter."""
 
     name, shared = "synchroniser", True
 
@@ -311,7 +309,7 @@ class SynchroniserState:
         return kind in self.kinds
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """Parts of new vectors; of a vector that is given at all, every parameter's part is wanted."""
+        """Return views of new vectors; if any part of a vector is offered, all its parts are required."""
         keys = sorted({name.rpartition(".")[2] for name in shapes if self.accepts(kind_of(name))})
         return {
             f"sync.{name}.{key}": part
@@ -332,7 +330,7 @@ class StageReplicaState:
     """`ReplicaState` of a stage.
 
     Args:
-        guard: held while weights or optimiser state change. recall: as that of `ReplicaState`.
+        guard: held while the weights or the optimiser's state change.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""All workers of a job as threads of one process: real schedule, coordinator, synchroniser and wires, one Python.
+"""Run all workers of a job as threads of one process, with the real schedule, coordinator and synchroniser.
 
-For comparing many replicas on a small machine; a stage's neighbours are queues away, its replicas a socket.
+This allows many replicas on a small machine. Stages communicate through queues, replicas through sockets.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from pipeline.transport.protocol import Transport
 
 TrainRank = Callable[[Settings, Task, Collectives, Transport], None]
 
-CAUSE_S = 5.0  # after an error that another thread's has led to, for that one to be told
+CAUSE_S = 5.0  # how long to wait for the root cause after a secondary error
 
 
 def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainRank) -> None:
-    """Runs `train_rank` for every worker of the layout in a thread of its own; raises the first real error.
+    """Run `train_rank` for every worker of the layout in its own thread; raise the root cause of any failure.
 
     Raises:
-        UserError: settings that need processes.
+        UserError: the settings need separate processes.
     """
     if (settings.checkpoint or settings.export) and world.num_stages > 1:
         raise UserError("--checkpoint and --export of several stages need processes; leave out --launcher threads")
@@ -61,25 +61,25 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
 
 
 def run_in_threads(works: Sequence[Callable[[], None]], *, cause_s: float = CAUSE_S) -> None:
-    """Carries out each in a thread of its own; returns when all have, or raises the error that made the others."""
+    """Run each function in its own thread until all have ended or one has failed; raise the root cause."""
     errors: list[BaseException] = []
     ended = 0
     changed = threading.Condition()
 
-    def carry_out(work: Callable[[], None]) -> None:
+    def run_one(work: Callable[[], None]) -> None:
         nonlocal ended
         error: BaseException | None = None
         try:
             work()
-        except BaseException as mine:  # handed to the main thread
-            error = mine
+        except BaseException as raised:  # raised by the main thread
+            error = raised
         with changed:
             ended += 1
             errors.extend([] if error is None else [error])
             changed.notify_all()
 
     for work in works:
-        threading.Thread(target=carry_out, args=(work,), daemon=True).start()
+        threading.Thread(target=run_one, args=(work,), daemon=True).start()
     with changed:
         changed.wait_for(lambda: errors or ended == len(works))
         changed.wait_for(lambda: ended == len(works) or not all(map(is_secondary_error, errors)), cause_s)
@@ -88,20 +88,20 @@ def run_in_threads(works: Sequence[Callable[[], None]], *, cause_s: float = CAUS
 
 
 def root_cause(errors: Sequence[BaseException]) -> BaseException:
-    """The first that is no consequence of another's; if all are, the first."""
+    """Return the first error that is not secondary, else the first of all."""
     return next((error for error in errors if not is_secondary_error(error)), errors[0])
 
 
 def is_secondary_error(error: BaseException) -> bool:
-    """Whether an error says that somebody else went away."""
+    """Return whether an error only reports that another worker went away."""
     return isinstance(error, Fenced | GroupBroken | TooFewReplicas) or is_secondary(error)
 
 
 def _world_of(world: World, rank: int) -> World:
     placement = world.placement
-    me = dataclasses.replace(
+    identity = dataclasses.replace(
         world.identity, rank=rank, size=placement.size, local_rank=rank, local_size=placement.size, mpi=False
     )
-    thread_world = World(me, placement, timeout_s=world.timeout_s, control=world.control)
+    thread_world = World(identity, placement, timeout_s=world.timeout_s, control=world.control)
     thread_world.select_device(world.device_option, quiet=True)
     return thread_world

@@ -1,4 +1,4 @@
-"""What a validation needs: supplies of its samples, and a run of forwards alone in the midst of a training."""
+"""Run a validation: forward passes only, on the executor that also trains."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pipeline.transport.protocol import Transport
 
 
 def validation_hooks(inputs: MicrobatchFeed | None, targets: MicrobatchFeed | None, *, device: torch.device) -> Hooks:
-    """Those of a stage that reads these; None for what it does not read. Targets are taken to `device`."""
+    """Return hooks that supply `inputs` and `targets`, each None on a stage that does not read them."""
     hooks = Hooks()
     if inputs is not None:
         hooks.inputs = InputSupply(iter(inputs))
@@ -22,7 +22,7 @@ def validation_hooks(inputs: MicrobatchFeed | None, targets: MicrobatchFeed | No
 
 
 def run_validation(executor: Executor, transport: Transport, program: Program, hooks: Hooks) -> dict[str, float]:
-    """Forwards with `hooks` in place of those of training; the criterion's sums on the last stage, {} elsewhere."""
+    """Run `program` with `hooks` in place of the training hooks; return the criterion's sums on the last stage."""
     training, executor.hooks = executor.hooks, hooks
     with transport.unlimited():
         sums = executor.evaluate(program)

@@ -1,13 +1,12 @@
-"""Checkpoints keyed by parameter name, through torch.distributed.checkpoint: any number of stages reads any other's.
+"""Checkpoints in the format of torch.distributed.checkpoint, keyed by parameter name so that any partition loads them.
 
-    DIR/step-00000100/   .metadata  __0_0.distcp  __1_0.distcp   one file of tensors per stage, and who holds which
-                         checkpoint.json                         LR, seeds, data position ...; sums of all files
+    DIR/step-00000100/   __0_0.distcp  __1_0.distcp  .metadata    one file of tensors per stage, and their index
+                         checkpoint.json                          settings, data position ...; checksums of all files
 
-Every stage writes alone, without a word to the others: its tensors into the folder that the first has made, with a list
-of its own. The first makes one list of all, asks whether it still may, and gives the folder its name
-(`pipeline.train.checkpointing.directory`), so that a kill at any moment leaves the last good checkpoint. Tensors are
-named
-"model.<parameter>", "optim.<parameter>.<state>" or as the caller likes; a stage passes its own, and asks for its own.
+Every stage writes its tensors independently, into a temporary directory that the first stage has made. The first then
+merges their metadata, checks that it may still write, and renames the directory (`directory.py`), so a kill at any
+moment leaves the last good checkpoint. Tensors are named "model.<parameter>", "optim.<parameter>.<state>" or as the
+caller likes; each stage saves and loads only its own.
 """
 
 from __future__ import annotations
@@ -55,15 +54,15 @@ from pipeline.train.checkpointing.export_metadata import export_metadata
 from pipeline.train.checkpointing.manifest import Manifest, from_text, to_text
 
 METADATA_FILE = ".metadata"
-_TOLD: Mapping[str, type[Exception]] = {
+_FORWARDED_ERRORS: Mapping[str, type[Exception]] = {
     kind.__name__: kind for kind in (CoordinatorLost, Fenced, PeerLost, TooFewReplicas)
 }
 
 _CLEAR: tuple[type[Exception], ...] = (
     UserError,
     UntrustedMessage,
-    *_TOLD.values(),
-)  # say by themselves what is the matter
+    *_FORWARDED_ERRORS.values(),
+)  # errors whose own message is clear
 
 
 def _nothing() -> None:
@@ -82,43 +81,45 @@ def save(
     ask: Callable[[], object] = _nothing,
     finite: Collection[str] = (),
 ) -> Path:
-    """Write one checkpoint and return its folder; called by every rank of `group` (the stages of one pipeline) at once.
+    """Write one checkpoint and return its path; called by all ranks of `group`, the stages of one pipeline.
 
-    Each rank passes its own `tensors`; a name that several pass is taken from the first of them. The first rank's
-    `values` (JSON-able) are kept. Without a group this process alone writes. The newest `keep` of the run stay.
+    Each rank passes its own `tensors`; a name that several pass is taken from the first. The first rank's `values`
+    (JSON) are stored. Without a group this process writes alone. The run's newest `keep` checkpoints stay.
 
     Args:
-        writer: for whom; asked for on the first rank, at the beginning and before the end, and raises `UserError` where
-            the folder is somebody else's. Without it, this is the only one who writes into the folder.
-        ask: raises `Fenced` where this pipeline may no longer publish; called by every rank.
-        finite: names of tensors without which, if a number in them is not finite, there is no checkpoint.
+        writer: returns the writer's identity, or raises `UserError` if another job holds the directory. Called on the
+            first rank, at the start and before publishing. The default assumes that there is no other writer.
+        ask: raises `Fenced` if this pipeline may no longer publish; called by every rank.
+        finite: names of tensors that must be finite for the checkpoint to be written.
 
     Raises:
-        UserError: the folder cannot be written, is not the same folder on every host, or a tensor is not finite.
+        UserError: the directory cannot be written or is not shared by all hosts, or a tensor is not finite.
         PeerLost: another rank of the group went away.
         Fenced: on every rank, if `ask` raised it on one.
     """
-    ring = _Ranks(group)
+    ranks = _WriterGroup(group)
     directory = Path(directory)
-    with ring.agreeing(f"checkpoint {directory}, step {step}"):
-        ring.each(lambda: _check_finite(tensors, finite))
-        folder = Path(ring.from_first(lambda: str(_begin(directory, step, writer()))))
+    with ranks.reporting(f"checkpoint {directory}, step {step}"):
+        ranks.each(lambda: _check_finite(tensors, finite))
+        folder = Path(ranks.from_first(lambda: str(_begin(directory, step, writer()))))
         try:
-            ring.each(lambda: _check_shared(folder, ring))
-            sums = ring.each(lambda: _write_tensors(folder, tensors, ring.rank))
-            ring.from_first(lambda: _describe_all(folder, directory, step, values=values, sums=sums, writer=writer()))
-            ring.all_may(ask)
-            name: str = ring.from_first(lambda: _publish(folder, directory, step, writer(), keep=keep))
+            ranks.each(lambda: _check_shared(folder, ranks))
+            sums = ranks.each(lambda: _write_tensors(folder, tensors, ranks.rank))
+            ranks.from_first(
+                lambda: _write_manifest(folder, directory, step, values=values, sums=sums, writer=writer())
+            )
+            ranks.check_all(ask)
+            name: str = ranks.from_first(lambda: _publish(folder, directory, step, writer(), keep=keep))
         except BaseException as failed:
             shutil.rmtree(folder, ignore_errors=True)
             if isinstance(failed, UserError):
-                ring.all_may(ask)  # of one that was replaced others may have removed what it wrote
+                ranks.check_all(ask)  # if this pipeline was fenced, others may have removed its files
             raise
     return directory / name
 
 
 def latest(directory: str | Path) -> Path:
-    """The newest complete checkpoint of a folder; raises `UserError` where there is none."""
+    """Return the newest complete checkpoint in a directory; raises `UserError` if there is none."""
     if not Path(directory).is_dir():
         raise UserError(f"--resume {directory}: there is no such folder")
     found = find_latest(directory)
@@ -128,14 +129,14 @@ def latest(directory: str | Path) -> Path:
 
 
 def read_values(checkpoint: str | Path) -> dict[str, Any]:
-    """The values that `save` was given, and "step"; raises `UserError` if the file is absent or damaged."""
-    described = _describe(Path(checkpoint))
-    return {**described.values, "step": described.step}
+    """Return the values that `save` was given, and "step"; raises `UserError` if the file is absent or damaged."""
+    manifest = _read_manifest(Path(checkpoint))
+    return {**manifest.values, "step": manifest.step}
 
 
 def read_shapes(checkpoint: str | Path) -> dict[str, torch.Size]:
-    """The name and shape of every tensor in a checkpoint."""
-    return dcp_metadata.shapes(_read_list(Path(checkpoint)))
+    """Return the shape of every tensor in a checkpoint, by name."""
+    return dcp_metadata.shapes(_read_metadata(Path(checkpoint)))
 
 
 def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
@@ -145,7 +146,7 @@ def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
         UserError: a name is absent, a shape differs, or a file is absent or damaged; one line names it.
     """
     checkpoint = Path(checkpoint)
-    stored = _read_list(checkpoint)
+    stored = _read_metadata(checkpoint)
     _check_wanted(checkpoint, stored, wanted)
     _check_files(checkpoint, {info.relative_path for info in _infos(stored, wanted)})
     with _reading(checkpoint):
@@ -162,7 +163,7 @@ def read_weights(checkpoint: str | Path, *, prefix: str = "model.") -> dict[str,
     Raises:
         UserError: the checkpoint is damaged.
     """
-    stored = _read_list(Path(checkpoint)).state_dict_metadata
+    stored = _read_metadata(Path(checkpoint)).state_dict_metadata
     tensors = {
         name: torch.empty(item.size, dtype=item.properties.dtype)
         for name, item in stored.items()
@@ -196,7 +197,7 @@ def export(
         save_file(named, unfinished, metadata=export_metadata(values.get("settings", {})))
 
 
-class _Ranks:
+class _WriterGroup:
     """The ranks that write together: each step either succeeds on all of them or raises the same error on all."""
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
@@ -206,7 +207,7 @@ class _Ranks:
         self._what = ""
 
     @contextmanager
-    def agreeing(self, what: str) -> Iterator[None]:
+    def reporting(self, what: str) -> Iterator[None]:
         """Turn a broken connection into a `PeerLost` that says `what` was being done."""
         self._what = what
         try:
@@ -219,25 +220,26 @@ class _Ranks:
             raise PeerLost(f"{what}: another stage went away ({first_line(error)})") from error
 
     def each(self, act: Callable[[], Any]) -> list[Any]:
-        """`act()` on every rank, and the results of all, as JSON has them, in the order of the ranks."""
-        mine: Any
+        """Call `act` on every rank, and return all results, passed through JSON, in rank order."""
+        outcome: Any
         try:
-            mine = ["done", act()]
-        except tuple(_TOLD.values()) as error:
-            mine = [type(error).__name__, str(error)]
+            outcome = ["done", act()]
+        except tuple(_FORWARDED_ERRORS.values()) as error:
+            outcome = [type(error).__name__, str(error)]
         except (OSError, UserError, TypeError, ValueError) as error:
-            if isinstance(error, TimeoutError) and error.errno is None:  # not the system's: somebody did not come
-                mine = [PeerLost.__name__, str(error)]
+            # not an OS error: a peer did not arrive in time
+            if isinstance(error, TimeoutError) and error.errno is None:
+                outcome = [PeerLost.__name__, str(error)]
             else:
-                mine = UserError(f"{self._what}: {first_line(error)}")
-        everyone = gather_values(mine, self.group)
+                outcome = UserError(f"{self._what}: {first_line(error)}")
+        everyone = gather_values(outcome, self.group)
         for kind, text in everyone:
-            if kind in _TOLD:
-                raise _TOLD[kind](text)
+            if kind in _FORWARDED_ERRORS:
+                raise _FORWARDED_ERRORS[kind](text)
         return [result for _, result in everyone]
 
-    def all_may(self, ask: Callable[[], object]) -> None:
-        """Every rank asks; what one is told, all are told."""
+    def check_all(self, ask: Callable[[], object]) -> None:
+        """Call `ask` on every rank; if it raises on one, raise on all."""
 
         def asked() -> None:
             ask()
@@ -245,16 +247,16 @@ class _Ranks:
         self.each(asked)
 
     def from_first(self, act: Callable[[], Any]) -> Any:
-        """`act()` on the first rank only; its result, on all."""
+        """Call `act` on the first rank, and return its result on all."""
         return self.each(act if self.is_first else _nothing)[0]
 
 
 def _check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
-    """Raises `UserError` where a number in one of these tensors is not finite."""
+    """Raise `UserError` if one of the named tensors is not finite."""
     for name in names:
         tensor = tensors.get(name)
         if tensor is not None and not bool(torch.isfinite(tensor.detach()).all()):
-            raise UserError(f"{name} has numbers that are not finite; nothing is written over good weights")
+            raise UserError(f"{name} has values that are not finite; the last good weights are kept")
 
 
 def _begin(directory: Path, step: int, writer: Writer) -> Path:
@@ -264,34 +266,35 @@ def _begin(directory: Path, step: int, writer: Writer) -> Path:
         raise UserError(describe_write_error(error, directory)) from error
 
 
-def _check_shared(folder: Path, ring: _Ranks) -> None:
+def _check_shared(folder: Path, ranks: _WriterGroup) -> None:
     if not folder.is_dir():
         raise UserError(
-            f"host {socket.gethostname()} (stage {ring.rank}) does not see the folder that stage 0 made; "
+            f"host {socket.gethostname()} (stage {ranks.rank}) does not see the folder that stage 0 made; "
             "put --checkpoint on a file system that all hosts share"
         )
 
 
 def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int) -> dict[str, FileChecksum]:
-    """Writes what this stage has, and its list, as if there were no others; the sums of its files."""
-    own = folder / f"stage-{stage}"
+    """Write this stage's tensors and metadata independently of the others; return the checksums of its files."""
+    stage_dir = folder / f"stage-{stage}"
     detached = {name: tensor.detach() for name, tensor in tensors.items()}
     try:
         with _quiet():
-            state_dict_saver.save(detached, storage_writer=FileSystemWriter(own, sync_files=True), no_dist=True)
+            state_dict_saver.save(detached, storage_writer=FileSystemWriter(stage_dir, sync_files=True), no_dist=True)
         sums = {}
-        for path in list(own.glob("*.distcp")):
+        for path in list(stage_dir.glob("*.distcp")):
             name = dcp_metadata.file_of(stage, path.name)
             os.rename(path, folder / name)
             sums[name] = file_checksum(folder / name)
-    except (CheckpointException, OSError) as failed:  # the first is not an Exception, and a page long
+    # CheckpointException is no Exception, and its message is a page long
+    except (CheckpointException, OSError) as failed:
         error = next(iter(failed.failures.values()))[0] if isinstance(failed, CheckpointException) else failed
         why = describe_write_error(error, folder, needed_bytes=sum(tensor.nbytes for tensor in detached.values()))
         raise UserError(f"stage {stage} cannot write: {why}") from None
     return sums
 
 
-def _describe_all(
+def _write_manifest(
     folder: Path,
     directory: Path,
     step: int,
@@ -300,7 +303,7 @@ def _describe_all(
     sums: Sequence[Mapping[str, Sequence[int]]],
     writer: Writer,
 ) -> None:
-    """Makes one list of the lists of all stages, and describes everything."""
+    """Merge the stages' metadata, and write the manifest."""
     files = {name: FileChecksum(*pair) for part in sums for name, pair in part.items()}
     for name, file_sum in files.items():
         path = folder / name
@@ -314,8 +317,8 @@ def _describe_all(
         for stage in lists:
             shutil.rmtree(folder / f"stage-{stage}")
         files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
-        described = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory))
-        write_bytes(folder / VALUES_FILE, to_text(described).encode())
+        manifest = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory))
+        write_bytes(folder / VALUES_FILE, to_text(manifest).encode())
     except OSError as error:
         raise UserError(describe_write_error(error, folder)) from error
 
@@ -327,7 +330,7 @@ def _publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: 
         raise UserError(describe_write_error(error, directory)) from error
 
 
-def _describe(checkpoint: Path) -> Manifest:
+def _read_manifest(checkpoint: Path) -> Manifest:
     try:
         return from_text((checkpoint / VALUES_FILE).read_bytes())
     except OSError as error:
@@ -336,7 +339,7 @@ def _describe(checkpoint: Path) -> Manifest:
         raise UserError(f"checkpoint {checkpoint}: {VALUES_FILE} {error}; {_remedy(checkpoint)}") from None
 
 
-def _read_list(checkpoint: Path) -> Metadata:
+def _read_metadata(checkpoint: Path) -> Metadata:
     _check_files(checkpoint, {METADATA_FILE})
     try:
         return dcp_metadata.read_metadata_file(checkpoint / METADATA_FILE)
@@ -361,7 +364,7 @@ def _check_wanted(checkpoint: Path, tensors: Metadata, wanted: Mapping[str, Tens
 
 
 def _check_files(checkpoint: Path, names: set[str]) -> None:
-    files = _describe(checkpoint).files
+    files = _read_manifest(checkpoint).files
     for name in sorted(names):
         path = checkpoint / name
         try:
@@ -380,7 +383,11 @@ def _infos(tensors: Metadata, wanted: Mapping[str, Tensor]) -> Iterator[Any]:
 
 def _remedy(checkpoint: Path) -> str:
     others = [path.name for path in checkpoints(checkpoint.parent) if path.name != checkpoint.name]
-    return f"--resume {checkpoint.parent / others[-1]} instead" if others else "there is no other one beside it"
+    return (
+        f"--resume {checkpoint.parent / others[-1]} instead"
+        if others
+        else "there is no other checkpoint in that directory"
+    )
 
 
 @contextmanager
@@ -397,7 +404,7 @@ def _reading(checkpoint: Path) -> Iterator[None]:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Without DCP's remarks that one process is one process."""
+    """Suppress DCP's warnings about running without a process group."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", module=r"torch\.distributed")
         warnings.filterwarnings("ignore", message=r"torch\.distributed is disabled")

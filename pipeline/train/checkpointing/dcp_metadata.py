@@ -1,11 +1,11 @@
-"""The list of a checkpoint's tensors (`.metadata` of torch.distributed.checkpoint): who is where, read without risk.
+"""Read, validate and merge the `.metadata` files of torch.distributed.checkpoint, which say where each tensor is.
 
-    stage 0 ── its own list ──┐
-    stage 1 ── its own list ──┼──► one list, which torch's own reader takes, too
-    stage 2 ── its own list ──┘
+    metadata of stage 0 ──┐
+    metadata of stage 1 ──┼──► one file, which torch's own reader accepts too
+    metadata of stage 2 ──┘
 
-torch writes it as a pickle, and a pickle can call anything. Here it is read by an unpickler that knows the few classes
-such a list is made of, and what comes out is looked at before anybody uses it.
+torch writes the file as a pickle, which can run arbitrary code. It is read here by an unpickler that allows only the
+few classes that it needs, and the result is validated before use.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def _layout(name: str) -> torch.layout:
 
 
 def _no_path(*parts: str) -> None:
-    """Where the list was first written: of no use to anybody."""
+    """Stand in for the path at which the metadata was first written, which is not needed."""
 
 
 _CLASSES = (
@@ -56,7 +56,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 class SafeReader(FileSystemReader):
-    """torch's reader of tensors, with a list that was read here."""
+    """torch's tensor reader, with metadata that `read_metadata_file` has loaded."""
 
     def __init__(self, folder: Path, tensors: Metadata) -> None:
         super().__init__(folder)
@@ -67,39 +67,39 @@ class SafeReader(FileSystemReader):
 
 
 def read_metadata_file(path: Path) -> Metadata:
-    """The list in a file.
+    """Load and validate a metadata file without running any code from it.
 
     Raises:
         OSError: the file cannot be read.
-        ValueError: it is no list of tensors; nothing of it has run.
+        ValueError: it is not valid metadata.
     """
     with open(path, "rb") as file:
         try:
             found = _Unpickler(file).load()
         except OSError:
             raise
-        except Exception as error:  # a damaged pickle raises whatever it likes
+        except Exception as error:  # a damaged pickle can raise anything
             raise ValueError(f"it is no list of tensors: {' '.join(str(error).split())[:200]}") from None
-    wrong = _wrong_with(found)
-    if wrong is not None:
-        raise ValueError(f"it is no list of tensors: {wrong}")
+    problem = _find_problem(found)
+    if problem is not None:
+        raise ValueError(f"it is no list of tensors: {problem}")
     found.storage_meta = StorageMeta()
     tensors: Metadata = found
     return tensors
 
 
 def serialize_metadata(tensors: Metadata) -> bytes:
-    """The bytes of a file that `read_metadata_file` and torch read."""
+    """Return the bytes of a metadata file that both torch and `read_metadata_file` can read."""
     return pickle.dumps(tensors)
 
 
-def merge(lists: Mapping[int, Metadata]) -> Metadata:
-    """One list of the tensors of all stages, by stage; a name that several have is taken from the first.
+def merge(by_stage: Mapping[int, Metadata]) -> Metadata:
+    """Merge the stages' metadata; a tensor that several stages have is taken from the first.
 
-    Each was written for its stage alone, so that all speak of files of the same names: `file_of` tells them apart.
+    Each stage wrote alone and so used the same file names, which `file_of` makes unique.
     """
     whole = Metadata(state_dict_metadata={}, planner_data={}, storage_data={}, storage_meta=StorageMeta())
-    for stage, tensors in sorted(lists.items()):
+    for stage, tensors in sorted(by_stage.items()):
         new = tensors.state_dict_metadata.keys() - whole.state_dict_metadata.keys()
         whole.state_dict_metadata |= {name: tensors.state_dict_metadata[name] for name in sorted(new)}
         whole.planner_data |= {name: path for name, path in (tensors.planner_data or {}).items() if name in new}
@@ -113,7 +113,7 @@ def merge(lists: Mapping[int, Metadata]) -> Metadata:
 
 
 def file_of(stage: int, name: str) -> str:
-    """What a file is called in the common folder that a stage has written alone.
+    """Return the name, in the merged checkpoint, of a file that `stage` wrote.
 
     >>> file_of(2, "__0_3.distcp")
     '__2_3.distcp'
@@ -122,13 +122,13 @@ def file_of(stage: int, name: str) -> str:
 
 
 def shapes(tensors: Metadata) -> dict[str, torch.Size]:
-    """The name and shape of every tensor in a list."""
+    """Return the shape of every tensor, by name."""
     stored = tensors.state_dict_metadata
     return {name: item.size for name, item in stored.items() if isinstance(item, TensorStorageMetadata)}
 
 
-def _wrong_with(found: Any) -> str | None:
-    """What is not as it must be; everything that is used later is looked at here."""
+def _find_problem(found: Any) -> str | None:
+    """Return what is invalid in unpickled metadata, or None; every field that is used later is checked."""
     if not isinstance(found, Metadata):
         return f"it holds a {type(found).__name__}"
     stored, places = (getattr(found, name, None) for name in ("state_dict_metadata", "storage_data"))
@@ -172,7 +172,7 @@ def _is_place(index: Any, info: Any) -> bool:
     return (
         isinstance(fqn, str)
         and isinstance(path, str)
-        and path == Path(path).name not in ("", "..")  # a file beside the list, not one elsewhere
+        and path == Path(path).name not in ("", "..")  # a file in the checkpoint's directory, and nowhere else
         and all(isinstance(number, int) and number >= 0 for number in numbers)
         and not getattr(info, "transform_descriptors", None)
     )

@@ -1,13 +1,13 @@
-"""A folder of checkpoints: which are whole, which is the newest, what is half written and whose it is.
+"""The layout of a checkpoint directory: atomic publishing, finding the newest checkpoint, rotation and clean-up.
 
     DIR/step-00000100/                                one checkpoint
     DIR/latest                                        "step-00000100"
-    DIR/.step-00000200.tmp-5f0c91.p1.g2.9a01.../      being written: job 5f0c91, its pipeline 1 in its second life
-    DIR/.lock                                         the job that writes here (`pipeline.train.checkpointing.lock`)
+    DIR/.step-00000200.tmp-5f0c91.p1.g2.9a01.../      being written by job 5f0c91, pipeline 1, generation 2
+    DIR/.lock                                         the job that writes here (`lock.py`)
 
-A checkpoint gets its name by one rename after everything in it has reached the disk, and `latest` changes by another.
-What is half written goes when its writer is surely gone: it is of another job (which does not hold the lock any more),
-or of an earlier life of a pipeline. Rotation touches only what the same run has written, oldest first by its number.
+A checkpoint gets its name by one rename, after all its files have reached the disk; `latest` changes by another.
+Unfinished files are removed once their writer is certainly gone: it is of another job, which no longer holds the lock,
+or of an earlier generation of a pipeline. Rotation removes only the same run's checkpoints, oldest first.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ _TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
 
 
 class Writer(NamedTuple):
-    """Who writes: a pipeline of a job, in one of its lives; and for which run (a job that resumes goes on with a run).
+    """The identity of a writer: its job, pipeline and generation, and the run, which spans the jobs that resume it.
 
-    `generations` are the newest lives of all pipelines that are known: of older ones nobody writes any more.
+    `generations` are the newest known generations of all pipelines; older ones no longer write.
     """
 
     job: str
@@ -46,17 +46,17 @@ class Writer(NamedTuple):
 
     @property
     def mark(self) -> str:
-        """What the names of its unfinished files carry."""
+        """The tag in the names of this writer's unfinished files."""
         return f"{self.job}.p{self.pipeline}.g{self.generation}."
 
 
 def temporary_writer() -> Writer:
-    """A writer who is alone in a folder, for as long as one checkpoint takes."""
+    """Return a writer for a directory that has no other, for the duration of one checkpoint."""
     return Writer(secrets.token_hex(8))
 
 
 def is_abandoned(name: str, writer: Writer) -> bool:
-    """Whether this is the name of something half written whose writer is gone, as `writer` knows.
+    """Return whether `name` is an unfinished file whose writer is gone, as far as `writer` knows.
 
     >>> mine = Writer("5f", pipeline=0, generation=1, generations={0: 1, 1: 3})
     >>> [is_abandoned(f".step-00000009.tmp-{mark}9a", mine) for mark in ("", "77.p1.g0.", "5f.p1.g3.", "5f.p1.g2.")]
@@ -71,7 +71,7 @@ def is_abandoned(name: str, writer: Writer) -> bool:
 
 
 def sweep(directory: Path, writer: Writer) -> None:
-    """Removes what those who are gone left half written, also of what they had for themselves."""
+    """Remove abandoned unfinished files, also from the per-replica directories."""
     for folder in (directory, *directory.glob(replica_folder(Path(), "*").name)):
         for left in folder.iterdir():
             if is_abandoned(left.name, writer):
@@ -79,7 +79,7 @@ def sweep(directory: Path, writer: Writer) -> None:
 
 
 def begin(directory: Path, step: int, writer: Writer) -> Path:
-    """A fresh folder to write into."""
+    """Create and return a temporary directory for a new checkpoint."""
     directory.mkdir(parents=True, exist_ok=True)
     sweep(directory, writer)
     folder = directory / _unfinished_name(f"step-{step:08d}", writer)
@@ -88,22 +88,22 @@ def begin(directory: Path, step: int, writer: Writer) -> Path:
 
 
 def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
-    """Gives an unfinished folder its name, points at it, forgets the run's oldest; returns the name."""
+    """Rename a finished checkpoint into place, update `latest` and remove the run's oldest; return its name."""
     fsync_directory(folder)
-    name = _give_name(folder, directory, step)
+    name = _rename_into_place(folder, directory, step)
     fsync_directory(directory)
     if not _is_behind(directory, step, writer):
-        _point(directory, name, writer)
-    _forget(directory, writer, keep=keep, but=name)
+        _write_pointer(directory, name, writer)
+    _rotate(directory, writer, keep=keep, but=name)
     return name
 
 
 def find_latest(directory: str | Path) -> Path | None:
-    """The newest complete checkpoint of a folder, or None; a folder that is itself a checkpoint is returned as is."""
+    """Return the newest complete checkpoint in a directory, or None; a checkpoint itself is returned as it is."""
     directory = Path(directory)
     if (directory / VALUES_FILE).is_file():
         return directory
-    found = _pointed(directory)
+    found = _read_pointer(directory)
     if found is not None:
         return found
     complete = checkpoints(directory)
@@ -111,7 +111,7 @@ def find_latest(directory: str | Path) -> Path | None:
 
 
 def checkpoints(directory: Path) -> list[Path]:
-    """The complete checkpoints of a folder, oldest first: as they were written, those without a number by step."""
+    """Return the complete checkpoints in a directory in the order of writing; those of format 1 by step."""
     found = []
     for path in directory.iterdir() if directory.is_dir() else ():
         match = _NAME.fullmatch(path.name)
@@ -121,21 +121,21 @@ def checkpoints(directory: Path) -> list[Path]:
 
 
 def head_of(checkpoint: Path) -> ManifestHeader:
-    """Run, job, number and step of a checkpoint, without its values."""
+    """Read a checkpoint's run, job, number and step, without its values."""
     try:
         with open(checkpoint / VALUES_FILE, "rb") as file:
             return head(file.read(HEAD_BYTES))
-    except OSError:  # it goes just now, or cannot be read: it is no run's
+    except OSError:  # being removed, or unreadable: it belongs to no run
         return head(b"")
 
 
 def run_of(checkpoint: Path) -> str:
-    """The run that wrote a checkpoint; "" where that is not known."""
+    """Return the id of the run that wrote a checkpoint, or "" if it is unknown."""
     return head_of(checkpoint).run
 
 
 def replica_folder(directory: Path, pipeline: int | str) -> Path:
-    """Where a pipeline keeps checkpoints of what it has for itself."""
+    """Return the directory of a pipeline's per-replica checkpoints."""
     return directory / f"replica-{pipeline}"
 
 
@@ -147,7 +147,7 @@ def find_replica_checkpoint(checkpoint: Path, pipeline: int) -> Path | None:
 
 
 def next_number(directory: Path) -> int:
-    """The number of the next checkpoint."""
+    """Return the sequence number of the next checkpoint."""
     return 1 + max((head_of(path).number for path in checkpoints(directory)), default=0)
 
 
@@ -155,45 +155,45 @@ def _unfinished_name(name: str, writer: Writer) -> str:
     return f".{name}.tmp-{writer.mark}{secrets.token_hex(8)}"
 
 
-def _give_name(folder: Path, directory: Path, step: int) -> str:
-    """A step written for the second time, after a resume, stands beside the first until that is forgotten."""
-    name, again = f"step-{step:08d}", 1
+def _rename_into_place(folder: Path, directory: Path, step: int) -> str:
+    """Rename a checkpoint into place; a step that is written again after a resume gets a suffix."""
+    name, copy = f"step-{step:08d}", 1
     while True:
         try:
-            if not (directory / name).exists():  # an empty folder would be replaced
+            if not (directory / name).exists():  # renaming would replace an empty directory
                 os.rename(folder, directory / name)
                 return name
         except OSError as error:
-            if error.errno not in _TAKEN:  # by somebody else, meanwhile
+            if error.errno not in _TAKEN:  # taken by another writer meanwhile
                 raise
-        again += 1
-        name = f"step-{step:08d}-{again}"
+        copy += 1
+        name = f"step-{step:08d}-{copy}"
 
 
-def _pointed(directory: Path) -> Path | None:
-    """The checkpoint that `latest` names, if there is one."""
+def _read_pointer(directory: Path) -> Path | None:
+    """Return the checkpoint that `latest` names, if it exists."""
     try:
         pointed = directory / (directory / POINTER).read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError):
-        return None  # no pointer yet, or a damaged one: the folders themselves tell
+        return None  # a missing or damaged pointer: the caller lists the directory
     return pointed if _NAME.fullmatch(pointed.name) and (pointed / VALUES_FILE).is_file() else None
 
 
 def _is_behind(directory: Path, step: int, writer: Writer) -> bool:
-    """Whether the same job has come further: this writer stood still in the middle of a checkpoint."""
-    pointed = _pointed(directory)
+    """Return whether the job has published a later step, as when this writer was stalled in a checkpoint."""
+    pointed = _read_pointer(directory)
     newest = None if pointed is None else head_of(pointed)
     return newest is not None and newest.job == writer.job and newest.step > step
 
 
-def _point(directory: Path, name: str, writer: Writer) -> None:
+def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
     with atomic_replace(f"checkpoint {directory}", directory / POINTER, mark=writer.mark) as unfinished:
         write_bytes(unfinished, f"{name}\n".encode())
 
 
-def _forget(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
-    own = [path for path in checkpoints(directory) if run_of(path) == writer.run]
-    for old in own[:-keep]:
+def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
+    same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
+    for old in same_run[:-keep]:
         if old.name != but:
             unfinished = directory / _unfinished_name(old.name, writer)
             os.rename(old, unfinished)  # so that nobody reads half a checkpoint

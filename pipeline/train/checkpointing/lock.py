@@ -1,10 +1,10 @@
-"""The lock of a folder of checkpoints: one job at a time writes there. It belongs to the job, not to a process.
+"""The lock of a checkpoint directory, so that one job at a time writes there. It belongs to a job, not to a process.
 
     DIR/.lock       {"job": "5f0c91", "run": "77a0b2", "host": "w0 ...", "pid": 4711, "since": "12:03:44", ...}
 
-The process that takes it writes it; whichever of the job may come to write checkpoints touches it every second. So it
-is nobody's when its process on this host has ended and nobody touches it, or when it is another host's and has not been
-touched for long. What is judged is the age that the file system itself sees, whatever the clocks of the hosts say.
+One process creates the file, and all of the job's candidate writers touch it every second. The lock is stale if its
+process on this host has ended and it is no longer touched, or if it is another host's and has not been touched for
+long. Its age is measured by the file system's clock, so the hosts' clocks need not agree.
 """
 
 from __future__ import annotations
@@ -31,32 +31,32 @@ logger = get_logger(__name__)
 
 NAME = ".lock"
 TOUCH_S = 1.0
-DEAD_S = 3.0  # untouched for so long, a lock whose process here has ended is nobody's
-SILENT_S = 10.0  # and one of another host
-LOOK_S = 0.2
-SAME_START_S = 2.0  # the clock of the day moves a little
+DEAD_S = 3.0  # a lock of an ended local process is stale after this long without a touch
+SILENT_S = 10.0  # the same for a lock of another host
+POLL_S = 0.2
+SAME_START_S = 2.0  # tolerance for process start times, which drift with the wall clock
 
 LockState = Literal["free", "ours", "held", "wait"]
 
 
 class Owner(NamedTuple):
-    """Who took a lock: the job and run, and its process."""
+    """The content of a lock file: the job and run, and the process that created it."""
 
     job: str
     run: str
     host: str
     pid: int
-    began: float  # when that process was started: numbers of processes are used again
+    began: float  # the process's start time, since process ids are reused
     since: str
     shared: bool  # whether other processes of the job may touch it when this one has ended
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         return f"process {self.pid} on {self.host.partition(' ')[0]}, since {self.since}"
 
 
-class _Found(NamedTuple):
-    """A lock as it lies there: the number of its file, and when it was touched."""
+class _LockFile(NamedTuple):
+    """A lock file as it was read: its owner, inode number and modification time."""
 
     owner: Owner | None
     number: int
@@ -68,18 +68,19 @@ class _Found(NamedTuple):
 
 
 def this_process(job: str, run: str, *, shared: bool) -> Owner:
-    """This process as the owner of a lock."""
+    """Return this process as the owner of a lock."""
     began = psutil.Process().create_time()
     return Owner(job, run, this_host(), os.getpid(), began, time.strftime("%H:%M:%S"), shared)
 
 
 def judge(owner: Owner | None, *, job: str, here: str, alive: bool, age_s: float) -> LockState:
-    """What a job may think of a lock.
+    """Classify a lock from the point of view of `job`.
 
     Args:
-        owner: what stands in it; None where that cannot be read.
-        here: this host. alive: whether the owner's process lives, if it is of this host.
-        age_s: how long nobody has touched it.
+        owner: the lock's content; None if it cannot be parsed.
+        here: this host.
+        alive: whether the owner's process is running, if it is on this host.
+        age_s: the time since the lock was last touched.
     """
     if owner is not None and owner.job == job:
         return "ours"
@@ -91,12 +92,12 @@ def judge(owner: Owner | None, *, job: str, here: str, alive: bool, age_s: float
 
 
 class DirectoryLock:
-    """The lock of one folder, for one job; a thread touches it while this process may come to write.
+    """One job's lock on a directory; a thread keeps it fresh.
 
     Args:
-        shared: whether other processes of the job may go on when this one has ended.
-        touches: whether this process is one of those who touch it.
-        clock, sleep: of waiting to see whether somebody else touches it.
+        shared: whether other processes of the job may continue after this one has ended.
+        touches: whether this process currently is one of those that touch the lock.
+        clock, sleep: used while waiting to see whether another job's lock is stale.
     """
 
     def __init__(
@@ -112,20 +113,20 @@ class DirectoryLock:
         self.path, self.job = directory / NAME, job
         self._directory, self._shared, self._touches = directory, shared, touches
         self._clock, self._sleep = clock, sleep
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="folder lock", daemon=True)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._refresh, name="folder lock", daemon=True)
         self._thread.start()
 
     def take(self, run: str) -> str:
-        """Takes the lock for `run`, or finds that the job has it; the run that it is for.
+        """Take the lock for `run`, unless the job already holds it; return the run that it is held for.
 
         Raises:
-            UserError: another job writes there, or the folder cannot be written.
+            UserError: another job writes there, or the directory cannot be written.
         """
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
             while not self._create(run):
-                owner = self._wait_for_a_verdict()
+                owner = self._resolve_existing()
                 if owner is not None:
                     return owner.run
         except OSError as error:
@@ -134,34 +135,34 @@ class DirectoryLock:
         return run
 
     def release(self) -> None:
-        """Gives it back, if it is the job's."""
+        """Remove the lock, if this job holds it."""
         self.stop()
         try:
-            found = self._look()
+            found = self._read()
             if found is not None and found.owner is not None and found.owner.job == self.job:
-                self._take_away(found)
-        except OSError as error:  # what was written stays, whatever becomes of the lock
-            logger.warning(f"warning: the lock {self.path} cannot be given back: {error}")
+                self._remove(found)
+        except OSError as error:  # the checkpoints are safe, whatever happens to the lock
+            logger.warning(f"warning: the lock {self.path} cannot be released: {error}")
 
     def stop(self) -> None:
-        """Touches it no more; it lasts for a moment, or for as long as others of the job touch it."""
-        self._over.set()
+        """Stop touching the lock; it becomes stale unless other processes of the job touch it."""
+        self._stopped.set()
         self._thread.join()
 
-    def _keep(self) -> None:
-        while not self._over.wait(TOUCH_S):
+    def _refresh(self) -> None:
+        while not self._stopped.wait(TOUCH_S):
             try:
-                found = self._look() if self._touches() else None
+                found = self._read() if self._touches() else None
                 if found is not None and found.owner is not None and found.owner.job == self.job:
                     os.utime(self.path)
             except FileNotFoundError:
-                continue  # another of the job has released it
+                continue  # another process of the job has released it
             except OSError as error:
-                logger.warning(f"warning: the lock {self.path} cannot be kept: {error}")
+                logger.warning(f"warning: the lock {self.path} cannot be refreshed: {error}")
                 return
 
     def _create(self, run: str) -> bool:
-        """Whether there was none, and now it is ours."""
+        """Create the lock file, and return whether there was none."""
         content = json.dumps(this_process(self.job, run, shared=self._shared)._asdict()).encode()
         try:
             descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
@@ -171,70 +172,70 @@ class DirectoryLock:
             with open(descriptor, "wb") as file:
                 file.write(content)
         except OSError:
-            self.path.unlink(missing_ok=True)  # a lock that names nobody would be waited for
+            self.path.unlink(missing_ok=True)  # other jobs would wait for an empty lock
             raise
         return True
 
-    def _wait_for_a_verdict(self) -> Owner | None:
-        """The owner, if that is this job; None when the lock has been taken away from one who is gone.
+    def _resolve_existing(self) -> Owner | None:
+        """Return the owner if it is this job, or None once the lock is gone or was removed as stale.
 
         Raises:
-            UserError: it is another job's.
+            UserError: another job holds it.
         """
-        first, told = self._look(), False
+        first, announced = self._read(), False
         deadline = self._clock() + DEAD_S + SILENT_S
         while first is not None:
-            found = self._look()
+            found = self._read()
             if found is None:
                 break
             owner, here = found.owner, this_host()
-            alive = owner is not None and owner.host == here and _lives(owner)
+            alive = owner is not None and owner.host == here and _is_running(owner)
             verdict = judge(owner, job=self.job, here=here, alive=alive, age_s=self._now() - found.touched)
             if verdict == "ours":
                 return owner
             if verdict == "held" or found.state != first.state or self._clock() > deadline:
                 raise UserError(
                     f"--checkpoint {self._directory}: another job writes there "
-                    f"({'its lock is new' if owner is None else owner.words}); "
-                    "give this one a folder of its own, or end that one first"
+                    f"({'its lock is new' if owner is None else owner.description}); "
+                    "give another directory, or end that job first"
                 )
             if verdict == "free":
-                self._take_away(found)
+                self._remove(found)
                 break
-            if not told:
-                told = True
+            if not announced:
+                announced = True
                 logger.info(f"{self.path}: waiting to see whether the job that wrote there still lives", extra=STDERR)
-            self._sleep(LOOK_S)
+            self._sleep(POLL_S)
         return None
 
-    def _take_away(self, judged: _Found) -> None:
-        """Removes the lock that was judged; another that has come meanwhile is put back."""
+    def _remove(self, examined: _LockFile) -> None:
+        """Remove the lock that was examined; if another has replaced it meanwhile, put that back."""
         aside = self.path.with_name(f"{NAME}.{secrets.token_hex(8)}")
         try:
             os.rename(self.path, aside)
         except FileNotFoundError:
-            return  # somebody else was quicker
-        found = _look_at(aside)
-        if found is not None and (found.owner, found.number) != (judged.owner, judged.number):
+            return  # another process has removed it
+        found = _read_lock(aside)
+        if found is not None and (found.owner, found.number) != (examined.owner, examined.number):
             with suppress(FileExistsError):
                 os.link(aside, self.path)
         os.unlink(aside)
 
-    def _look(self) -> _Found | None:
-        return _look_at(self.path)
+    def _read(self) -> _LockFile | None:
+        return _read_lock(self.path)
 
     def _now(self) -> float:
-        """The time of the file system's clock."""
+        """Return the current time on the file system's clock."""
         probe = self.path.with_name(f"{NAME}.tmp-{secrets.token_hex(8)}")
         with open(probe, "xb") as file:
             probe.unlink(missing_ok=True)
             return os.fstat(file.fileno()).st_mtime
 
 
-def _look_at(path: Path) -> _Found | None:
-    """What is there; the owner is None where the content makes no sense, as in the moment of its writing."""
+def _read_lock(path: Path) -> _LockFile | None:
+    """Read a lock file. The owner is None if it cannot be parsed, as while it is being written."""
     try:
-        with open(path, "rb") as file:  # opened: a network's file system then asks its server
+        with open(path, "rb") as file:  # opening makes a network file system ask its server
             state, content = os.fstat(file.fileno()), file.read()
     except (FileNotFoundError, NotADirectoryError):
         return None
@@ -245,11 +246,11 @@ def _look_at(path: Path) -> _Found | None:
             str(fields["job"]), str(fields["run"]), str(fields["host"]), int(fields["pid"]),
             float(fields["began"]), str(fields["since"]), bool(fields["shared"]),
         )  # fmt: skip
-    return _Found(owner, state.st_ino, state.st_mtime)
+    return _LockFile(owner, state.st_ino, state.st_mtime)
 
 
 def this_host() -> str:
-    """This host, since it was started, as those processes see it that see each other."""
+    """Identify this host, its boot and its PID namespace: where this is equal, process ids can be compared."""
     parts = [socket.gethostname()]
     with suppress(OSError):
         parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
@@ -257,7 +258,7 @@ def this_host() -> str:
     return " ".join(parts)
 
 
-def _lives(owner: Owner) -> bool:
+def _is_running(owner: Owner) -> bool:
     try:
         process = psutil.Process(owner.pid)
         same = abs(process.create_time() - owner.began) < SAME_START_S

@@ -1,11 +1,11 @@
-"""What a checkpoint says of itself: checkpoint.json.
+"""The manifest of a checkpoint, checkpoint.json.
 
     {"format": 2, "run": "5f0c91", "job": "77a0b2", "number": 7, "step": 200, "values": {...},
      "files": {"__0_0.distcp": [size, CRC-32], ...},
-     "sum": CRC-32 of all that, written without spaces in the order of the keys}
+     "sum": CRC-32 of all the above, serialised with sorted keys and without spaces}
 
-A run is a training from its fresh start through all the jobs that resume it; its checkpoints are numbered as they are
-written. Format 1 had no run, job, number and sum.
+A run spans a fresh start and all the jobs that resume it; its checkpoints are numbered in the order of writing. Format
+1 had no run, job, number or sum.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _HEAD = re.compile(
 
 @dataclass(frozen=True)
 class Manifest:
-    """A checkpoint's step and values, the sums of its files, and the run and job that wrote it as their `number`th."""
+    """A checkpoint's step and values, the checksums of its files, its run and job, and its sequence number."""
 
     step: int
     values: dict[str, Any]
@@ -40,7 +40,7 @@ class Manifest:
 
 
 class ManifestHeader(NamedTuple):
-    """What stands before the values, which may be long."""
+    """The fields that precede the values, which may be long."""
 
     run: str
     job: str
@@ -49,37 +49,37 @@ class ManifestHeader(NamedTuple):
 
 
 def head(text: bytes) -> ManifestHeader:
-    """The head of a checkpoint.json from its first `HEAD_BYTES`; of format 1 there is none, which is no run's."""
+    """Parse the header from the first `HEAD_BYTES` of a manifest; format 1 has none, and gives empty fields."""
     match = _HEAD.search(text)
     if match is None:
         return ManifestHeader("", "", 0, 0)
     return ManifestHeader(match[1].decode(), match[2].decode(), int(match[3]), int(match[4]))
 
 
-def to_text(described: Manifest) -> str:
-    """The content of checkpoint.json.
+def to_text(manifest: Manifest) -> str:
+    """Serialise a manifest.
 
     Raises:
-        TypeError, ValueError: a value is no JSON.
+        TypeError, ValueError: a value cannot be represented in JSON.
     """
     fields = {
         "format": FORMAT,
-        "run": described.run,
-        "job": described.job,
-        "number": described.number,
-        "step": described.step,
-        "values": described.values,
-        "files": described.files,
+        "run": manifest.run,
+        "job": manifest.job,
+        "number": manifest.number,
+        "step": manifest.step,
+        "values": manifest.values,
+        "files": manifest.files,
     }
     written = json.loads(json.dumps(fields))  # as a reader will see it
     return json.dumps({**written, "sum": _sum(written)}, indent=1)
 
 
 def from_text(text: str | bytes) -> Manifest:
-    """What checkpoint.json says.
+    """Parse and verify a manifest.
 
     Raises:
-        ValueError: it is damaged, or of a format that is not known here; says which.
+        ValueError: it is damaged, or of a newer format.
     """
     try:
         fields = parse_json(text)

@@ -14,7 +14,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 
 def check_weights(settings: Settings, task: Task, *, elsewhere: bool = False) -> None:
-    """Say which weights a run with these settings would start from.
+    """Log which weights a run with these settings would start from.
 
     Args:
         elsewhere: whether the job will run on other hosts, which may have files that this one lacks.

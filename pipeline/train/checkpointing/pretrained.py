@@ -4,7 +4,7 @@
     FOLDER/        as save_pretrained writes it (config.json and one or several weight files), or a --checkpoint folder
     OWNER/MODEL    a save_pretrained folder on Hugging Face's hub
 
-Names are those of the unsplit model, so every stage picks its own, however the model is cut. A file may hold a tied
+Names are those of the unsplit model, so every stage picks its own, whatever the partition. A file may hold a tied
 parameter under any of its names, or under several.
 """
 
@@ -36,7 +36,7 @@ SHOWN = 4  # names in a line
 
 @dataclass(frozen=True)
 class Source:
-    """Tensors by name, each read when it is asked for; `shapes` are known beforehand.
+    """A source of weights: tensors by name, each read on demand; `shapes` are known beforehand.
 
     Attributes:
         format: "safetensors", "torch", "mxnet" or "checkpoint".
@@ -51,7 +51,7 @@ class Source:
 
 
 class Match(NamedTuple):
-    """What becomes of the model's names: where in the source each comes from, and which names have no counterpart."""
+    """The result of matching a model's tensor names with those of a source."""
 
     found: dict[str, str]  # the model's name -> the source's
     missing: list[str]
@@ -63,7 +63,7 @@ class Match(NamedTuple):
 
 
 def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
-    """The tensors of a file, a folder or a model on the hub; `config` is what its config.json must not contradict.
+    """Open a file, a directory or a model on the hub; its config.json, if any, must agree with `config`.
 
     Raises:
         UserError: it cannot be read, holds no tensors, or is of another configuration.
@@ -81,7 +81,7 @@ def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> So
 
 
 def _download(name: str) -> Path:
-    """The folder of a model of the hub. Only the oldest have no safetensors."""
+    """Download a model from the hub and return its directory; only old ones have no safetensors."""
     folder = fetch(name, ["config.json", "model*.safetensors*"], option="--init")
     return folder if any(folder.glob("model*")) else fetch(name, ["config.json", "pytorch_model*"], option="--init")
 
@@ -122,9 +122,9 @@ def _open_checkpoint(folder: Path) -> Source:
 def _open_parts(path: Path, index: Path) -> Source:
     files = set(_json(index).get("weight_map", {}).values())
     parts = [_open_file(path / str(name)) for name in sorted(files)]
-    home = {name: part for part in parts for name in part.shapes}
-    shapes = {name: part.shapes[name] for name, part in home.items()}
-    return Source(str(path), shapes, lambda name: home[name].read(name))
+    part_of = {name: part for part in parts for name in part.shapes}
+    shapes = {name: part.shapes[name] for name, part in part_of.items()}
+    return Source(str(path), shapes, lambda name: part_of[name].read(name))
 
 
 def _check_config(path: Path, config: Mapping[str, Any]) -> None:
@@ -191,7 +191,7 @@ def _open_state_dict(path: Path) -> Source:
             loaded: Any = torch.load(file, map_location="cpu", weights_only=True)
     except OSError:
         raise
-    except Exception as error:  # bytes that are anything raise anything in there
+    except Exception as error:  # unpickling arbitrary bytes can raise anything
         why = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
         raise UserError(
             f"--init {path}: is no state dict that can be read without running code ({why[:160]}); save "
@@ -209,7 +209,7 @@ def _open_state_dict(path: Path) -> Source:
 
 
 class Names(NamedTuple):
-    """What is in the unsplit model's state dict: the shape of each tensor, its block, and pairs of names of one."""
+    """The unsplit model's state dict: the shape and the block of each tensor, and pairs of names of tied ones."""
 
     shapes: dict[str, torch.Size]
     blocks: dict[str, int]
@@ -279,7 +279,7 @@ def _first_block_of_head(matched: Match, model: LayeredModel, blocks: Mapping[st
     return 1 + max((blocks[name] for name in matched.found if blocks[name] < last), default=last - 1)
 
 
-def judge(
+def _report_match(
     matched: Match, model: LayeredModel, blocks: Mapping[str, int], *, where: str, partial: bool, detail: str = ""
 ) -> str:
     """Return a line about what is taken and what is left out; `detail` is added to an error about the body.
@@ -289,7 +289,7 @@ def judge(
     """
     first_of_head = _first_block_of_head(matched, model, blocks) if matched.found else len(model.blocks)
     body = [name for name in (*matched.missing, *matched.other_size) if blocks[name] < first_of_head]
-    complaints = [
+    problems = [
         f"{what}: {_listed(names)}"
         for what, names in (
             ("missing", [name for name in matched.missing if not partial or name in body]),
@@ -298,9 +298,9 @@ def judge(
         )
         if names
     ]
-    if complaints:
+    if problems:
         remedy = detail if partial or body else "; --init-partial leaves heads out"
-        raise UserError(f"--init {where} does not fit {model.name}: {'; '.join(complaints)}{remedy}")
+        raise UserError(f"--init {where} does not fit {model.name}: {'; '.join(problems)}{remedy}")
     line = f"initial weights from {where}: {len(set(matched.found.values()))} tensors"
     fresh = [name for name in blocks if name not in matched.found and not name.endswith(OPTIONAL)]
     left = [("of a fresh head", fresh), ("not used", matched.superfluous)]
@@ -326,7 +326,7 @@ def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool)
             "torchvision's layers; give weights that torchvision or heturun wrote, or train from scratch"
         )
     detail = _first_size_difference(matched, names, source)
-    line = judge(matched, model, names.blocks, where=source.where, partial=partial, detail=detail)
+    line = _report_match(matched, model, names.blocks, where=source.where, partial=partial, detail=detail)
     _check_ties(matched, names, model, source)
     return matched, line
 
@@ -351,7 +351,7 @@ def _check_ties(matched: Match, names: Names, model: LayeredModel, source: Sourc
                 )
 
 
-# --- taking
+# --- loading
 
 
 def load_initial_weights(live: Mapping[str, Tensor], model: LayeredModel, source: Source, *, partial: bool) -> str:

@@ -1,11 +1,10 @@
-"""What a resumed run takes from its checkpoint before it is built: how far the other came, and whether it may go on.
+"""Find the checkpoint that a run resumes, and check that the run may continue from it.
 
-    checkpoint.json     settings, what must stay, samples of the data set    compared with this run's
-                        position: epoch, samples of it                       the rest of that epoch is cut anew
-                        updates                                              counted on; the rate follows the epoch
+    checkpoint.json     settings, number of training samples     compared with this run's
+                        position: epoch, samples done in it      the rest of that epoch is batched again
+                        updates                                  counting continues; the learning rate follows the epoch
 
-`MUST_MATCH` and `MAY_CHANGE` are the table of docs/checkpoints.md: what must stay, and what follows from some of the changes.
-Options that stand in neither may change, and act from there on.
+`MUST_MATCH` and `MAY_CHANGE` generate a table of the manual. Options in neither may change, and apply from then on.
 """
 
 from __future__ import annotations
@@ -24,52 +23,51 @@ from pipeline.settings import Settings, default_settings, option
 from pipeline.train.checkpointing.migrations import migrate_settings
 
 WEIGHTS = "its weights"
-MUST_MATCH: Mapping[str, str] = MappingProxyType(  # field of Settings -> what would mean something else
+MUST_MATCH: Mapping[str, str] = MappingProxyType(  # field of Settings -> the part of a checkpoint that depends on it
     {
         "task": WEIGHTS,
         "model": WEIGHTS,
         "norm": WEIGHTS,
         "bert_config": WEIGHTS,
         "untied": WEIGHTS,
-        "optimizer": "what it has learnt of the gradients",
+        "optimizer": "its optimiser state",
         "dataset": "its position in the data",
         "sequence_length": "its position in the data",
         "batch_size": "its position in the data",
         "seed": "its position in the data",
     }
 )
-MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> what follows from a change
+MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the effect of a change
     {
         (
             "placement",
             "partition",
-        ): "any number of stages finds its weights by name, any number of pipelines its samples: the rest of a begun "
-        "epoch is cut anew from where it was left",
-        ("epochs", "max_steps"): "the rate follows the new curve at the same part of the run; an epoch's number counts",
-        ("pipeline", "microbatches", "accumulate"): "the next batch is cut and updated in the new way",
+        ): "stages find their weights by name; the rest of the current epoch is divided among the new pipelines",
+        ("epochs", "max_steps"): "the learning rate follows the new schedule, from the epoch that was reached",
+        ("pipeline", "microbatches", "accumulate"): "they apply from the next batch",
         (
             "learning_rate",
             "lr_schedule",
             "momentum",
             "weight_decay",
-        ): "they and all else of the optimiser act from there on; without momentum, the old one is left out. A "
-        "`--learning-rate`, `--momentum` or `--momentum-order` that is not given stays the checkpoint's",
-        ("amp",): "a loss scale belongs to fp16: it is left out elsewhere, and begun anew where there was none",
+        ): "these and the other optimiser options apply from then on; without momentum, the stored one is dropped. "
+        "`--learning-rate`, `--momentum` and `--momentum-order` keep the checkpoint's value unless given",
+        ("amp",): "only fp16 has a loss scale: it is dropped otherwise, and reinitialised if none is stored",
         (
             "sync",
             "preduce",
             "adpsgd",
             "local_sgd",
             "outer",
-        ): "a synchroniser goes on with what it knows of the old one's state; --initial-steps are the run's first",
-        ("data", "image_size", "vocab"): "as long as there are as many samples as before",
+        ): "the new synchroniser loads the state that it recognises; `--initial-steps` count from the run's start",
+        ("data", "image_size", "vocab"): "if the number of training samples stays the same",
     }
 )
 
 
 @dataclass(frozen=True)
 class ResumeState:
-    """How far the run has come that is gone on with: its checkpoint, position, and updates."""
+    """The checkpoint that a run resumes, with its position in the data and its number of updates."""
 
     folder: str
     position: DataPosition
@@ -90,12 +88,13 @@ class ResumeState:
 
 
 def find_resume_state(directory: str, settings: Settings, *, samples: int | None) -> ResumeState:
-    """The newest checkpoint in `directory`, if this run may go on from it.
+    """Return the newest checkpoint in `directory`, if this run may resume it.
 
-    `samples`: to train on; None: nothing is trained, and only its weights have to fit.
+    Args:
+        samples: the size of the training set; None for an evaluation, where only the weights have to fit.
 
     Raises:
-        UserError: no checkpoint, or one of another model, optimiser or data.
+        UserError: there is no checkpoint, or it is of another model, optimiser or data set.
     """
     from pipeline.train.checkpointing import dcp  # slow to import
 
@@ -117,7 +116,7 @@ def checkpoint_settings(directory: str) -> dict[str, Any]:
 
 
 def resume_invariants(settings: Settings) -> dict[str, Any]:
-    """The values of `MUST_MATCH`, an option that was given like one that was left to its default."""
+    """Return the values of `MUST_MATCH`, normalised so that an explicit default equals an omitted option."""
     values = {name: getattr(settings, name) for name in MUST_MATCH}
     if settings.task == "bert":
         values["bert_config"] = dataclasses.asdict(shape_of(settings.model, settings.bert_config))
@@ -125,19 +124,20 @@ def resume_invariants(settings: Settings) -> dict[str, Any]:
 
 
 def check_same(values: Mapping[str, Any], settings: Settings, *, samples: int | None, folder: str) -> None:
-    """Whether a run with these settings, over so many samples, may go on from a checkpoint with these values."""
+    """Raise `UserError` unless a run with these settings and `samples` may resume a checkpoint with these `values`."""
     was, now = values["same"], resume_invariants(settings)
     for name, meaning in MUST_MATCH.items():
         matters = samples is not None or meaning == WEIGHTS
         if matters and name in was and was[name] != now[name]:
+            only_weights = "" if meaning == WEIGHTS else ", or --init to load the weights only"
             raise UserError(
-                f"{folder} was written with {option(name)} {_shown(was[name])}, this run has {_shown(now[name])}, so "
-                f"that {meaning} would mean something else; give the same, or start afresh"
+                f"{folder} was written with {option(name)} {_shown(was[name])}, this run has {_shown(now[name])}, "
+                f"which does not fit {meaning}; give the same value{only_weights}"
             )
     if samples is not None and values["samples"] != samples:
         raise UserError(
             f"{folder} was written over {values['samples']} training samples, this run has {samples}; "
-            "give the same data, or start afresh"
+            "give the same data, or --init to load the weights only"
         )
 
 
@@ -149,7 +149,7 @@ def _shown(value: Any) -> str:
 
 
 def default_shape() -> dict[str, Any]:
-    """bert-base's, beside which others are shown."""
+    """Return bert-base's configuration; messages show only the differences from it."""
     return dataclasses.asdict(read_shape(default_settings("bert").model))
 
 
@@ -157,13 +157,13 @@ def migrate_checkpoint_values(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of a checkpoint of any release in today's form, with its settings migrated."""
     settings = migrate_settings(values["settings"])
     if "position" not in values:
-        values = _from_first_form(values, settings)
+        values = _from_first_release(values, settings)
     states = {name: state for name, state in values["states"].items() if name != "mixing"}  # follows from the position
     same = {name: settings[name] for name in MUST_MATCH if name != "bert_config"} | values["same"]
     return {**values, "settings": settings, "states": states, "same": same}
 
 
-def _from_first_form(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the values of release caf1492, which counted batches instead of samples and had no named states."""
     data, batch_size = values["data"], settings["batch_size"]
     microbatches = settings["microbatches"] or (min(4, batch_size) if settings["pipeline"] in ("gpipe", "1f1b") else 1)
@@ -184,15 +184,13 @@ def _from_first_form(values: Mapping[str, Any], settings: Mapping[str, Any]) -> 
 
 
 def table_as_markdown() -> str:
-    """The table of docs/checkpoints.md."""
+    """Return the manual's table of the options that must match, and that may change, at a resume."""
     rows = ["| at a resume | |", "|---|---|"]
     kept: dict[str, list[str]] = {}
     for name, meaning in MUST_MATCH.items():
         if name != "task":
             kept.setdefault(meaning, []).append(f"`{option(name)}`")
-    rows += [
-        f"| {', '.join(names)} | must stay: {meaning} would mean something else |" for meaning, names in kept.items()
-    ]
+    rows += [f"| {', '.join(names)} | must match: {meaning} would not fit |" for meaning, names in kept.items()]
     rows += [
         f"| {', '.join(f'`{option(n)}`' for n in names)} | may change: {what} |" for names, what in MAY_CHANGE.items()
     ]

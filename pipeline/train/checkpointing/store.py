@@ -18,10 +18,10 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
+from pipeline.core.config.output import CheckpointConfig
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.collectives import Collectives
-from pipeline.settings import Settings
 from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of
 from pipeline.train.checkpointing.lock import DirectoryLock
 
@@ -35,7 +35,7 @@ class CheckpointStore:
         failure: why the newest checkpoint is missing; "" if it is not.
     """
 
-    def __init__(self, settings: Settings, collectives: Collectives) -> None:
+    def __init__(self, settings: CheckpointConfig, collectives: Collectives) -> None:
         self._settings, self._collectives = settings, collectives
         self._directory = None if settings.checkpoint is None else Path(settings.checkpoint)
         self._run = ""
@@ -207,7 +207,7 @@ def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str
     if resumed is None:
         return (
             f"--checkpoint {directory}: there are checkpoints of an earlier run in it (the last: {found[-1].name}); "
-            "give --resume to go on from there, or another folder"
+            "give --resume to continue that run, or another directory"
         )
     if Path(resumed).resolve() in (directory.resolve(), *(path.resolve() for path in found)):
         return None
@@ -215,5 +215,5 @@ def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str
         return None
     return (
         f"--checkpoint {directory}: there are checkpoints in it of another run than that of --resume {resumed} "
-        f"(the last one: {found[-1].name}); give another folder"
+        f"(the last one: {found[-1].name}); give another directory"
     )

@@ -1,15 +1,15 @@
-"""Large batches, as MXNet's lbsgd has them: an update takes in m batches, and its rate grows to m times as much.
+"""MXNet's large-batch SGD (lbsgd): an update accumulates m batches, and its learning rate grows m-fold.
 
-    --macrobatch-size M    m = ceil(M / (batch size * pipelines)), one at least: batches per update, as of --accumulate
-    --warmup-strategy      what the rate is multiplied with when n of the first N batches have been seen
+    --macrobatch-size M    m = ceil(M / (batch size * pipelines)), at least 1; acts like --accumulate m
+    --warmup-strategy      the learning rate's multiplier after n of the N warm-up batches:
 
     linear                 1 + (m - 1) n / N
     power2                 1 + (m - 1) (n / N)^2
-    sqrt                   1 + (m - 1) sqrt(n / N)          all: m from the N-th on
-    lars                   1; every layer has a rate of its own (`pipeline/stage/optim/lars.py`)
+    sqrt                   1 + (m - 1) sqrt(n / N)          all three: m after the warm-up
+    lars                   1; each layer has its own learning rate (`pipeline/stage/optim/lars.py`)
 
-So --learning-rate is what suits one batch of all pipelines. The last update of an epoch may have fewer batches than the
-others, and its rate is multiplied as for so many.
+So --learning-rate is the one for a single batch of all pipelines. The last update of an epoch may have fewer batches,
+and uses their number as m.
 """
 
 from __future__ import annotations
@@ -26,13 +26,14 @@ from pipeline.settings import Settings
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-GROWTH: Mapping[str, Callable[[float], float]] = MappingProxyType(  # part of the warm-up -> part of the way to m
+# fraction of the warm-up -> fraction of the growth to m
+GROWTH: Mapping[str, Callable[[float], float]] = MappingProxyType(
     {"linear": lambda part: part, "power2": lambda part: part**2, "sqrt": math.sqrt}
 )
 
 
 def multiplier(strategy: str, scale: int, *, seen: int, warmup: int) -> float:
-    """What the rate of an update of `scale` batches is multiplied with, when `seen` of `warmup` batches have been seen.
+    """Return the learning-rate multiplier of an update of `scale` batches, after `seen` of `warmup` batches.
 
     >>> multiplier("linear", 8, seen=25, warmup=100)
     2.75
@@ -41,7 +42,7 @@ def multiplier(strategy: str, scale: int, *, seen: int, warmup: int) -> float:
 
 
 def multipliers(settings: LearningRateConfig, *, batches_per_epoch: int) -> Callable[[int], float]:
-    """The number of an update of lbsgd, from 0 -> what its rate is multiplied with."""
+    """Return the function from an update's number, from 0, to its learning-rate multiplier."""
     strategy = settings.warmup_strategy
     if strategy not in GROWTH:
         return lambda update: 1.0
@@ -54,27 +55,30 @@ def multipliers(settings: LearningRateConfig, *, batches_per_epoch: int) -> Call
 
 
 def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
-    """Of each pipeline: so many that all have --macrobatch-size samples together, or what --accumulate says."""
+    """Return the batches per pipeline and update: enough for --macrobatch-size samples in all, else --accumulate."""
     if not settings.macrobatch_size:
         return settings.accumulate
     return -(-settings.macrobatch_size // (settings.batch_size * pipelines))
 
 
 def with_macrobatch(settings: Settings, *, pipelines: int) -> Settings:
-    """The settings with --macrobatch-size said as --accumulate, for so many pipelines."""
+    """Return the settings with --macrobatch-size converted to --accumulate."""
     if not settings.macrobatch_size:
         return settings
-    one = settings.batch_size * pipelines
-    if settings.macrobatch_size < one:
+    global_batch = settings.batch_size * pipelines
+    if settings.macrobatch_size < global_batch:
         logger.warning(
-            f"--macrobatch-size {settings.macrobatch_size} is raised to {one}, a batch of every pipeline", extra=STDOUT
+            f"--macrobatch-size {settings.macrobatch_size} is raised to {global_batch}, a batch of every pipeline",
+            extra=STDOUT,
         )
     return replace(settings, accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
 
 
 def describe_large_batch(settings: LearningRateConfig, step_schedule: StepSchedule) -> str:
-    """What lbsgd is about to do, in a few words."""
+    """Describe lbsgd's accumulation and warm-up, for the line at the start of a run."""
     scale = min(settings.accumulate, step_schedule.batches_per_epoch)
     updates, strategy = settings.warmup_updates(step_schedule.updates_per_epoch), settings.warmup_strategy
-    rate = f"{strategy} warm-up over {updates} updates" if strategy in GROWTH else "a rate for every layer (lars)"
-    return f"lbsgd: {scale} batch(es) an update, {rate}"
+    warmup_text = (
+        f"{strategy} warm-up over {updates} updates" if strategy in GROWTH else "a rate for every layer (lars)"
+    )
+    return f"lbsgd: {scale} batch(es) an update, {warmup_text}"

@@ -1,4 +1,4 @@
-"""A learning rate that falls when the validation loss does not any more: torch's ReduceLROnPlateau, as a value.
+"""Reduce the learning rate when the validation loss stops improving: torch's ReduceLROnPlateau as an immutable value.
 
 loss     2.0  1.5  1.6  1.5  1.7  1.4        with a patience of 2
 waited   0    0    1    2    0    0
@@ -11,13 +11,16 @@ from math import isfinite
 from typing import NamedTuple
 
 PATIENCE = 10  # validations
-THRESHOLD = 1e-4  # the part of the best loss by which a better one is lower
+THRESHOLD = 1e-4  # the relative improvement that counts as better
 
 
 class Plateau(NamedTuple):
-    """What has come of all validations so far.
+    """The state after the validations so far.
 
-    seen: how many there were. scale: of the rate. waited: validations since the `best` loss, or since the rate fell.
+    Attributes:
+        seen: the number of validations.
+        scale: the learning rate's multiplier.
+        waited: the validations since the `best` loss, or since the last reduction.
     """
 
     seen: int = 0
@@ -26,7 +29,7 @@ class Plateau(NamedTuple):
     best: float | None = None
 
     def after(self, loss: float, *, patience: int, factor: float) -> Plateau:
-        """With one validation more."""
+        """Return the state after one more validation."""
         more = self._replace(seen=self.seen + 1, waited=0)
         if isfinite(loss) and (self.best is None or loss < self.best - THRESHOLD * abs(self.best)):
             return more._replace(best=loss)

@@ -1,8 +1,8 @@
-"""The learning rate of a run: its schedule by the calendar, times what plateaus have left of it.
+"""The learning-rate scheduler of a rank: the schedule of --lr-schedule, times the plateau's multiplier.
 
-Only last stages know a loss, each of its share. So after a validation all ranks add up what they have, and decide alike
-from the same sum, at a stop, where no update is under way. They also say what they knew before, and go on from the one
-that has seen most: a pipeline that was lost in the midst of it cannot keep a rate of its own.
+Only last stages have a validation loss, each of its own shard. So all ranks sum theirs at the sync point, and take the
+same decision from the same total. They also exchange their plateau states and continue from the one with the most
+validations, so that a pipeline that missed one cannot keep a different learning rate.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from pipeline.train.lr.schedules import STEP_FACTOR, make_learning_rate, with_sc
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.stateful import PlateauState, Stateful
 
-KNOWN = "plateau "  # begins the name of a sum that counts who knows the plateau behind it
+STATE_PREFIX = "plateau "  # prefix of the keys that carry a rank's plateau state through the sum
 
 
 class LRScheduler:
-    """The rate of every update, from 0, on one rank.
+    """Maps the number of an update, from 0, to its learning rate.
 
     Args:
-        add_up: the sum of each value over all ranks, who all call it.
+        add_up: sums each value over all ranks; a collective.
 
     Attributes:
-        stateful: what it remembers; nothing, where the rate follows from the number of the update.
+        stateful: its state for checkpoints; empty unless the schedule is plateau.
     """
 
     def __init__(
@@ -46,22 +46,22 @@ class LRScheduler:
         return self._schedule(update - self._step_schedule.shift) * self._state.plateau.scale
 
     def after_validation(self, batches: int, sums: dict[str, float]) -> str:
-        """Hears this rank's sums of the validation after so many batches; all ranks do. Why the rate falls, or ""."""
-        if not self.stateful or not self._counts(batches):
+        """Pass in this rank's validation sums; a collective. Return a message if the learning rate falls, else ""."""
+        if not self.stateful or not self._counts_for_plateau(batches):
             return ""
-        known, total = agreed(self._add_up({**sums, KNOWN + json.dumps(self._state.plateau): 1.0}))
-        if not total:  # it is cut off from the others, and will copy one of them
+        before, total = agreed(self._add_up({**sums, STATE_PREFIX + json.dumps(self._state.plateau): 1.0}))
+        if not total:  # this rank is fenced, and will copy another replica's state
             return ""
         patience = PATIENCE if self._settings.lr_patience is None else self._settings.lr_patience
         factor = self._settings.lr_factor or STEP_FACTOR
-        self._state.plateau = known.after(self._means(total)["loss"], patience=patience, factor=factor)
-        if self._state.plateau.scale == known.scale:
+        self._state.plateau = before.after(self._means(total)["loss"], patience=patience, factor=factor)
+        if self._state.plateau.scale == before.scale:
             return ""
-        rate = self(self._step_schedule.updates_after(batches))
-        return f"no better loss in {known.waited + 1} validation(s): the learning rate falls to {rate:g}"
+        lr = self(self._step_schedule.updates_after(batches))
+        return f"no better loss in {before.waited + 1} validation(s): the learning rate falls to {lr:g}"
 
-    def _counts(self, batches: int) -> bool:
-        """Neither those within the warm-up do, nor one that a longer run would not have made."""
+    def _counts_for_plateau(self, batches: int) -> bool:
+        """Return whether a validation counts: not in the warm-up, nor one that a longer run would not have made."""
         step_schedule = self._step_schedule
         warmup = self._settings.warmup_updates(step_schedule.updates_per_epoch)
         return (
@@ -71,11 +71,13 @@ class LRScheduler:
 
 
 def agreed(added: dict[str, float]) -> tuple[Plateau, dict[str, float]]:
-    """Of what all ranks have added up: the plateau that has seen most, and the sums of the validation.
+    """Split the sums over all ranks into the plateau state with the most validations, and the validation's sums.
 
     >>> agreed({"plateau [9, 1.0, 2, 0.5]": 1, "plateau [10, 0.1, 0, 0.5]": 3, "loss": 7.0})
     (Plateau(seen=10, scale=0.1, waited=0, best=0.5), {'loss': 7.0})
     """
-    known = [Plateau(*json.loads(name.removeprefix(KNOWN))) for name in sorted(added) if name.startswith(KNOWN)]
-    sums = {name: value for name, value in added.items() if not name.startswith(KNOWN)}
-    return max(known, key=lambda plateau: plateau.seen), sums
+    plateaus = [
+        Plateau(*json.loads(name.removeprefix(STATE_PREFIX))) for name in sorted(added) if name.startswith(STATE_PREFIX)
+    ]
+    sums = {name: value for name, value in added.items() if not name.startswith(STATE_PREFIX)}
+    return max(plateaus, key=lambda plateau: plateau.seen), sums

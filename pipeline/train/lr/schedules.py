@@ -1,9 +1,9 @@
-"""The update rule that settings ask for, and learning rates as pure functions of the update's number.
+"""The optimiser factory of a run, and learning-rate schedules as pure functions of the update's number.
 
-    rate = make_learning_rate(settings, updates_per_epoch=390)   # rate(0) = lr / W ... rate(W - 1) = lr
+    lr_at = make_learning_rate(settings, updates_per_epoch=390)   # lr_at(0) = lr / W ... lr_at(W - 1) = lr
     optimizer = make_optimizer_factory(settings)(parameters)
 
-Nothing here remembers how far training is, so a resumed run only needs the update's number.
+The schedules have no state, so a resumed run only needs the update's number.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.lr.large_batch import multipliers
 
-LearningRate = Callable[[int], float]  # the number of an update, from 0 -> its rate
+LearningRate = Callable[[int], float]  # the number of an update, from 0 -> its learning rate
 
 PHOTOS_DECAY, REFERENCE_DECAY = (0.2, 30), (0.1, 60)  # factor, epochs between decays
 STEP_FACTOR = 0.1
@@ -34,7 +34,7 @@ POLY_POWER = 2.0
 
 
 def make_optimizer_factory(settings: SyncConfig) -> OptimizerFactory:
-    """The update rule that the settings ask for; where servers update, only their gradients are kept here."""
+    """Return the factory of the run's optimiser; if parameter servers update, one that only stashes the gradients."""
     if make_synchroniser(settings).updates_elsewhere:
         return GradientStash
     if momentum_before_compression(settings):
@@ -57,10 +57,10 @@ SCALES: Mapping[str, Callable[[int], float]] = MappingProxyType(
 
 
 def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
-    """The settings with the rate that --scale-lr makes of theirs, for so many pipelines.
+    """Return the settings with the learning rate multiplied as --scale-lr says.
 
-    What they do until all have met once is one update of K P batches: under all-reduce at once, under the other
-    synchronisers as the mean of weights that each of P replicas moved by K batches (Goyal et al. 2017, section 2.1).
+    One round is an update of K P batches: directly under all-reduce, and under the other synchronisers as the mean of P
+    replicas that each trained K batches (Goyal et al. 2017, section 2.1).
     """
     factor = SCALES[settings.scale_lr](settings.accumulate * pipelines)
     return dataclasses.replace(settings, learning_rate=settings.learning_rate * factor)
@@ -69,13 +69,16 @@ def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
 def make_learning_rate(
     settings: LearningRateConfig, *, updates_per_epoch: int, batches_per_epoch: int | None = None, photos: bool = False
 ) -> LearningRate:
-    """The rate of every update: linear warm-up, then the schedule of --lr-schedule; lbsgd has a warm-up of its own.
+    """Return the run's schedule: linear warm-up, then --lr-schedule; lbsgd has its own warm-up.
 
     It depends on --epochs and never on --max-steps, so a run that is cut short follows the same curve.
-    `batches_per_epoch`: unless every update has as many as --accumulate says. `photos`: as `Task` has it.
+
+    Args:
+        batches_per_epoch: needed if an epoch's last update has fewer than --accumulate batches.
+        photos: as `Task.photos`.
 
     Raises:
-        UserError: no update fits in an epoch.
+        UserError: an epoch is too short for one update.
     """
     if updates_per_epoch < 1:
         raise UserError(
@@ -88,9 +91,9 @@ def make_learning_rate(
     milestones = settings.lr_milestones or default_milestones(settings.epochs)
     factor = STEP_FACTOR if settings.lr_factor is None else settings.lr_factor
     schedules: dict[str, Callable[[], LearningRate]] = {
-        "reference": lambda: _reference(settings, updates_per_epoch, photos=photos),
+        "reference": lambda: _sdpipe_schedule(settings, updates_per_epoch, photos=photos),
         "constant": lambda: constant(lr),
-        "plateau": lambda: constant(lr),  # which validations lower: `pipeline.train.lr.scheduler`
+        "plateau": lambda: constant(lr),  # lowered by `pipeline.train.lr.scheduler`
         "step": lambda: step(lr, milestones=[m * updates_per_epoch for m in milestones], factor=factor),
         "poly": lambda: poly(lr, start=warmup, end=total, power=settings.lr_power or POLY_POWER),
         "cosine": lambda: cosine(lr, start=warmup, end=total),
@@ -104,54 +107,54 @@ def make_learning_rate(
 
 
 def default_milestones(epochs: int) -> tuple[int, ...]:
-    """Where "step" acts unless told: after one half and three quarters of the epochs."""
+    """Return the default epochs of the "step" schedule: after a half and three quarters of the run."""
     return tuple(sorted({max(1, epochs // 2), max(1, 3 * epochs // 4)}))
 
 
 def warm_up(lr: float, *, updates: int, then: LearningRate, start: float = 0.0) -> LearningRate:
-    """From `start` to lr in W equal steps, the first of which is made before the first of W `updates`; then `then`."""
+    """Rise linearly from `start`, reaching `lr` at the last of `updates` updates; after that follow `then`."""
     return lambda update: start + (lr - start) * (update + 1) / updates if update < updates else then(update)
 
 
 def constant(lr: float) -> LearningRate:
-    """The same rate for ever."""
+    """Return the constant schedule."""
     return lambda update: lr
 
 
 def step(lr: float, *, milestones: Sequence[int], factor: float) -> LearningRate:
-    """The rate times `factor` for each milestone (a number of updates, ascending) that has been reached."""
+    """Multiply `lr` by `factor` at each milestone (in updates, ascending)."""
     return lambda update: lr * factor ** bisect_right(milestones, update)
 
 
 def poly(lr: float, *, start: int, end: int, power: float = POLY_POWER) -> LearningRate:
-    """lr (1 - t)^power, where t runs from 0 at update `start` to 1 at `end`."""
-    return lambda update: lr * (1 - _part(update, start, end)) ** power
+    """Return the schedule lr (1 - t)^power, where t runs from 0 at update `start` to 1 at `end`."""
+    return lambda update: lr * (1 - _progress(update, start, end)) ** power
 
 
 def cosine(lr: float, *, start: int, end: int) -> LearningRate:
-    """lr (1 + cos(pi t)) / 2, where t runs from 0 at update `start` to 1 at `end`."""
-    return lambda update: lr * (1 + math.cos(math.pi * _part(update, start, end))) / 2
+    """Return the schedule lr (1 + cos(pi t)) / 2, where t runs from 0 at update `start` to 1 at `end`."""
+    return lambda update: lr * (1 + math.cos(math.pi * _progress(update, start, end))) / 2
 
 
 def piecewise(pieces: Sequence[Piece], *, updates_per_epoch: int) -> LearningRate:
-    """That of each piece, whatever --learning-rate says."""
+    """Return the schedule of --lr-pieces, which ignores --learning-rate."""
     return lambda update: lr_at(pieces, update / updates_per_epoch)
 
 
 def decay_by_epoch(lr: float, *, factor: float, every: int, updates_per_epoch: int) -> LearningRate:
-    """The reference's decay: after the epoch of index e the rate becomes lr factor^(e // every).
+    """Return SDPipe's decay: after the epoch of index e the learning rate becomes lr factor^(e // every).
 
     It is set at the end of an epoch, so the first decay acts from epoch `every` + 1 (31 or 61) on.
     """
     return lambda update: lr * factor ** (max(0, update // updates_per_epoch - 1) // every)
 
 
-def _reference(settings: OptimizerConfig, updates_per_epoch: int, *, photos: bool) -> LearningRate:
+def _sdpipe_schedule(settings: OptimizerConfig, updates_per_epoch: int, *, photos: bool) -> LearningRate:
     if settings.task == "bert":
         return constant(settings.learning_rate)
     factor, every = PHOTOS_DECAY if photos else REFERENCE_DECAY
     return decay_by_epoch(settings.learning_rate, factor=factor, every=every, updates_per_epoch=updates_per_epoch)
 
 
-def _part(update: int, start: int, end: int) -> float:
+def _progress(update: int, start: int, end: int) -> float:
     return min(1.0, max(0.0, (update - start) / max(1, end - start)))

@@ -1,9 +1,9 @@
-"""What `heturun profile` has the processes of a job do: measure their devices and the links between their hosts.
+"""The job of `heturun profile`: measure the blocks on every device, and the links between hosts.
 
-w0: cpu cpu gpu   w1: cpu       round 0: the cpus of w0, that of w1       a host measures one kind of device at a time;
-                                round 1: the gpu of w0                    workers that share cores do it side by side
-                                then   : the cpus of w0                   an all-reduce of gradients
-                                then   : w0 ─► w1, w1 ─► w0               a message there, a byte back
+w0: cpu cpu gpu   w1: cpu    round 0: the CPUs of w0 and of w1    a host measures one kind of device at a time;
+                             round 1: the GPU of w0               workers that share its cores do so concurrently
+                             then:    the CPUs of w0              an all-reduce of gradients
+                             then:    w0 ─► w1, w1 ─► w0          a message, answered by one byte
 """
 
 from __future__ import annotations
@@ -61,75 +61,81 @@ from pipeline.train.profiling.memory_check import device_memory
 logger = get_logger(__name__, rank_zero_only=True)
 
 SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
-LONG_S = 1.0  # a message that takes longer is the last one
+LONG_S = 1.0  # no larger message is tried after one that takes this long
 REPEATS = 5
 BUCKETS = 8  # of the gradients whose all-reduce is timed
-PASSES, PROFILE_S = 5, 20.0  # through a model for a file, and the seconds after which no further one begins
-CUT_PASSES, CUT_S = 3, 3.0  # the same for a cut alone
+PASSES, PROFILE_S = 5, 20.0  # passes for a profile, and the seconds after which no further one begins
+QUICK_PASSES, QUICK_S = 3, 3.0  # the same for a partition without a profile
 RoundTrip = Callable[[int], float]  # bytes there, one back -> seconds
 
 
-def measure(settings: Settings, task: Task, others: Collectives) -> None:
-    """Measures blocks on every kind of device of every host, and every link between hosts; rank 0 writes the file.
+def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
+    """Profile the job's devices and links; called by all ranks, and rank 0 writes the file.
 
     Raises:
         UserError: the file cannot be written.
         PeerLost: a process has gone away.
     """
     assert settings.measure is not None
-    path, world = Path(settings.measure), others.world
+    path, world = Path(settings.measure), collectives.world
     if world.rank == 0:
         check_outputs_writable([Output("measure", path, "whole file")], rank=0, host=world.host)
-    others.connect()
-    room = threads_per_worker(torch.get_num_threads())  # for workers of so many threads
-    told = _known_to_all((world.host, device_name(world.device), room), others)
-    places, rooms = [(host, device) for host, device, _ in told], {host: room for host, _, room in told}
-    together = [concurrent_ranks(places, [rank], rooms) for ranks in rounds(places) for rank in ranks]
+    collectives.connect()
+    slot_count = threads_per_worker(torch.get_num_threads())  # the workers of this many threads that fit on the cores
+    ranks_info = _all_gather((world.host, device_name(world.device), slot_count), collectives)
+    places, slots = (
+        [(host, device) for host, device, _ in ranks_info],
+        {host: slot_count for host, _, slot_count in ranks_info},
+    )
+    groups = [concurrent_ranks(places, [rank], slots) for ranks in rounds(places) for rank in ranks]
     mine: list[DeviceCosts] = []
     for ranks in rounds(places):
-        if world.rank in concurrent_ranks(places, ranks, rooms):
+        if world.rank in concurrent_ranks(places, ranks, slots):
             mine = device_passes(settings, task, world.device, world.host)
-        others.barrier()
-    rate = _reduce_rate([ranks for ranks in together if len(ranks) > 1], world)
+        collectives.barrier()
+    rate = _allreduce_bandwidth([ranks for ranks in groups if len(ranks) > 1], world)
     links = _links([host for host, _ in places], world.rank)
-    gathered = others.gather_to_zero(
+    gathered = collectives.gather_to_zero(
         {"passes": list(map(device_values, mine)), "rate": rate, "links": list(map(link_values, links))}
     )
     if gathered is not None:
         passes = [list(map(device_of, each["passes"])) for each in gathered]
         devices = [
             combine_measurements([passes[rank] for rank in ranks], reduce_bytes_per_s=gathered[ranks[0]]["rate"])
-            for ranks in sorted(together)
+            for ranks in sorted(groups)
         ]
         profile = profile_of(devices, [link_of(link) for each in gathered for link in each["links"]])
         save_profile(path, profile)
-        logger.info(described(profile))
+        logger.info(format_profile(profile))
         logger.info(f"profile written to {path}")
-    others.close()
+    collectives.close()
 
 
 def device_costs(settings: Settings, task: Task, device: torch.device, host: str) -> DeviceCosts:
-    """All that a profile says of this device, where one worker measures alone."""
+    """Profile one device with a single worker."""
     return combine_measurements([device_passes(settings, task, device, host)], reduce_bytes_per_s=None)
 
 
 def device_passes(settings: Settings, task: Task, device: torch.device, host: str) -> list[DeviceCosts]:
-    """What one pass through the model after another found on this device."""
+    """Return the costs that each of several passes through the model measures on this device."""
     once, optimizer = _one_pass(settings, task, device), make_optimizer_factory(settings)
     if optimizer is not GradientStash:  # else servers make the updates
         once = partial(once, make_step=lambda parameters: build_optimizer(optimizer, parameters).step)
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
     dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.sample(1))
-    told = {name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")}  # all optional
-    data = ProfiledData(dtypes, **{name: int(value) for name, value in told.items() if value is not None})
+    optional = {
+        name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")
+    }  # all optional
+    data = ProfiledData(dtypes, **{name: int(value) for name, value in optional.items() if value is not None})
     return [DeviceCosts(conditions, tuple(costs), host, device_memory(device), data=data) for costs in passes]
 
 
 def combine_measurements(workers: Sequence[Sequence[DeviceCosts]], *, reduce_bytes_per_s: float | None) -> DeviceCosts:
-    """One kind of device of a host, from the passes of all who measured it: one core may be busier than another.
+    """Average the passes of all workers that measured one kind of device on a host, since their speeds may differ.
 
-    reduce_bytes_per_s: among them; None where there is one.
+    Args:
+        reduce_bytes_per_s: the all-reduce bandwidth among them; None for a single worker.
     """
     passes = [[each.costs for each in worker] for worker in workers]
     cores = (
@@ -141,13 +147,13 @@ def combine_measurements(workers: Sequence[Sequence[DeviceCosts]], *, reduce_byt
 
 
 def quick_block_costs(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
-    """Forwards and backwards alone, and in a hurry: a job waits for them."""
+    """Measure only forwards and backwards, briefly, since a job is waiting for its partition."""
     once = _one_pass(settings, task, device)
-    return average_passes(measure_passes(lambda number: once(), clock=perf_counter, most=CUT_PASSES, for_s=CUT_S))
+    return average_passes(measure_passes(lambda number: once(), clock=perf_counter, most=QUICK_PASSES, for_s=QUICK_S))
 
 
 def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
-    """Through all blocks; the look at their sizes warms them up."""
+    """Return a function that profiles all blocks once; measuring their sizes warms them up."""
     batch = microbatch_size(settings)
     return partial(
         profile_blocks, task.model, batch=batch, device=device, clock=perf_counter, repeats=3, warmup=0,
@@ -156,7 +162,7 @@ def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[
 
 
 def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:
-    """Which ranks measure at the same time, of ranks at these (host, device): each kind of a host once, in turn.
+    """Return the ranks that measure in each round, given their (host, device): each kind on a host once, in turn.
 
     >>> rounds([("w0", "cpu"), ("w0", "cpu"), ("w0", "card"), ("w1", "cpu")])
     [[0, 3], [2]]
@@ -170,26 +176,26 @@ def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:
     return found
 
 
-def concurrent_ranks(places: Sequence[tuple[str, str]], ranks: Sequence[int], rooms: Mapping[str, int]) -> list[int]:
-    """These ranks, and who computes beside them: workers on one host's cores share its caches and its memory.
+def concurrent_ranks(places: Sequence[tuple[str, str]], ranks: Sequence[int], slots: Mapping[str, int]) -> list[int]:
+    """Return `ranks` and the CPU workers that measure with them, since these share a host's caches and memory.
 
-    As many as there is room for: how a core is shared is no cost of a block.
+    At most `slots[host]` do: time-sharing a core is not a cost of a block.
 
     >>> concurrent_ranks([("w0", "cpu"), ("w0", "cpu"), ("w0", "cpu"), ("w0", "card"), ("w0", "card")], [0], {"w0": 2})
     [0, 1]
     """
     found = []
     for rank in ranks:
-        alike = [other for other, place in enumerate(places) if place == places[rank]]
-        found += alike[: rooms[places[rank][0]]] if places[rank][1] == "cpu" else [rank]
+        same_device = [other for other, place in enumerate(places) if place == places[rank]]
+        found += same_device[: slots[places[rank][0]]] if places[rank][1] == "cpu" else [rank]
     return found
 
 
 def link_cost(source: str, target: str, round_trip: RoundTrip, *, sizes: Sequence[int] = SIZES) -> LinkCost:
-    """What messages take from one host to another, by the times until one byte has come back.
+    """Measure the one-way time of each message size, from round trips that are answered by one byte.
 
-    One byte there and back is twice the latency; that of the answer is taken off the others. Sizes after one that takes
-    long are left out.
+    The round trip of one byte is twice the latency, and the reply's latency is subtracted. Stops after the first size
+    that takes longer than `LONG_S`.
     """
     times: dict[int, float] = {}
     for size in sizes:
@@ -201,28 +207,28 @@ def link_cost(source: str, target: str, round_trip: RoundTrip, *, sizes: Sequenc
     return LinkCost(source, target, tuple(times), tuple(max(seconds - back_s, back_s) for seconds in times.values()))
 
 
-def described(profile: Profile) -> str:
-    """The blocks on every device, and the latency and the bandwidth of every link."""
+def format_profile(profile: Profile) -> str:
+    """Format a profile: the blocks on every device, and the latency and bandwidth of every link."""
     parts = []
     for device in profile.all_devices:
         parts.append(f"{device.conditions.device} on {device.host or 'this host'}:")
         parts.append(block_table(device.costs))
         if device.cores is not None:
             spread, rate = device.cores.spread, device.cores.reduce_bytes_per_s
-            parts.append(f"side by side, workers differ in pace by {spread:.0%}, and all-reduce {rate / 1e6:.4g} MB/s")
+            parts.append(f"concurrent workers differ in speed by {spread:.0%}, and all-reduce {rate / 1e6:.4g} MB/s")
     for link in profile.links:
         rate = link.sizes[-1] / link.seconds[-1]
         parts.append(f"{link.source} -> {link.target}: {link.seconds[0] * 1e3:.3g} ms, {rate / 1e6:.4g} MB/s")
     return "\n".join(parts)
 
 
-def _known_to_all(value: Any, others: Collectives) -> list[Any]:
-    return list(others.broadcast_from_zero(others.gather_to_zero(value)))
+def _all_gather(value: Any, collectives: Collectives) -> list[Any]:
+    return list(collectives.broadcast_from_zero(collectives.gather_to_zero(value)))
 
 
-def _reduce_rate(teams: Sequence[Sequence[int]], world: World) -> float | None:
-    """Bytes per second that this rank sends in all-reduces with its team, if it has one; all ranks call this."""
-    groups = {rank: group for ranks in teams for group in [world.group(ranks)] for rank in ranks}
+def _allreduce_bandwidth(rank_groups: Sequence[Sequence[int]], world: World) -> float | None:
+    """Return the bytes per second that this rank sends in all-reduces with its group, if any; a collective."""
+    groups = {rank: group for ranks in rank_groups for group in [world.group(ranks)] for rank in ranks}
     if world.rank not in groups:
         return None
     buckets = [torch.zeros(DEFAULT_BUCKET_BYTES // 4) for _ in range(BUCKETS)]
@@ -238,36 +244,36 @@ def _reduce_rate(teams: Sequence[Sequence[int]], world: World) -> float | None:
 
 
 def _links(hosts: Sequence[str], rank: int) -> list[LinkCost]:
-    """Those that begin at this rank's host, if it is the first rank there; all ranks go through them in one order."""
+    """Measure the links from this host, if this is its first rank; all ranks visit the links in the same order."""
     first = {host: hosts.index(host) for host in hosts}
     found = []
     for source, target in permutations(first, 2):
         if rank == first[source]:
-            found.append(link_cost(source, target, partial(_there_and_back, to=first[target])))
+            found.append(link_cost(source, target, partial(_round_trip, to=first[target])))
             dist.send(torch.tensor([0]), first[target])
         elif rank == first[target]:
-            _answer(first[source])
+            _echo(first[source])
     return found
 
 
-def _there_and_back(size: int, *, to: int) -> float:
-    """Seconds of a message of `size` bytes, announced before, and the answer to it."""
-    message, answer = torch.zeros(size, dtype=torch.uint8), torch.zeros(1, dtype=torch.uint8)
+def _round_trip(size: int, *, to: int) -> float:
+    """Return the seconds for sending `size` bytes, announced beforehand, and receiving the reply."""
+    message, reply = torch.zeros(size, dtype=torch.uint8), torch.zeros(1, dtype=torch.uint8)
     dist.send(torch.tensor([size]), to)
-    dist.recv(answer, to)  # the other one is ready
+    dist.recv(reply, to)  # the receiver is ready
     start = perf_counter()
     dist.send(message, to)
-    dist.recv(answer, to)
+    dist.recv(reply, to)
     return perf_counter() - start
 
 
-def _answer(source: int) -> None:
-    """The other end of it, until 0 bytes are announced."""
-    size, answer = torch.tensor([0]), torch.zeros(1, dtype=torch.uint8)
+def _echo(source: int) -> None:
+    """Reply to the messages of `_round_trip` until a size of 0 is announced."""
+    size, reply = torch.tensor([0]), torch.zeros(1, dtype=torch.uint8)
     dist.recv(size, source)
     while int(size):
         message = torch.empty(int(size), dtype=torch.uint8)
-        dist.send(answer, source)
+        dist.send(reply, source)
         dist.recv(message, source)
-        dist.send(answer, source)
+        dist.send(reply, source)
         dist.recv(size, source)

@@ -1,11 +1,11 @@
-"""What a run will need of memory, said before it begins; one that cannot fit does not begin.
+"""Estimate a run's memory before it starts, and refuse one that cannot fit.
 
---dry-run               all of it: with a --profile that was measured, else by the shapes of all tensors
-before every training   the same; but shapes take seconds to work out, so that a run begins without them if a high guess
-                        of its activations fits, and they may be wrong, so that a run is refused only beyond their error
+--dry-run prints the whole estimate: from a measured --profile, else from the shapes of all tensors. Training checks the
+same, but tracing shapes takes seconds, so it is skipped if a generous guess of the activations fits. Shapes may
+overestimate, so they refuse a run only beyond their error.
 
-On CPUs a run that fits, but not with the holes of a heap (`cluster/malloc_tuning.py`), does without these and is
-slower.
+A CPU run that fits only without heap fragmentation (`cluster/malloc_tuning.py`) returns freed memory to the system, and
+is slower.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from pipeline.train.profiling.sync_memory import sync_footprint
 logger = get_logger(__name__)
 
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
-ERROR_OF_SHAPES = 0.15  # they may tell so much more than is needed
+SHAPE_ESTIMATE_ERROR = 0.15  # shapes may overestimate by this fraction
 REMEDY = "take more stages, another --partition, more --microbatches or a smaller --batch-size"
 
 
@@ -53,12 +53,13 @@ def log_memory_estimate(
     profile: ProfileCache,
     elsewhere: bool = False,
 ) -> None:
-    """The table of --dry-run.
+    """Log the memory table of --dry-run.
 
-    elsewhere: this is not the host that it would run on, of whose memory nothing is known then.
+    Args:
+        elsewhere: the job will run on other hosts, whose memory is unknown.
 
     Raises:
-        UserError: more is needed than this host has, as far as the workers are on it.
+        UserError: the workers on this host need more than it has.
     """
     costs, by = _costs(plan.settings, task, profile)
     found = estimate_workers(plan, task, costs)
@@ -68,33 +69,33 @@ def log_memory_estimate(
             f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster"
         )
     if elsewhere:
-        logger.info(f"whether {world.host} has so much is not known here; heturun plan says what fits, by a profile")
+        logger.info(f"whether {world.host} has so much is not known here; heturun plan checks that, from a profile")
     else:
         check_fits(found, world)
 
 
 def check_memory(plan: RunPlan, task: Task, world: World, *, profile: ProfileCache) -> None:
-    """UserError if what is known to be needed is more than there is; where that is only likely, a line says so."""
+    """Raise `UserError` if the run is known not to fit in memory; warn if that is only likely."""
     costs = attempt(lambda: _measured(profile))
-    with GENERATOR_LOCK:  # blocks are built for a look at them
-        if costs is None or isinstance(costs, UserError):  # measured of something else, which others complain of
+    with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
+        if costs is None or isinstance(costs, UserError):  # a mismatched profile is reported elsewhere
             found = _check_unmeasured(plan, task, world)
         else:
             found = estimate_workers(plan, task, costs)
             check_fits(found, world)
-    if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _here(world)[0]:
+    if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _local_workers(world)[0]:
         logger.warning(
             f"memory is scarce on {world.host}: workers need about "
-            f"{human_bytes(_of_host(found, world), binary=True)} of {human_bytes(host_memory(), binary=True)}, "
+            f"{human_bytes(_host_total(found, world), binary=True)} of {human_bytes(host_memory(), binary=True)}, "
             f"and give back what they free, which can halve their speed; for more room, {REMEDY}",
             extra=STDOUT,
         )
 
 
 def _check_unmeasured(plan: RunPlan, task: Task, world: World) -> list[WorkerMemory]:
-    """What is needed, as nearly as it matters.
+    """Check a run without a profile, and return an estimate that is only as precise as the decision needs.
 
-    Shapes tell what a CPU's plain kernels keep; those of a GPU or the compiler may keep far less, of attention.
+    Shapes give what plain CPU kernels save; GPU kernels and the compiler may save far less, as in attention.
     """
     settings = plan.settings
     guessed = guessed_sizes(task.model, batch=microbatch_size(settings))
@@ -107,7 +108,7 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World) -> list[WorkerMem
     if sizes is None:
         return at_least
     found = estimate_workers(plan, task, sizes)
-    shortage = _shortage(found, world, error=ERROR_OF_SHAPES)
+    shortage = _shortage(found, world, error=SHAPE_ESTIMATE_ERROR)
     if shortage and world.device.type == "cpu" and not settings.compile:
         raise UserError(shortage)
     if shortage:
@@ -116,33 +117,33 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World) -> list[WorkerMem
 
 
 def _is_scarce(found: Sequence[WorkerMemory], world: World) -> bool:
-    """Whether the workers of this host compute in its memory, and have no room for keeping what they free."""
-    return world.device.type == "cpu" and FRAGMENTATION_HEADROOM * _of_host(found, world) > host_memory()
+    """Return whether this host's CPU workers lack the headroom for keeping freed memory."""
+    return world.device.type == "cpu" and FRAGMENTATION_HEADROOM * _host_total(found, world) > host_memory()
 
 
-def _here(world: World) -> list[Place]:
+def _local_workers(world: World) -> list[Place]:
     return [place for place in world.places if place.host == world.places[world.rank].host]
 
 
-def _of_host(found: Sequence[WorkerMemory], world: World) -> int:
-    return sum(found[place.stage].total for place in _here(world))
+def _host_total(found: Sequence[WorkerMemory], world: World) -> int:
+    return sum(found[place.stage].total for place in _local_workers(world))
 
 
 def _measured(profile: ProfileCache) -> Sequence[BlockCost] | None:
-    """What --profile says of the blocks, if it knows of their activations."""
+    """Return the block costs of --profile, if they include the activations."""
     costs = profile.costs()
     return costs if costs and all(cost.activation_bytes is not None for cost in costs) else None
 
 
 def _by_shapes(settings: Settings, task: Task) -> Sequence[BlockCost] | None:
-    """The blocks' sizes, without the loss if that looks at numbers; None if the model does."""
+    """Trace the blocks' sizes from shapes, without a loss that depends on values; None if the model itself does."""
     batch = microbatch_size(settings)
     sizes = partial(block_sizes, task.model, batch=batch, autocast=AMP[settings.amp])
     return sizes(loss=task.first_loss(batch, torch.device("cpu"))) or sizes()
 
 
 def _costs(settings: Settings, task: Task, profile: ProfileCache) -> tuple[Sequence[BlockCost], str]:
-    """The blocks' sizes, and where they are from."""
+    """Return the blocks' sizes, and a description of their source."""
     costs = _measured(profile)
     if costs is not None:
         return costs, f"as measured in {settings.profile}"
@@ -154,7 +155,7 @@ def _costs(settings: Settings, task: Task, profile: ProfileCache) -> tuple[Seque
 
 
 def estimate_workers(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> list[WorkerMemory]:
-    """Of every worker of a pipeline."""
+    """Estimate the memory of each worker of a pipeline."""
     settings = plan.settings
     inputs, moments = task.model.sample(1), num_moments(settings)
     footprint, tied = sync_footprint(settings, plan.pipelines, moments=moments), tied_size(task.model)
@@ -169,7 +170,7 @@ def estimate_workers(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> l
 
 
 def num_moments(settings: SyncConfig) -> int:
-    """How many values the optimiser keeps for every weight."""
+    """Return the number of optimiser state values per weight."""
     if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)
     optimizer = build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))])
@@ -178,7 +179,7 @@ def num_moments(settings: SyncConfig) -> int:
 
 
 def memory_table(found: Sequence[WorkerMemory]) -> str:
-    """A line per worker of a pipeline, a column per use."""
+    """Format a table with a row per worker of a pipeline, and a column per use."""
     rows: list[tuple[str, ...]] = [("stage", *COLUMNS, "total")]
     for worker, memory in enumerate(found):
         rows.append(
@@ -192,33 +193,33 @@ def memory_table(found: Sequence[WorkerMemory]) -> str:
 
 
 def device_memory(device: torch.device) -> int:
-    """Bytes of a card, or of this host."""
+    """Return the total bytes of a GPU, or of this host."""
     return torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else host_memory()
 
 
 def check_fits(found: Sequence[WorkerMemory], world: World) -> None:
-    """UserError if the workers on this host need more than it has, or this one more than its GPU has.
+    """Raise `UserError` if this host's workers need more memory than it has, or this worker more than its GPU.
 
-    Beside a GPU some of what is sent and received lies in the host's memory: if only that is too much, a line says so.
+    A GPU worker keeps some communication buffers in host memory, so it is only warned if those make the difference.
     """
     shortage = _shortage(found, world)
     if not shortage:
         return
     if world.device.type != "cuda" or _shortage([replace(each, communication=0) for each in found], world):
         raise UserError(shortage)
-    logger.warning(f"this may not fit: with what it exchanges {shortage}", extra=STDOUT)
+    logger.warning(f"this may not fit: with its communication buffers {shortage}", extra=STDOUT)
 
 
 def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0) -> str:
-    """What is missing and what to do, in words; "" unless it is more than the part `error` of what there is."""
+    """Return an error message if the need exceeds the memory by more than the fraction `error`, else ""."""
     stage = world.stage
     if world.device.type == "cuda":
-        needed, there = found[stage].total, device_memory(world.device)
+        needed, available = found[stage].total, device_memory(world.device)
         what, where = f"stage {stage} needs", f"{torch.cuda.get_device_name(world.device)} of {world.host}"
     else:
-        needed, there = _of_host(found, world), host_memory()
-        what, where = f"{len(_here(world))} worker(s) need", world.host
-    if needed <= there * (1 + error):
+        needed, available = _host_total(found, world), host_memory()
+        what, where = f"{len(_local_workers(world))} worker(s) need", world.host
+    if needed <= available * (1 + error):
         return ""
-    need, have = human_bytes(needed, binary=True), human_bytes(there, binary=True)
+    need, have = human_bytes(needed, binary=True), human_bytes(available, binary=True)
     return f"{what} about {need} of memory, and {where} has {have}; {REMEDY}"

@@ -1,4 +1,4 @@
-"""The file of --profile, read once by a worker: both its cut and its memory follow from it."""
+"""The --profile file, read once per worker for both the partition and the memory check."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pipeline.train.plan import AMP, Task, microbatch_size
 
 
 class ProfileCache:
-    """That of a task on this device; `path`: where it is, or is to be written, if anywhere."""
+    """The block costs of a task on one device, from --profile; `path` is None without that option."""
 
     def __init__(self, settings: Settings, task: Task, device: torch.device) -> None:
         self.path = Path(settings.profile) if settings.profile else None
@@ -21,10 +21,10 @@ class ProfileCache:
         self._costs: tuple[BlockCost, ...] | None = None
 
     def costs(self) -> tuple[BlockCost, ...] | None:
-        """Of every block; None while there is no file.
+        """Return the cost of every block, or None while the file does not exist.
 
         Raises:
-            UserError: it is no profile, or was measured of something else.
+            UserError: the file is not a profile, or is one of another model or configuration.
         """
         if self._costs is None and self.path is not None and self.path.exists():
             batch, autocast = microbatch_size(self._settings), AMP[self._settings.amp]

@@ -1,4 +1,4 @@
-"""The memory of a run's synchroniser: what the catalogue says of it, and what graph and options add.
+"""Estimate a synchroniser's memory: its footprint in the registry, plus what the topology and the options add.
 
 The figures are those of `bench/sync_memory.py --with OPTIONS` and `--replicas N`.
 """
@@ -14,16 +14,17 @@ from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import topology_of
 from pipeline.sync.registry import AVERAGING, GOSSIPING, SERVED, SYNCHRONISERS
 
-ON_A_RING = 2  # neighbours
-NCCL_SCRATCH = Footprint(0, 1, 0)  # what the peers send in a round lies on the GPU, beside the result
+RING_NEIGHBOURS = 2  # neighbours
+NCCL_SCRATCH = Footprint(0, 1, 0)  # a round's received tensors are on the GPU, next to the result
 OUTER = Footprint(2, 7, 6)
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
 
 def sync_footprint(settings: SyncConfig, pipelines: int, *, moments: int) -> Footprint:
-    """That of a replica among so many; of the user's own synchroniser what is usual.
+    """Return the footprint of one of `pipelines` replicas; a custom synchroniser is assumed to average weights.
 
-    moments: that the optimiser keeps of every weight.
+    Args:
+        moments: the optimiser's state values per weight.
     """
     name = settings.synchroniser
     if pipelines == 1 and name not in SERVED:
@@ -31,7 +32,7 @@ def sync_footprint(settings: SyncConfig, pipelines: int, *, moments: int) -> Foo
     known = SYNCHRONISERS.get(name)
     found = AVERAGING if known is None else known.footprint.plus(known.varying, pipelines > 2)
     if name in GOSSIPING:
-        found = found.plus(SYNCHRONISERS[name].neighbour, _num_neighbours(settings, pipelines) - ON_A_RING)
+        found = found.plus(SYNCHRONISERS[name].neighbour, _num_neighbours(settings, pipelines) - RING_NEIGHBOURS)
     averaged = 1 + moments * (settings.sync_momentum == "average")
     found = found.plus(NCCL_SCRATCH, averaged * _mixes_over_nccl(settings))
     found = found.plus(OUTER, settings.outer != "none")
@@ -47,10 +48,12 @@ def _mixes_over_nccl(settings: SyncConfig) -> bool:
 
 
 def _num_neighbours(settings: GossipConfig, pipelines: int) -> float:
-    """Whom a replica hears at once, on average: the hub of a star needs more, and the host of a whole star does not."""
+    """Return the mean number of neighbours; a star's hub needs more, but a host of the whole star does not."""
     matrices = attempt(lambda: topology_of(settings).of(max(2, pipelines // settings.team)))
     if isinstance(matrices, UserError):  # a plan may take fewer; a run is refused by its synchroniser
-        return ON_A_RING
+        return RING_NEIGHBOURS
     if SYNCHRONISERS[settings.synchroniser].whole_mean and is_uniform(matrices[0]):
-        return ON_A_RING
-    return max(sum(len(row.keys() - {own}) for own, row in enumerate(matrix)) / len(matrix) for matrix in matrices)
+        return RING_NEIGHBOURS
+    return max(
+        sum(len(row.keys() - {replica}) for replica, row in enumerate(matrix)) / len(matrix) for matrix in matrices
+    )

@@ -209,7 +209,7 @@ def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> 
     profile = read_profile_file(tmp_path / "p.json")
     assert profile.conditions.batch == 2 and len(profile.all_devices) == 1 and profile.links == ()
     assert all(cost.forward_s > 0 and cost.activation_bytes for cost in profile.costs)
-    assert (profile.cores is not None) == ("side by side" in done.stdout) == (threads_per_worker(1) > 1)
+    assert (profile.cores is not None) == ("concurrent workers" in done.stdout) == (threads_per_worker(1) > 1)
     assert [path.name for path in tmp_path.iterdir()] == ["p.json"]  # nothing was trained
 
 

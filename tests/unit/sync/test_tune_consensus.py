@@ -41,7 +41,10 @@ def test_step_sizes_with_which_replicas_never_agree_are_told(
         (["--compressor", "sgn"], "--compressor sgn: choose from "),
         (["--stepsizes", "0.5,x"], "--stepsizes 0.5,x: expected numbers, as 0.5,0.2,0.1"),
         (["--stepsizes", "-1"], "--consensus-stepsize -1: expected a number above 0"),
-        (["--out", "/dev/null/x.png"], "--out /dev/null/x.png: cannot be written (Not a directory); give a place"),
+        (
+            ["--out", "/dev/null/x.png"],
+            "--out /dev/null/x.png: cannot be written (Not a directory); give a writable path",
+        ),
         (["-n", "1"], "1 replicas, 100 rounds: give at least -n 2 and --rounds 1"),
     ],
 )

@@ -292,7 +292,9 @@ def test_a_flipped_bit_in_a_weight_does_not_pass_for_a_weight(tmp_path: Path) ->
     at = content.index(torch.full((8,), 3.0).numpy().tobytes())
     content[at] ^= 1
     path.write_bytes(content)
-    assert "__0_0.distcp is damaged; there is no other one beside it" in mistake(folder, {"model.w": torch.zeros(8)})
+    assert "__0_0.distcp is damaged; there is no other checkpoint in that directory" in mistake(
+        folder, {"model.w": torch.zeros(8)}
+    )
 
 
 def test_a_folder_that_cannot_be_written_is_one_line_and_leaves_nothing(tmp_path: Path) -> None:

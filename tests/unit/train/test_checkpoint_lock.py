@@ -82,7 +82,7 @@ def test_a_second_job_is_told_in_one_line_and_comes_in_when_the_first_has_ended(
     expected = rf"--checkpoint {tmp_path}/c: another job writes there \(process {os.getpid()} on .*, since ..:..:..\)"
     with pytest.raises(UserError, match=expected) as raised:
         second.take("another run")
-    assert "give this one a folder of its own" in str(raised.value) and "\n" not in str(raised.value)
+    assert "give another directory" in str(raised.value) and "\n" not in str(raised.value)
     second.release()
     assert first.take("whatever") == "run of the first", "one that is not its own is not given back"
     first.release()

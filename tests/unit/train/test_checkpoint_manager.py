@@ -52,7 +52,7 @@ def test_a_fresh_run_does_not_begin_among_the_checkpoints_of_another(tmp_path: P
     assert directory_conflict(tmp_path / "none", None, run="") is None
     folder = written(tmp_path / "a", "one").parent
     text = directory_conflict(folder, None, run="")
-    assert text is not None and "give --resume to go on from there, or another folder" in text
+    assert text is not None and "give --resume to continue that run, or another directory" in text
     assert "--checkpoint" in text and "step-00000005" in text
     with pytest.raises(UserError, match="there are checkpoints of an earlier run in it"):
         run_here(tmp_path, checkpoint=str(folder))
@@ -166,7 +166,7 @@ def test_weights_that_are_not_finite_replace_no_good_ones(tmp_path: Path) -> Non
         assert dcp.latest(tmp_path / "ck") == good
     weights = tmp_path / "w.safetensors"
     weights.write_bytes(b"good ones")
-    with pytest.raises(UserError, match=r"--export .*: model\..* has numbers that are not finite"):
+    with pytest.raises(UserError, match=r"--export .*: model\..* has values that are not finite"):
         run_here(tmp_path, export=str(weights), learning_rate=1e30, warmup_epochs=0.0, max_steps=4)
     assert weights.read_bytes() == b"good ones" and (tmp_path / "out" / "summary.json").exists()
     assert not Path(f"{weights}.parts").exists()

@@ -164,7 +164,7 @@ def test_a_damaged_sum_names_the_file_that_holds_it(tmp_path: Path) -> None:
     described = json.loads(path.read_text())
     described["files"]["__0_0.distcp"][1] ^= 1
     path.write_text(json.dumps(described))
-    with pytest.raises(UserError, match=r"checkpoint\.json is damaged; there is no other one beside it"):
+    with pytest.raises(UserError, match=r"checkpoint\.json is damaged; there is no other checkpoint in that directory"):
         checkpoint.load(folder, {"model.w": torch.zeros(8)})
 
 

@@ -180,7 +180,7 @@ def test_a_loss_scale_is_taken_by_float16_only_and_that_is_said() -> None:
     plain.load({}, values)
     assert scaler.scale == 4.0 and (stage.updates, stage.skipped_updates) == (3, 1)
     assert str(plain.load_report(["model.a"], values)) == (
-        "with weights; left out: loss scale; begun anew: the optimizer's momentum_buffer"
+        "with weights; left out: loss scale; reinitialised: the optimizer's momentum_buffer"
     )
     half.load({}, values)
     assert (scaler.scale, scaler.good_steps) == (512.0, 7)
