@@ -19,6 +19,8 @@ from pipeline.core.registry import as_markdown
 from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.datasets.registry import DATASETS, datasets_as_markdown
 from pipeline.models.registry import MODELS
+from pipeline.schedules.orders import SCHEDULES
+from pipeline.stage.optim.registry import OPTIMIZERS
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.checkpointing.resume import table_as_markdown
@@ -50,15 +52,39 @@ def topologies_as_markdown() -> str:
     return as_markdown("| `--topology` | graph, and the numbers of replicas that it allows |", TOPOLOGIES.items())
 
 
+def synchronisers_as_markdown() -> str:
+    """Return the table of the values of --sync."""
+    return as_markdown("| `--sync` | algorithm |", SYNCHRONISERS.items())
+
+
+def compressors_as_markdown() -> str:
+    """Return the table of the values of --compressor."""
+    return as_markdown("| `--compressor` | what is sent |", COMPRESSORS.items())
+
+
+def schedules_as_markdown() -> str:
+    """Return the table of the values of --pipeline."""
+    rows = (f"| `{name}` | {schedule.doc} |" for name, schedule in SCHEDULES.items())
+    return "\n".join(["| `--pipeline` | schedule |", "|---|---|", *rows])
+
+
+def optimisers_as_markdown() -> str:
+    """Return the table of the values of --optimizer."""
+    rows = (f"| `{name}` | {description} |" for name, description in OPTIMIZERS.items())
+    return "\n".join(["| `--optimizer` | update rule |", "|---|---|", *rows])
+
+
 TABLES: Mapping[str, Callable[[], str]] = {
     "chocosgd": networks_as_markdown,
-    "compressors": lambda: as_markdown("| `--compressor` | what is sent |", COMPRESSORS.items()),
+    "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
     "models": models_as_markdown,
     "options": lambda: flags_as_markdown({"resnet": DATASETS["images"], "bert": DATASETS["tokens"]}),
+    "optimisers": optimisers_as_markdown,
     "profiles": profiles_as_markdown,
     "resume": table_as_markdown,
-    "synchronisers": lambda: as_markdown("| `--sync` | algorithm |", SYNCHRONISERS.items()),
+    "schedules": schedules_as_markdown,
+    "synchronisers": synchronisers_as_markdown,
     "topologies": topologies_as_markdown,
 }
 PLACE = re.compile(r"(<!-- table (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

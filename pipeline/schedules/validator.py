@@ -27,7 +27,7 @@ __all__ = [
     "WorkerId",
     "collective_key",
     "message_key",
-    "met",
+    "participants",
     "simulate",
     "validate",
 ]

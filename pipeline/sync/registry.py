@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.core.plugins import is_plugin, read_constant, search_directories
-from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
+from pipeline.core.registry import FilteredNames, RegistryEntry
 
 ALLREDUCE = "allreduce"
 DEFAULT_TREE = "chain"  # default topology of algorithms that need a tree
@@ -391,8 +391,3 @@ def is_elastic(name: str, *, script: Path | None = None) -> bool:
     if is_plugin(name):
         return read_constant(name, "elastic", otherwise=True, folders=search_directories(script))
     return name in ELASTIC
-
-
-def synchronisers_as_markdown() -> str:
-    """The table of docs/synchronisers.md."""
-    return as_markdown("| `--sync` | who averages with whom, and when |", SYNCHRONISERS.items())

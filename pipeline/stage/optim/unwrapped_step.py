@@ -29,11 +29,3 @@ def _with_unwrapped_step(cls: type[Optimizer]) -> type[Optimizer]:
     step: Any = torch.no_grad()(inspect.unwrap(cls.step))
     step.hooked = True  # or `load_state_dict` would wrap it again
     return type(cls.__name__, (cls,), {"step": step, "__module__": cls.__module__})
-
-
-def bare_optimizer(
-    make: Callable[[Any], Optimizer], parameters: Iterable[Any]
-) -> tuple[Optimizer, Callable[[], object]]:
-    """Return `build_optimizer`'s optimiser and its `step`."""
-    optimizer = build_optimizer(make, parameters)
-    return optimizer, optimizer.step

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pipeline.core.registry import RegistryEntry, as_markdown, did_you_mean
+from pipeline.core.registry import RegistryEntry, did_you_mean
 from pipeline.errors import UserError
 
 
@@ -141,8 +141,3 @@ def read_compressor(given: str) -> tuple[str, float | None]:
         return name, float(text)
     except ValueError:
         raise UserError(f"--compressor {given}: {text!r} is not a number; give one as in {name}:{default:g}") from None
-
-
-def compressors_as_markdown() -> str:
-    """The table of docs/compressors.md."""
-    return as_markdown("| `--compressor` | what is sent |", COMPRESSORS.items())

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import train_resnet
-from docs.write_tables import models_as_markdown
+from docs.write_tables import compressors_as_markdown, models_as_markdown
 from pipeline import datasets
 from pipeline.cli import make_parser, parse_resnet
 from pipeline.datasets.registry import DatasetEntry, datasets_as_markdown
@@ -25,7 +25,7 @@ from pipeline.simulation.events.job import JobRun, VirtualJob
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.cast import Uncompressed
-from pipeline.sync.compression.registry import COMPRESSORS, CompressorEntry, compressors_as_markdown
+from pipeline.sync.compression.registry import COMPRESSORS, CompressorEntry
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import SYNCHRONISERS, SynchroniserEntry
 from tests.helpers.sync_harness import Replicas
