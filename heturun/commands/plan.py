@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from heturun.commands.parser import cluster_from_options, require_training_script, subcommand_parser, without_dashes
 from pipeline.core.registry import RegistryEntry, load
+from pipeline.core.startup import pause_gc
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ def planned_command(
     """Return the report on the best plans, and the training command for the first."""
     script = require_training_script(command, to="plan")
     at = script.position
+    pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     report, arguments = load(PLANNER)(
         script.path, command[at + 1 :], available_devices(cluster), profiles=profiles, out=out
     )

@@ -11,6 +11,7 @@ from heturun.commands.parser import cluster_from_options, require_training_scrip
 from heturun.commands.run import local_hosts, resolve_layout
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.registry import RegistryEntry, load
+from pipeline.core.startup import pause_gc
 from pipeline.errors import UserError
 
 USAGE = "heturun simulate [-c FILE.yml | -w N] [--profile FILE] [options] -- python3 train_resnet.py ..."
@@ -54,6 +55,7 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     if cluster is not None:
         check(placement, cluster.limits)
         servers = [node.host for node in cluster.nodes for _ in range(node.servers)]
+    pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     predicted: str = load(SIMULATOR)(
         script.path, command[script.position + 1 :], placement, servers=servers, profile=options.profile,
         as_json=options.json, plot=options.plot,

@@ -18,6 +18,7 @@ from pathlib import Path
 from pipeline.analysis.scaling import scaling_curves
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs, kind_of, profiled_costs
 from pipeline.cli import parse_bert, parse_resnet
+from pipeline.core.config.training import PlacementConfig
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.log import muted
 from pipeline.core.plugins import is_plugin
@@ -149,7 +150,7 @@ def _read_profile_file(settings: Settings, given: Path | None) -> Profile | None
     return read_profile_file(path)
 
 
-def link_speed(settings: Settings, profile: Profile | None, source: str, to: str) -> LinkSpeed:
+def link_speed(settings: PlacementConfig, profile: Profile | None, source: str, to: str) -> LinkSpeed:
     """Return the speed of the link between two hosts: from the profile, else --bandwidth, else a default."""
     hosts = (kind_of(source), kind_of(to))
     known = source == to or hosts[0] != hosts[1]  # the profile has no link between a host and its clone
@@ -243,7 +244,7 @@ def may_use_nccl(settings: Settings) -> bool:
     return settings.backend in ("auto", "nccl") and settings.emulate is None and settings.device != "cpu"
 
 
-def _on_own_gpus(settings: Settings, placement: Placement) -> bool:
+def _on_own_gpus(settings: PlacementConfig, placement: Placement) -> bool:
     if placement.is_shape:
         return settings.device in ("cuda", "auto")
     devices = [device for row in placement.stages for device in row]

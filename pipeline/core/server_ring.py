@@ -24,10 +24,10 @@ class ServerRing(NamedTuple):
         """Return the servers that store the shard of server `primary`, starting with itself."""
         return tuple((primary + number) % self.servers for number in range(self.copies))
 
-    def keepers(self, primary: int) -> tuple[int, ...]:
+    def live_copies(self, primary: int) -> tuple[int, ...]:
         """Return the live servers that store the shard of server `primary`; the first one replies to requests.
 
-        >>> ServerRing(3, copies=2).keepers(2), ServerRing(3, copies=2, lost=frozenset({2})).keepers(2)
+        >>> ServerRing(3, copies=2).live_copies(2), ServerRing(3, copies=2).without(2).live_copies(2)
         ((2, 0), (0,))
         """
         return tuple(place for place in self.places(primary) if place not in self.lost)
@@ -35,7 +35,7 @@ class ServerRing(NamedTuple):
     @property
     def whole(self) -> bool:
         """Whether every shard has a live copy."""
-        return all(map(self.keepers, range(self.servers)))
+        return all(map(self.live_copies, range(self.servers)))
 
     def without(self, number: int) -> ServerRing:
         """Return the ring with this server marked as lost."""

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 from pipeline.sync.compression import make_compressor
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import AveragingConfig, CompressionConfig, SyncConfig
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.gradient.ef_sgd import EfSgd
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd
@@ -43,15 +43,15 @@ def allreduce(settings: SyncConfig) -> Synchroniser:
     return AllReduce()
 
 
-def partial_reduce(settings: SyncConfig) -> Synchroniser:
+def partial_reduce(settings: AveragingConfig) -> Synchroniser:
     return PartialReduce(timing="background" if settings.overlap_sync else "blocking")
 
 
-def adpsgd(settings: SyncConfig) -> Synchroniser:
+def adpsgd(settings: AveragingConfig) -> Synchroniser:
     return MatchedAdPsgd() if settings.adpsgd_matching == "sync" else AdPsgd(seed=settings.seed)
 
 
-def local_sgd(settings: SyncConfig) -> Synchroniser:
+def local_sgd(settings: AveragingConfig) -> Synchroniser:
     plan = LocalSteps(
         local_steps=resolve_local_steps("local_sgd", settings.local_steps),
         initial_steps=settings.initial_steps,
@@ -137,12 +137,12 @@ def _client(
     )
 
 
-def _compressor(settings: SyncConfig) -> str | None:
+def _compressor(settings: CompressionConfig) -> str | None:
     """Return `--compressor`, or the equivalent of MXNet's `--gc-type` and `--gc-threshold`."""
     return settings.compressor if settings.gc_type == "none" else f"{settings.gc_type}:{settings.gc_threshold!r}"
 
 
-def _gradient_scale(settings: SyncConfig) -> int:
+def _gradient_scale(settings: CompressionConfig) -> int:
     """Return the factor on a mean gradient before compression: 2bit's threshold refers to sums over a batch."""
     return settings.batch_size if (_compressor(settings) or "").startswith("2bit") else 1
 

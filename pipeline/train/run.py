@@ -20,6 +20,7 @@ from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
+from pipeline.core.config.training import PlacementConfig
 from pipeline.core.io.stdout import print_line as print_line  # released scripts import it from here
 from pipeline.core.log import STDOUT, get_logger, logging_rank, set_log_level
 from pipeline.errors import Fenced, UserError
@@ -35,6 +36,7 @@ from pipeline.report.summary import RankReport, write_reports
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
+from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.registry import SERVED, is_elastic
 from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
@@ -203,7 +205,7 @@ def make_lease(slowdowns: Slowdowns, world: World) -> PreemptibleMachine:
     return PreemptibleMachine(slowdowns, where, os.environ, threads=threads, wait=wait, trained=tell)
 
 
-def check_layout(settings: Settings, world: World) -> None:
+def check_layout(settings: ReplicaConfig, world: World) -> None:
     """A schedule that needs one stage gets a layout of one stage, and teams one of whole teams."""
     if settings.pipeline == "dp" and world.num_stages > 1:
         raise UserError(
@@ -304,7 +306,7 @@ def say_on_rank_zero(world: World) -> Callable[[str], None]:
     return partial(logger.warning, extra=STDOUT) if world.rank == 0 else (lambda line: None)
 
 
-def deadline(settings: Settings) -> float:
+def deadline(settings: PlacementConfig) -> float:
     """Seconds to wait for a peer: as given, else the launcher's, else 300."""
     return settings.timeout or float(os.environ.get("HETURUN_TIMEOUT") or DEFAULT_TIMEOUT_S)
 

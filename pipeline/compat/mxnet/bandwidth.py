@@ -21,9 +21,9 @@ from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.replicas.sync_driver import drive_generator
-from pipeline.settings import Settings
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
+from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.protocol import Part
 
 Arrays = Sequence[Tensor]
@@ -143,7 +143,7 @@ class AsyncStore(SyncStore):
         return self._unflatten(None if mixed is None else mixed[: len(gradient)])
 
 
-def open_store(shapes: Sequence[torch.Size], settings: Settings, others: Collectives) -> KvStore:
+def open_store(shapes: Sequence[torch.Size], settings: ReplicaConfig, others: Collectives) -> KvStore:
     """Return the kvstore that the settings select; the collectives must be connected."""
     if isinstance(others, StaticCollectives):
         return AllReduceStore(shapes, others)

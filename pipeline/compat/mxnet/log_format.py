@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from pipeline.core.config.optimizer import LearningRateConfig
 from pipeline.report.log_format import io_line, speed_line
 from pipeline.report.metrics_logger import Window
 from pipeline.report.writers import ScalarWriter
-from pipeline.settings import Settings
 
 PREFIX = "INFO:root:"
 
@@ -35,7 +35,7 @@ class FanOutWriter:
             writer.close()
 
 
-def large_batch_lines(settings: Settings, *, scale: int, batches_per_epoch: int) -> list[str]:
+def large_batch_lines(settings: LearningRateConfig, *, scale: int, batches_per_epoch: int) -> list[str]:
     """Return lbsgd's opening lines; `scale` is the number of batches, over all workers, in one update."""
     warmup = settings.warmup_epochs or 0
     details = f"Batch_scale={scale:f}, warmup_epochs={warmup:g}, warmup_strategy={settings.warmup_strategy}"

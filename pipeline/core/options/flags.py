@@ -104,9 +104,13 @@ def flag(default: T, help: str, *, task_defaults: Mapping[str, T] = MappingProxy
     return field
 
 
-@cache
 def flags_of(config: type) -> tuple[Flag, ...]:
     """Return the flags of a dataclass in field order; `convert` and `metavar` default to those of the field's type."""
+    return _cached_flags(config)
+
+
+@cache
+def _cached_flags(config: type) -> tuple[Flag, ...]:
     flags, group = [], ""
     for field in dataclasses.fields(config):
         declared: Flag | None = field.metadata.get("flag")

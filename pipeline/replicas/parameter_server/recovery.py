@@ -76,7 +76,7 @@ def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> boo
 
 def _copy_slice(slice: Slice, number: int, comm_context: CommContext) -> bool:
     """Copy one slice from a live server to this one. Returns False if the servers have fenced this pipeline."""
-    standing, source = comm_context.standing, comm_context.ring.keepers(slice.server)[0]
+    standing, source = comm_context.standing, comm_context.ring.live_copies(slice.server)[0]
     life = standing.generations.get(standing.pipeline, 0)
     generation_table = torch.tensor([*standing.generations.items()], dtype=torch.int64)
     heading = torch.tensor(SliceHeading(standing.stage, slice.start, life, 0))

@@ -292,7 +292,7 @@ def _server_violations(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
         worker.place.pipeline,
     )
     for each in worker.sync.slices:
-        for number in ring.keepers(each.server):
+        for number in ring.live_copies(each.server):
             store = run.servers.alive.get(worker.elastic_group.live_servers[server(number)])
             if store is not None:  # otherwise it was killed after the last request
                 ledger, life = store.shards[worker.place.stage, each.start].made, worker.client.generation

@@ -24,7 +24,7 @@ from torch import Tensor
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
 from pipeline.sync.comm_ops import CommGenerator
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import GossipConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 
 CORRECTION = "gossip_correction"
@@ -57,5 +57,5 @@ class D2(Gossip):
         return x + self._correction
 
 
-def d2(settings: SyncConfig) -> D2:
+def d2(settings: GossipConfig) -> D2:
     return D2(topology_of(settings))

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.sync.comm_ops import CommGenerator, average
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import GossipConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 
 
@@ -29,5 +29,5 @@ class DPsgd(Gossip):
         return average(near.group, x) if is_uniform(near.matrix) else near.mixed(x)
 
 
-def d_psgd(settings: SyncConfig) -> DPsgd:
+def d_psgd(settings: GossipConfig) -> DPsgd:
     return DPsgd(topology_of(settings))

@@ -21,7 +21,7 @@ from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.per_parameter import PerParameterCodec
 from pipeline.sync.compression.protocol import Compressor
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.protocol import Part
 
@@ -135,7 +135,7 @@ def contractive_compressor(settings: SyncConfig) -> Compressor:
     return compressor
 
 
-def fixed_stepsize(settings: SyncConfig) -> float | None:
+def fixed_stepsize(settings: GossipConfig) -> float | None:
     """Return `--consensus-stepsize`, or None if it was not given; raises `UserError` for "auto"."""
     given = settings.consensus_stepsize
     if isinstance(given, str):

@@ -24,7 +24,7 @@ from pipeline.core.peers import Peer
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.sync.comm_ops import CommGenerator, run_all
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import GossipConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours
 from pipeline.sync.registry import DEFAULT_TREE
 
@@ -118,5 +118,5 @@ def _sum(x: Tensor, count: int, received: Mapping[Peer, Relayed]) -> tuple[Tenso
     return total, count
 
 
-def relaysum(settings: SyncConfig) -> RelaySum:
+def relaysum(settings: GossipConfig) -> RelaySum:
     return RelaySum(read_topology(settings.topology or DEFAULT_TREE))

@@ -32,7 +32,7 @@ from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext
-from pipeline.sync.config import SyncConfig
+from pipeline.sync.config import GossipConfig
 from pipeline.sync.decentralized.base import Gossip, Neighbours, topology_of
 from pipeline.sync.protocol import Part
 from pipeline.sync.timing import Timing
@@ -113,9 +113,9 @@ class Sgp(Gossip):
             self._restart()
 
 
-def sgp(settings: SyncConfig) -> Sgp:
+def sgp(settings: GossipConfig) -> Sgp:
     return Sgp(topology_of(settings))
 
 
-def osgp(settings: SyncConfig) -> Sgp:
+def osgp(settings: GossipConfig) -> Sgp:
     return Sgp(topology_of(settings), overlap=settings.overlap_steps)

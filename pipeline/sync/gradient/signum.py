@@ -21,6 +21,7 @@ from operator import ge, gt
 import torch
 from torch import Tensor
 
+from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.sync.all_gather import all_gather
@@ -28,7 +29,6 @@ from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate
 from pipeline.sync.compression.ops.bit_packing import flags, pack, unpack
 from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.compression.per_parameter import check_finite
-from pipeline.sync.config import SyncConfig
 from pipeline.sync.protocol import GradientSynchroniser, Part
 
 Tally = Callable[[Sequence[Tensor], Tensor], Tensor]
@@ -128,13 +128,13 @@ def _balance(votes: Sequence[Tensor], like: Tensor) -> Tensor:
     return total.mul_(2).sub_(len(votes))
 
 
-def signum(settings: SyncConfig) -> Signum:
+def signum(settings: OptimizerConfig) -> Signum:
     return Signum(afterwards=_optimizer_momentum(settings))
 
 
-def sign_sgd(settings: SyncConfig) -> Signum:
+def sign_sgd(settings: OptimizerConfig) -> Signum:
     return Signum(afterwards=_optimizer_momentum(settings), count=mean)
 
 
-def _optimizer_momentum(settings: SyncConfig) -> float:
+def _optimizer_momentum(settings: OptimizerConfig) -> float:
     return settings.momentum if settings.optimizer == "sgd" else 0.0

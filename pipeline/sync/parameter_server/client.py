@@ -123,7 +123,7 @@ def fan_out(
     requests: list[tuple[Peer, Payload]] = []
     first = []
     for peer, request in questions:
-        answering, *others = ring.keepers(peer - SERVERS)
+        answering, *others = ring.live_copies(peer - SERVERS)
         first.append(len(requests))
         requests += [(server(answering), request), *((server(other), _without_reply(request)) for other in others)]
     return requests, first

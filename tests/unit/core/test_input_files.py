@@ -66,14 +66,31 @@ def test_a_cluster_file_that_would_be_misread_is_refused(save, text, expected):
         ("100MB/s", 1e8), ("100MBps", 1e8), ("2kB", 2e3), ("1GiB/s", 2**30), ("1e9", 1e9), ("1E9B", 1e9),
     ],
 )  # fmt: skip
-def test_rates_tell_bits_from_bytes(text, expected):
+def test_rates_tell_bits_from_bytes(text, expected, capsys):
     assert bytes_per_second(text) == expected
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("text", "expected", "bits"),
+    [
+        ("101mb", 101e6, "101Mbit"),
+        ("12.5gb", 12.5e9, "12.5Gbit"),
+        ("102mb/s", 102e6, "102Mbit"),
+        ("103b", 103, "103bit"),
+    ],
+)
+def test_a_lower_case_unit_means_bytes_as_in_the_releases_and_warns_once(text, expected, bits, capsys):
+    assert bytes_per_second(text) == expected
+    assert [link.bandwidth for link in read_profile(f"link:bandwidth={text}").links] == [expected]
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert f"'{text}' is read as bytes per second; write {bits} for bits" in warning
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("- link: {bandwidth: 100mb/s}", "may be bits or bytes; write Mbit or MB"),
+        ("- link: {bandwidth: 100mbps}", "may be bits or bytes; write Mbit or MB"),
         ("- link: {bandwidth: 100MBPS}", "may be bits or bytes"),
         ("- slow: {pipeline: 0, pipeline: 1, factor: 5}", "key 'pipeline' stands twice"),
         ("- slow:pipeline=0,pipeline=1,factor=5", "'pipeline' stands twice"),

@@ -27,7 +27,7 @@ def test_fewer_losses_than_copies_leave_everything_somewhere(servers: int, copie
         assert ServerRing(servers, copies, frozenset(lost)).whole
     neighbours = frozenset(number % servers for number in range(servers - 1, servers - 1 + copies))
     assert not ServerRing(servers, copies, neighbours).whole
-    kept = [number for own in range(servers) for number in ServerRing(servers, copies).keepers(own)]
+    kept = [number for own in range(servers) for number in ServerRing(servers, copies).live_copies(own)]
     assert {kept.count(number) for number in range(servers)} == {copies}, "all keep as much"
 
 
