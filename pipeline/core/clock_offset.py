@@ -23,7 +23,7 @@ class HostClock(NamedTuple):
 def estimate_offset(sent_s: float, remote_s: float, received_s: float) -> HostClock:
     """Return the offset of the local clock, from its times before and after a request and the remote time in the reply.
 
-    >>> compared(10.0, 13.5, 11.0)
+    >>> estimate_offset(10.0, 13.5, 11.0)
     HostClock(behind_s=3.0, within_s=0.5)
     """
     return HostClock(remote_s - (sent_s + received_s) / 2, (received_s - sent_s) / 2)

@@ -26,7 +26,7 @@ E = TypeVar("E")
 class FilteredNames(Collection[str], Generic[E]):
     """Live view of the names in a registry whose entries satisfy a predicate; it sees entries that are added later.
 
-    >>> list(Chosen({"one": 1, "two": 2}, lambda number: number > 1))
+    >>> list(FilteredNames({"one": 1, "two": 2}, lambda number: number > 1))
     ['two']
     """
 

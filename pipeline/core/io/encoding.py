@@ -44,7 +44,7 @@ def describe_parse_error(error: Exception) -> str:
     >>> describe_parse_error(KeyError("costs")), describe_parse_error(ValueError("not JSON"))
     ("no 'costs' in it", 'not JSON')
     >>> describe_parse_error(TypeError("'int' object is not iterable"))
-    "TypeError: 'int' object is not iterable".
+    "TypeError: 'int' object is not iterable"
     """
     if isinstance(error, KeyError):
         return f"no {error} in it"

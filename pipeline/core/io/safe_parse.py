@@ -32,7 +32,7 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
-        raise ValueError(f"key {quoted(key)} stands twice in one object")
+        raise ValueError(f"key {quoted(key)} appears twice in one object")
     return found
 
 

@@ -112,7 +112,7 @@ class _OpenCollection:
     def add(self, event: yaml.NodeEvent) -> None:
         if self.is_mapping and self.children % 2 == 0 and isinstance(event, yaml.ScalarEvent):
             if event.value in self.keys and event.value != "<<":
-                raise _RefusedYaml(event, f"key {quoted(event.value)} stands twice in one entry (is a dash missing?)")
+                raise _RefusedYaml(event, f"key {quoted(event.value)} appears twice in one entry (is a dash missing?)")
             self.keys.add(event.value)
         self.children += 1
 

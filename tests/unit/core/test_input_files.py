@@ -45,9 +45,9 @@ def test_numbers_are_decimal_and_anchors_may_be_merged_and_overridden(save):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("nodes:\n  - host: a\n    workers: 2\n    chief: true\n    host: b\n", "line 5: key 'host' stands twice"),
-        (NODES + NODES, "line 2: key 'nodes' stands twice"),
-        (NODES + "env: {A: 1, 'A': 2}", "key 'A' stands twice"),
+        ("nodes:\n  - host: a\n    workers: 2\n    chief: true\n    host: b\n", "line 5: key 'host' appears twice"),
+        (NODES + NODES, "line 2: key 'nodes' appears twice"),
+        (NODES + "env: {A: 1, 'A': 2}", "key 'A' appears twice"),
         ("nodes:\n\t- host: a\n", "line 2, column 1: the line is indented with a tab"),
         ("nodes:\n  - host:\xa0a\n    workers: 1", "no-break space"),
         (NODES + "---\n" + NODES, "line 2, column 1: expected a single document"),
@@ -92,8 +92,8 @@ def test_a_lower_case_unit_means_bytes_as_in_the_releases_and_warns_once(text, e
     [
         ("- link: {bandwidth: 100mbps}", "may be bits or bytes; write Mbit or MB"),
         ("- link: {bandwidth: 100MBPS}", "may be bits or bytes"),
-        ("- slow: {pipeline: 0, pipeline: 1, factor: 5}", "key 'pipeline' stands twice"),
-        ("- slow:pipeline=0,pipeline=1,factor=5", "'pipeline' stands twice"),
+        ("- slow: {pipeline: 0, pipeline: 1, factor: 5}", "key 'pipeline' appears twice"),
+        ("- slow:pipeline=0,pipeline=1,factor=5", "'pipeline' is given twice"),
         ("- slow: {factor: 2,5}", "unknown argument 5"),
     ],
 )
@@ -134,7 +134,7 @@ def test_a_trace_is_read_as_spreadsheets_write_it(save, text):
         ('time_s,speed\n0,1\n"1,200",0.4', "line 3: the comma in '1,200' is ambiguous"),
         ('time_s,speed\n"1,200",1', "ambiguous"),
         ("time_s,speed\n0,1\n20,0,4", "line 3: 3 numbers under 2 names"),
-        ("time_s,speed,Speed\n0,0.5,0.5", "column 'speed' stands twice"),
+        ("time_s,speed,Speed\n0,0.5,0.5", "column 'speed' appears twice"),
         ("time_s,speed\n0,1\n#DIV/0!,0.4", "line 3: #DIV/0! is a spreadsheet's error"),
         ("time_s,speed\nnan,1", "line 2: nan,1 are not numbers"),
         ("0,1\ntime_s,speed\n20,0.4", "expected a line time_s,speed"),

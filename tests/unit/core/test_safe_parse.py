@@ -199,4 +199,4 @@ def test_an_answer_that_is_none_is_told_to_who_asked(answer: dict[str, Any]) -> 
     number = working.ask(NextBatch(0, 0))
     working.take(wire({"n": number, **answer}), 0.0)
     (settled,) = working.events()
-    assert isinstance(settled.error, CoordinatorLost) and "answered ticket with" in str(settled.error)
+    assert isinstance(settled.error, CoordinatorLost) and "answered batch with" in str(settled.error)

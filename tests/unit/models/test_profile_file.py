@@ -68,7 +68,7 @@ def test_a_mistake_in_a_block_names_the_block_and_the_key(tmp_path, change, expe
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
-        ('"batch": 8', '"batch": 8, "batch": 4', "key 'batch' stands twice"),
+        ('"batch": 8', '"batch": 8, "batch": 4', "key 'batch' appears twice"),
         ('"3x8x8"', '"3,8,8"', "inputs is '3,8,8', expected the shape"),
         ('"3x8x8"', '"999999999x999999999"', "expected the shape"),
         ('"costs"', '"link": [], "costs"', "unknown key 'link'; did you mean links"),
