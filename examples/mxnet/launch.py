@@ -64,7 +64,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add(
         "--queue-options",
         default="",
-        metavar="WORDS",
+        metavar="OPTIONS",
         help="not in MXNet: options for qsub, sbatch or yarn, as in '-q gpu'",
     )
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="what to run, with its own options")

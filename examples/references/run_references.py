@@ -70,7 +70,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         failed = [each.name for each in chosen if not run_unless_passed(each, data, args.out / each.name, args.limit)]
     except KeyboardInterrupt:
-        print("interrupted; the same command goes on from here")
+        print("interrupted; run the same command again to continue")
         return 130
     print(f"{len(chosen) - len(failed)} of {len(chosen)} commands went well")
     return 1 if failed else 0
@@ -122,7 +122,7 @@ def complaint(reference: Reference, outcome: Outcome) -> str | None:
     if outcome.left:
         return f"{outcome.left} processes outlived it"
     missing = [each for each in reference.says if not re.search(each, outcome.output)]
-    return f"it did not say {missing[0]!r}" if missing else None
+    return f"the output lacks {missing[0]!r}" if missing else None
 
 
 def run(reference: Reference, data: Path, folder: Path, limit_s: float) -> Outcome:

@@ -166,8 +166,8 @@ def _is_compatible(settings: Settings, strategy: Strategy) -> bool:
 def _with_strategy(settings: Settings, strategy: Strategy) -> Settings:
     """Return the settings of a run with this strategy."""
     return replace(
-        settings, pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser, preduce=False, adpsgd=False,
-        local_sgd=False,
+        settings, pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser,
+        preduce=False, adpsgd=False, local_sgd=False,
     )  # fmt: skip
 
 

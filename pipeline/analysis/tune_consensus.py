@@ -54,7 +54,7 @@ def _table(found: Mapping[float, Sequence[float]], title: str) -> Iterator[str]:
     """Yield a table of the consensus distance after a quarter, half and all of the rounds."""
     rounds = len(next(iter(found.values())))
     shown = sorted({max(1, rounds // 4), max(1, rounds // 2), rounds})
-    yield f"{title}: consensus distance, relative to the start"
+    yield f"{title}: consensus distance, relative to round 0"
     yield f"{'step size':>9}" + "".join(f"{f'round {each}':>12}" for each in shown)
     for gamma, distances in found.items():
         yield f"{gamma:9.3g}" + "".join(f"{distances[each - 1]:12.2g}" for each in shown)

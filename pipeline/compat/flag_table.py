@@ -89,12 +89,12 @@ def add_flags(parser: argparse.ArgumentParser, table: FlagTable) -> None:
             options["action"] = "store_true"
         else:
             options |= {"type": flag.kind, "choices": flag.choices or None, "nargs": "+" if flag.multiple else None}
-        ours = option(flag.field) if flag.field else ""
+        own_option = option(flag.field) if flag.field else ""
         meaning = (
             flag.help
             or flag.unsupported
             or flag.ignored
-            or ("" if ours in ("", *flag.names) else f"same as heturun's {ours}")
+            or ("" if own_option in ("", *flag.names) else f"same as heturun's {own_option}")
         )
         shown = "" if flag.default in (None, False, "") else f"(default: {flag.default})"
         parser.add_argument(*flag.names, **options, help=f"{meaning} {shown}".strip())
@@ -126,5 +126,5 @@ def settings_fields(table: FlagTable, args: Mapping[str, Any]) -> dict[str, Any]
 
 def rename_options(table: FlagTable, text: str, more: Mapping[str, str] = NO_RENAMES) -> str:
     """Replace heturun's option names in a message with the other system's; `more` adds pairs that the table lacks."""
-    theirs = {**{option(flag.field): flag.long for flag in table.values() if flag.field}, **more}
-    return re.sub(r"--[a-z][a-z-]*", lambda found: theirs.get(found[0], found[0]), text)
+    renames = {**{option(flag.field): flag.long for flag in table.values() if flag.field}, **more}
+    return re.sub(r"--[a-z][a-z-]*", lambda found: renames.get(found[0], found[0]), text)

@@ -68,8 +68,8 @@ def _entry(line: str) -> HostEntry | None:
         return None
     sge = _SGE.fullmatch(options)
     counts: dict[str, int] = {}
-    for word in [f"slots={sge[1]}"] if sge else re.sub(r"\s*=\s*", "=", options).split():
-        key, _, value = word.lower().replace("-", "_").partition("=")
+    for setting in [f"slots={sge[1]}"] if sge else re.sub(r"\s*=\s*", "=", options).split():
+        key, _, value = setting.lower().replace("-", "_").partition("=")
         if key not in _KEYS or _KEYS[key] in counts or not value.isdecimal():
             return None
         counts[_KEYS[key]] = int(value)

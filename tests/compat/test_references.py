@@ -44,7 +44,7 @@ def test_commands_name_scripts_that_are_there() -> None:
     ("status", "left", "said", "expected"),
     [
         (0, 0, "Epoch 7", None),
-        (0, 0, "Epoch", "it did not say 'Epoch .'"),
+        (0, 0, "Epoch", "the output lacks 'Epoch .'"),
         (3, 0, "Epoch 7", "status 3"),
         (0, 2, "Epoch 7", "2 processes outlived it"),
         (None, 1, "Epoch 7", "had not ended after 9 s"),

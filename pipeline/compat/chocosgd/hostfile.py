@@ -55,12 +55,12 @@ def read_world(given: str | None, workers: int) -> list[int] | None:
     """
     if given is None:
         return None
-    words = [word.strip() for word in given.split(",")]
-    if not all(word.isdecimal() and len(word) < 10 for word in words):
+    entries = [entry.strip() for entry in given.split(",")]
+    if not all(entry.isdecimal() and len(entry) < 10 for entry in entries):
         raise UserError(f"--world {given}: expected a GPU index for every worker, as in 0,1,0,1")
-    if len(words) < workers:
-        raise UserError(f"--world {given}: {len(words)} GPUs for {workers} workers; give every worker one, as in 0,0")
-    return [int(word) for word in words[:workers]]
+    if len(entries) < workers:
+        raise UserError(f"--world {given}: {len(entries)} GPUs for {workers} workers; give every worker one, as in 0,0")
+    return [int(entry) for entry in entries[:workers]]
 
 
 def layout(hosts: Sequence[str], world: Sequence[int] | None, *, gpus: int) -> str:

@@ -85,6 +85,6 @@ def count_requested_gpus(command: Sequence[str]) -> int:
     >>> count_requested_gpus(["python3", "train_imagenet.py", "--gpus", "0,1,2,3"])
     4
     """
-    given = [word.partition("=")[2] for word in command if word.startswith("--gpus=")]
-    given += [value for word, value in pairwise(command) if word == "--gpus"]
-    return len([word for word in given[-1].split(",") if word.strip()]) if given else 0
+    given = [argument.partition("=")[2] for argument in command if argument.startswith("--gpus=")]
+    given += [value for argument, value in pairwise(command) if argument == "--gpus"]
+    return len([argument for argument in given[-1].split(",") if argument.strip()]) if given else 0

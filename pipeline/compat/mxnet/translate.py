@@ -119,7 +119,7 @@ def translate(args: MxArgs, *, cores: int, gpus: int = 0, processes: int = 1) ->
 def parse_image_shape(args: MxArgs) -> ImageShape:
     """Parse --image-shape; images must be square."""
     given = args["image_shape"]
-    numbers = [int(word) if word.strip().isdecimal() else 0 for word in given.split(",")]
+    numbers = [int(item) if item.strip().isdecimal() else 0 for item in given.split(",")]
     if len(numbers) != 3 or min(numbers) < 1 or numbers[1] != numbers[2]:
         raise UserError(f"--image-shape {given}: expected channels, height and the same width; give e.g. 3,224,224")
     return ImageShape(*numbers)
@@ -165,10 +165,10 @@ def weights_file(prefix: str, epoch: int) -> str:
 def num_requested_gpus(args: MxArgs) -> int:
     """Return the number of GPUs listed in --gpus."""
     given = args["gpus"] or ""
-    words = [word for word in given.split(",") if word]
-    if not all(word.strip().isdecimal() for word in words):
+    items = [item for item in given.split(",") if item]
+    if not all(item.strip().isdecimal() for item in items):
         raise UserError(f"--gpus {given}: expected GPU indices; give e.g. 0,2, or nothing for the CPU")
-    return len(words)
+    return len(items)
 
 
 def num_usable_gpus(args: MxArgs, *, gpus: int) -> int:
@@ -195,7 +195,7 @@ def _lr_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
         return {"lr_schedule": "poly", "lr_power": float(steps[3:])}
     if not re.fullmatch(r"\d+(,\d+)*", steps):
         raise UserError(f"--lr-step-epochs {steps}: expected epochs, or pow and a number; give e.g. 30,60, or pow2")
-    epochs = sorted({int(word) for word in steps.split(",")})
+    epochs = sorted({int(item) for item in steps.split(",")})
     left = tuple(epoch - first_epoch for epoch in epochs if epoch > first_epoch)
     current_lr = rate * factor ** (len(epochs) - len(left))
     if not left:
@@ -223,7 +223,7 @@ def _optimizer_settings(args: MxArgs, first_epoch: int) -> dict[str, Any]:
 def _kvstore_settings(args: MxArgs) -> dict[str, Any]:
     """Return the kvstore settings."""
     store = args["kv_store"]
-    if args["gc_type"] != "none" and not any(word in store.lower() for word in ("device", "dist")):
+    if args["gc_type"] != "none" and not any(item in store.lower() for item in ("device", "dist")):
         raise UserError(f"--gc-type {args['gc_type']}: not supported for --kv-store {store}; give device or dist_sync")
     if args["gc_type"] == "none" and args["gc_threshold"] != FLAGS["gc_threshold"].default:
         raise UserError(f"--gc-threshold {args['gc_threshold']:g}: nothing is compressed; give --gc-type 2bit, too")
@@ -270,14 +270,14 @@ def initializer_of(args: MxArgs) -> str:
 
 def metrics_of(args: MxArgs) -> tuple[tuple[str, str], ...]:
     """Return the metrics to log: accuracy, plus those requested by --top-k and --loss."""
-    k, losses = args["top_k"], [word for word in args["loss"].split(",") if word]
+    k, losses = args["top_k"], [item for item in args["loss"].split(",") if item]
     if k < 0 or k == 1:
         raise UserError(f"--top-k {k}: expected 2 or more, since top-1 is always reported; give e.g. 5")
-    for word in losses:
-        if word not in LOSSES:
-            raise UserError(f"--loss {word}: expected ce or nll_loss; give one of them, or both with a comma")
+    for item in losses:
+        if item not in LOSSES:
+            raise UserError(f"--loss {item}: expected ce or nll_loss; give one of them, or both with a comma")
     best = ((f"top_k_accuracy_{k}", f"acc{k}"),) if k else ()
-    return ("accuracy", "acc"), *best, *((LOSSES[word], "loss") for word in losses)
+    return ("accuracy", "acc"), *best, *((LOSSES[item], "loss") for item in losses)
 
 
 def num_examples_warnings(args: MxArgs, samples: int) -> Iterator[str]:

@@ -16,7 +16,7 @@ def test_the_best_step_size_is_named_and_drawn(tmp_path: Path, capsys: pytest.Ca
     picture = tmp_path / "new" / "gossip.png"
     assert main([*QUICK, option, "top-k:0.01", "--out", str(picture)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "ring of 4, top-k:0.01: consensus distance, relative to the start"
+    assert lines[0] == "ring of 4, top-k:0.01: consensus distance, relative to round 0"
     assert lines[1].split() == ["step", "size", "round", "10", "round", "20", "round", "40"]
     assert lines[2].split()[-1] == "inf"
     assert "best: --consensus-stepsize 0.05" in lines
