@@ -66,7 +66,7 @@ class RelaySum(Gossip):
         return torch.cat(parts)
 
     def state(self) -> dict[str, Tensor]:
-        return {f"{RELAYED}-{number}": sums for number, sums in enumerate(self._vectors())} if self._knows else {}
+        return {f"{RELAYED}-{number}": sums for number, sums in enumerate(self._vectors())} if self._has_state else {}
 
     def _vectors(self) -> Sequence[Tensor]:
         """Return one vector, (weights,), per neighbour number, joined across the trees; zeros where a tree has none."""
