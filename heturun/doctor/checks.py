@@ -198,7 +198,7 @@ def _memory_remedy(each: ReachedHost) -> str:
 
 
 CHECKS: tuple[Callable[[Sequence[ReachedHost]], list[Finding] | Iterator[Finding]], ...] = (
-    _same("heturun", lambda facts: facts.edition, "install the same on every host"),
+    _same("heturun", lambda facts: facts.version_string, "install the same on every host"),
     _same("python", lambda facts: facts.python, "install the same on every host"),
     _same("torch", lambda facts: facts.torch or "none", "install the same on every host"),
     _same(

@@ -14,7 +14,7 @@ from pathlib import Path
 from heturun.agent.main import advertised_address
 from heturun.launch.backends.mpi import find_mpirun
 from pipeline.cluster import nvidia
-from pipeline.cluster.version_check import edition
+from pipeline.cluster.version_check import version_string
 
 SHARED_MEMORY = "/dev/shm"
 PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -26,7 +26,7 @@ class HostInfo:
     """What a probe reports about its host. None means absent or unknown.
 
     Attributes:
-        edition: heturun's version and source hash.
+        version_string: heturun's version and source hash.
         torch, cuda: the versions of torch and of the CUDA that it was built for.
         mpirun: Open MPI's major version.
         address, no_address: the address that other hosts are given, or why there is none.
@@ -38,7 +38,7 @@ class HostInfo:
     """
 
     hostname: str
-    edition: str
+    version_string: str
     python: str
     torch: str | None
     cuda: str | None
@@ -86,7 +86,7 @@ def look(*, address: str | None, interface: str | None, connected: str, director
         why = str(error)
     return HostInfo(
         hostname=socket.gethostname(),
-        edition=edition(),
+        version_string=version_string(),
         python=platform.python_version(),
         torch=version,
         cuda=cuda,

@@ -18,7 +18,7 @@ PACKAGES = ("heturun", "pipeline")
 DIGITS = 12
 
 
-def edition(root: Path | None = None) -> str:
+def version_string(root: Path | None = None) -> str:
     """Return the version and source hash, e.g. "0.1.0 (sources 3fa29c1b77aa)". `root` contains the packages."""
     root = Path(__file__).resolve().parents[2] if root is None else root
     found = hashlib.sha256()
@@ -32,7 +32,7 @@ def edition(root: Path | None = None) -> str:
 
 def version_info() -> ControlMessage:
     """Return the host and version fields of a hello message."""
-    return {"host": socket.gethostname(), "edition": edition()}
+    return {"host": socket.gethostname(), "edition": version_string()}
 
 
 class VersionChecker:

@@ -29,7 +29,7 @@ from pipeline.cluster import channel, pending_connections
 from pipeline.cluster.cipher import TAG_BYTES, Cipher
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.cluster.pending_connections import PendingConnections
-from pipeline.cluster.version_check import VersionChecker, edition
+from pipeline.cluster.version_check import VersionChecker, version_string
 from tests.helpers.heturun_jobs import clean_environment, heturun, program
 
 KEY = b"k" * 32
@@ -231,8 +231,8 @@ def test_a_handshake_has_one_deadline_however_slowly_its_bytes_come(monkeypatch:
     over.set()
 
 
-def hello(host: str, edition: str | None, kind: str = "agent") -> channel.ControlMessage:
-    return {"type": kind, "host": host, "edition": edition}
+def hello(host: str, version_string: str | None, kind: str = "agent") -> channel.ControlMessage:
+    return {"type": kind, "host": host, "edition": version_string}
 
 
 def test_agents_have_what_the_launcher_has_and_processes_what_the_first_one_has() -> None:
@@ -249,15 +249,15 @@ def test_agents_have_what_the_launcher_has_and_processes_what_the_first_one_has(
 def test_an_edition_tells_of_every_change_in_the_sources(tmp_path: Path) -> None:
     (tmp_path / "pipeline" / "sub").mkdir(parents=True)
     (tmp_path / "heturun").mkdir()
-    seen = [edition(tmp_path)]
+    seen = [version_string(tmp_path)]
     for name, text in (("heturun/a.py", ""), ("pipeline/sub/b.py", "x = 1"), ("pipeline/sub/b.py", "x = 2")):
         (tmp_path / name).write_text(text)
-        seen.append(edition(tmp_path))
+        seen.append(version_string(tmp_path))
     (tmp_path / "pipeline" / "sub" / "b.py").rename(tmp_path / "pipeline" / "b.py")
-    seen.append(edition(tmp_path))
+    seen.append(version_string(tmp_path))
     assert len(set(seen)) == len(seen)
     (tmp_path / "pipeline" / "b.pyc").write_text("no source")
-    assert edition(tmp_path) == seen[-1]
+    assert version_string(tmp_path) == seen[-1]
 
 
 def test_the_version_is_that_of_the_package() -> None:

@@ -24,7 +24,7 @@ from tests.helpers.netns import two_hosts
 
 WELL = HostInfo(
     hostname="w0",
-    edition="0.1.0 (sources 3fa29c1b77aa)",
+    version_string="0.1.0 (sources 3fa29c1b77aa)",
     python="3.11.4",
     torch="2.14.0",
     cuda="12.8",
