@@ -1,4 +1,4 @@
-"""heturun doctor -c FILE.yml: what would keep a job from running on these hosts, and the remedy."""
+"""Check hosts, GPUs and network links for problems that would stop a job, and suggest remedies."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from heturun.commands.run import working_directory
 from pipeline.core.limits import MAX_TIMEOUT_S, check_limit
 from pipeline.errors import UserError
 
-EPILOG = "It looks at every host of the cluster file, at this machine, and at every link between them."
+EPILOG = "It checks this machine, every host in the cluster file, and the links between them."
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints the findings; exit status 1 if one of them has a remedy, else 0."""
+def main(argv: Sequence[str]) -> int:
+    """Print the findings; return 1 if any needs fixing, else 0."""
     parser = subcommand_parser(
         "doctor", usage="heturun doctor [-c FILE.yml] [-i KEYFILE]", about=__doc__, epilog=EPILOG
     )
     add = parser.add_argument
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file (default: this machine alone)")
-    add("-i", "--identity", type=Path, metavar="KEYFILE", help="ssh key for the other hosts")
+    add("-i", "--identity", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
     add("--timeout", type=float, default=6.0, metavar="S", help="seconds for a host to answer (default: 6)")
-    options = parser.parse_args(words)
+    options = parser.parse_args(argv)
     if not 0 < options.timeout < float("inf"):
         raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")
     check_limit("--timeout", options.timeout, MAX_TIMEOUT_S)

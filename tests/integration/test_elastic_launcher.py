@@ -183,7 +183,7 @@ def test_when_all_pipelines_are_lost_the_first_loss_is_remembered() -> None:
 
 def test_of_all_that_were_lost_the_one_that_had_an_error_of_its_own_is_named() -> None:
     told = Told()
-    waited = Failed(0, "Traceback\n  wait()\nPeerLate: waited 8 s for pipeline 1\n", secondary=True, status=1)
+    waited = Failed(0, "Traceback\n  wait()\nPeerTimeout: waited 8 s for pipeline 1\n", secondary=True, status=1)
     assert told.at(1.0, waited)[0] == NotifyHelpers(0, 0, "PeerTimeout: waited 8 s for pipeline 1")
     told.at(1.0 + SETTLE_S, *ends(0, 1), *ends(1, 143, killed=True))
     assert told.verdict(3.0) is None
