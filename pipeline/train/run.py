@@ -113,8 +113,8 @@ def train_rank(settings: Settings, task: Task, collectives: Collectives, transpo
     slowdowns = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
     check_places(slowdowns, world.places)
     slowdowns = slowdowns.on(world.places, seed=settings.seed)
-    lease = make_lease(slowdowns, world)
-    lease.come_back()
+    machine = _preemptible_machine(slowdowns, world)
+    machine.come_back()
     plan, task = _plan_and_check(settings, task, collectives)
     transport = transport or choose_transport(
         settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
@@ -130,7 +130,7 @@ def train_rank(settings: Settings, task: Task, collectives: Collectives, transpo
         gc.freeze()  # else a collection scans all that was loaded in the middle of a step, and the other ranks wait
         collectives.barrier()
         started = perf_counter()
-        with lease.until_preempted():
+        with machine.until_preempted():
             trainer.run()
         warn_if_slowdown_unused(slowdowns, world.places, perf_counter() - started, f"--hetero {settings.hetero}")
         if not trainer.job_ended:
@@ -191,22 +191,22 @@ def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], laste
         )
 
 
-def make_lease(slowdowns: Slowdowns, world: World) -> PreemptibleMachine:
-    """The machine under this worker; while one is away, its process hears if the others have trained to the end."""
-    control, where, threads = world.control, world.row[world.stage], world.identity.threads
+def _preemptible_machine(slowdowns: Slowdowns, world: World) -> PreemptibleMachine:
+    """Return the simulated preemptible machine of this worker; while preempted, it learns when the job has finished."""
+    control, place, threads = world.control, world.row[world.stage], world.identity.threads
     if control is None:
-        return PreemptibleMachine(slowdowns, where, os.environ, threads=threads)
+        return PreemptibleMachine(slowdowns, place, os.environ, threads=threads)
 
     def wait(seconds: float) -> None:
         with suppress(TimeoutError):
             control.lookup("trained", timeout_s=seconds)
 
-    tell = partial(control.publish, "trained", "to the end")
-    return PreemptibleMachine(slowdowns, where, os.environ, threads=threads, wait=wait, trained=tell)
+    publish = partial(control.publish, "trained", "to the end")
+    return PreemptibleMachine(slowdowns, place, os.environ, threads=threads, wait=wait, trained=publish)
 
 
 def check_layout(settings: ReplicaConfig, world: World) -> None:
-    """A schedule that needs one stage gets a layout of one stage, and teams one of whole teams."""
+    """Raise `UserError` if --pipeline dp, --team or --min-replicas does not fit the layout."""
     if settings.pipeline == "dp" and world.num_stages > 1:
         raise UserError(
             f"--pipeline dp trains replicas of the whole model, but the layout has {world.num_stages} stages; "
@@ -224,30 +224,30 @@ def check_layout(settings: ReplicaConfig, world: World) -> None:
 
 
 def describe_run(plan: RunPlan, world: World) -> str:
-    """One line that says what is about to happen."""
-    shape, several = plan.shape, plan.shape.stages_per_worker
+    """Return the line that describes the run at its start."""
+    shape, per_worker = plan.shape, plan.shape.stages_per_worker
     parts = [
         f"{world.num_pipelines} pipeline(s) x {shape.stages} stage(s)"
-        + (f", {several} per worker" if several > 1 else ""),
+        + (f", {per_worker} per worker" if per_worker > 1 else ""),
         f"schedule {plan.schedule.name}",
         f"blocks per stage {','.join(map(str, plan.counts))}",
     ]
     if shape.microbatches > 1:
         parts.append(f"{shape.microbatches} micro-batches a batch")
-    end = "stage" if several == 1 else "worker"
+    unit = "stage" if per_worker == 1 else "worker"
     for owner, borrower in shape.links:
         first, *more = (
             tie.owner_name for tie in plan.ties if (tie.owner, tie.borrower) == (owner, borrower) and not tie.frozen
         )
-        parts.append(f"{first}{f' and {len(more)} more' if more else ''} of {end} {owner} lent to {end} {borrower}")
+        parts.append(f"{first}{f' and {len(more)} more' if more else ''} of {unit} {owner} lent to {unit} {borrower}")
     if world.device.type == "cpu" and "nccl" in (plan.settings.kvstore or ""):
         parts.append(f"--kvstore {plan.settings.kvstore} on a CPU: gradients are averaged without NCCL")
-    said = make_synchroniser(plan.settings).says(shape.workers, world.num_pipelines)
-    if said:
-        parts.append(said)
+    sync_description = make_synchroniser(plan.settings).says(shape.workers, world.num_pipelines)
+    if sync_description:
+        parts.append(sync_description)
     if plan.settings.scale_lr != "none":
-        rate = with_scaled_lr(plan.settings, pipelines=world.num_pipelines).learning_rate
-        parts.append(f"learning rate {rate:g} (--scale-lr {plan.settings.scale_lr})")
+        lr = with_scaled_lr(plan.settings, pipelines=world.num_pipelines).learning_rate
+        parts.append(f"learning rate {lr:g} (--scale-lr {plan.settings.scale_lr})")
     if plan.settings.optimizer == "lbsgd":
         parts.append(describe_large_batch(plan.settings, plan.step_schedule))
     return "; ".join(parts)
@@ -307,11 +307,11 @@ def say_on_rank_zero(world: World) -> Callable[[str], None]:
 
 
 def deadline(settings: PlacementConfig) -> float:
-    """Seconds to wait for a peer: as given, else the launcher's, else 300."""
+    """Return the seconds to wait for a peer: --timeout, else the launcher's, else 300."""
     return settings.timeout or float(os.environ.get("HETURUN_TIMEOUT") or DEFAULT_TIMEOUT_S)
 
 
 def use_threads(world: World) -> None:
-    """One thread per rank where ranks share the cores, unless the user has said otherwise (OMP_NUM_THREADS)."""
+    """Divide a host's cores among its CPU ranks, unless OMP_NUM_THREADS is set."""
     if world.device.type == "cpu" and "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(threads_per_worker(world.local_size))

@@ -10,7 +10,7 @@ import torch
 from pipeline.errors import Fenced, UserError
 from pipeline.train.checkpointing import dcp
 from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, is_abandoned, next_number, run_of
-from pipeline.train.checkpointing.manifest import HEAD_BYTES, Preamble, head
+from pipeline.train.checkpointing.manifest import HEAD_BYTES, ManifestHeader, head
 
 MINE = Writer("5f", run="aa", pipeline=0, generation=1, generations={0: 1, 1: 3})
 
@@ -109,5 +109,5 @@ def test_numbers_that_are_not_finite_are_never_written(tmp_path: Path) -> None:
 def test_a_head_is_read_without_the_values(tmp_path: Path) -> None:
     folder = save(tmp_path, 7, MINE, values={"curve": list(range(100_000))})
     text = (folder / "checkpoint.json").read_bytes()
-    assert head(text[:HEAD_BYTES]) == head(text) == Preamble("aa", "5f", 1, 7)
-    assert head(b'{"format": 1, "step": 7}') == head(b"") == Preamble("", "", 0, 0)
+    assert head(text[:HEAD_BYTES]) == head(text) == ManifestHeader("aa", "5f", 1, 7)
+    assert head(b'{"format": 1, "step": 7}') == head(b"") == ManifestHeader("", "", 0, 0)
