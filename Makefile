@@ -20,7 +20,7 @@
 # VENV=DIR            another location for .venv
 # TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
 # TEST_ARGS='-k mpi'  further arguments for pytest
-# TESTS_AT_ONCE=N     the number of pytest workers
+# TESTS_AT_ONCE=N     the number of pytest workers (3; for test-unit 2)
 # FORK_SERVER=        start every process of a test's job afresh (slower; see tests/helpers/forking)
 
 PYTHON ?= python3
@@ -28,7 +28,6 @@ VENV ?= .venv
 TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement 2x2 --device auto \
     --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
 TEST_ARGS ?=
-TESTS_AT_ONCE ?= 2
 FORK_SERVER ?= --fork-server
 
 STAMP := $(VENV)/.installed
@@ -41,10 +40,11 @@ train: bytecode
 	heturun -w 4 python3 train_resnet.py $(TRAIN_ARGS)
 
 test-unit: bytecode
-	python3 -m pytest -n $(TESTS_AT_ONCE) -m 'not integration' $(TEST_ARGS)
+	python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
 
+# Integration tests spend much of their time waiting, so three workers suit two cores.
 test: bytecode host
-	python3 -m pytest -n $(TESTS_AT_ONCE) --dist loadgroup $(FORK_SERVER) $(TEST_ARGS)
+	python3 -m pytest -n $(or $(TESTS_AT_ONCE),3) --dist loadgroup $(FORK_SERVER) $(TEST_ARGS)
 
 test-all: export HETURUN_THOROUGH = 1
 test-all: export HETURUN_CHAOS_S ?= 60

@@ -518,6 +518,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, str]]:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+@pytest.mark.xdist_group("local_optimizer")  # one set of processes runs all scenarios
 def test_in_a_world_of_processes(scenario: Callable[[], None], outcomes: list[dict[str, str]]) -> None:
     said = [results.get(scenario.__name__, f"not reached: {list(results.values())[-1]}") for results in outcomes]
     assert said == ["passed"] * WORLD, "\n".join(said)

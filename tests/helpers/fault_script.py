@@ -1,14 +1,14 @@
-"""tests/helpers/tiny_task.py with a fate: `python tests/helpers/fault_script.py FATES FOLDER SETTINGS TASK`.
+"""tiny_task.py with injected faults: `python tests/helpers/fault_script.py FAULTS FOLDER SETTINGS TASK`.
 
-FATES is JSON, pipeline -> where it is killed for good, in its first incarnation and on its last stage:
+FAULTS is JSON that maps a pipeline to the point at which its last stage is killed, in its first incarnation:
 
-    hello        before it has said hello to the coordinator
-    final        when it knows with whom to average at the end of a segment, and they know it too
-    validation   at the beginning of its first validation
-    giving       when one who joins while it trains asks for its state
-    saving       when its part of the last checkpoint of the run is written
-    exporting    when it is to export the weights
-    standing     stands still, for somebody to wake it, when its part of its first checkpoint is written
+    hello        before it registers with the coordinator
+    final        once the members of a segment's final average are known to all of them
+    validation   at the start of its first validation
+    giving       when a replica that joins during training asks for its state
+    saving       once its part of the run's last checkpoint is written
+    exporting    when it is about to export the weights
+    standing     not killed but stopped (SIGSTOP), once its part of its first checkpoint is written
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-class Doomed:
-    """Wraps one method so that a worker of a doomed pipeline dies in it."""
+class FaultInjector:
+    """Patches the trainer's methods so that a worker fails at its pipeline's fault point."""
 
-    def __init__(self, fates: dict[str, str]) -> None:
-        self._fates = fates
+    def __init__(self, faults: dict[str, str]) -> None:
+        self._faults = faults
         self._trainer: Any = None
 
     def hits(self, world: Any, where: str) -> bool:
-        return world.is_last_stage and not world.incarnation and self._fates.get(str(world.pipeline)) == where
+        return world.is_last_stage and not world.incarnation and self._faults.get(str(world.pipeline)) == where
 
     def install(self) -> None:
         trainer: Any = Trainer
         manager: Any = CheckpointManager
-        others: Any = ElasticCollectives
+        collectives: Any = ElasticCollectives
         replicas: Any = ElasticReplicas
-        connect, begin = others.connect, trainer.__init__
+        connect, begin = collectives.connect, trainer.__init__
         average, validate, give = replicas._average, trainer._validate, replicas._serve_state
         may_write, export = replicas.check_may_write, manager._export
 
@@ -79,7 +79,7 @@ class Doomed:
             if self.hits(trainer.world, "saving") and trainer.batches == trainer.step_schedule.total_batches:
                 die()
             if self.hits(trainer.world, "standing"):
-                self._fates.clear()
+                self._faults.clear()
                 self_._group.event_log.note("stands", pid=os.getpid())
                 os.kill(os.getpid(), signal.SIGSTOP)
             may_write(self_)
@@ -89,11 +89,11 @@ class Doomed:
                 die()
             export(self_, batches, path)
 
-        others.connect, trainer.__init__, trainer._validate = connecting, beginning, validating
+        collectives.connect, trainer.__init__, trainer._validate = connecting, beginning, validating
         replicas._average, replicas._serve_state, replicas.check_may_write = averaging, giving, writing
         manager._export = exporting
 
 
 if __name__ == "__main__":
-    Doomed(json.loads(sys.argv.pop(1))).install()
+    FaultInjector(json.loads(sys.argv.pop(1))).install()
     tiny.main()

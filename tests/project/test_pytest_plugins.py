@@ -23,7 +23,7 @@ PRELOADED = "colorsys"  # a script finds it imported only if it was forked
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[str]:
-    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as directory:
         start_servers(Path(directory), os.getpid(), [PRELOADED])
         yield directory
 

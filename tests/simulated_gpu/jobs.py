@@ -52,6 +52,7 @@ _PRELOAD = (
     "pipeline.datasets.synthetic",
     "torch.utils.tensorboard",
     "torch._dynamo",
+    "torchvision",
 )
 
 

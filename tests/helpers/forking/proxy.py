@@ -17,7 +17,7 @@ READ_AT_IMPORT = (
     "PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "HOME", "XDG_", "OMP_", "MKL_", "OPENBLAS_", "TORCH_",
     "PYTORCH_", "HF_", "TRANSFORMERS_", "MPL", "NUMBA_",
 )  # fmt: skip
-APPLIED_AFTER_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONIOENCODING", "TORCH_CPP_LOG_LEVEL")
+READ_AFTER_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONIOENCODING", "TORCH_CPP_LOG_LEVEL", "TORCH_NCCL_")
 LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
 CATCHABLE = sorted(map(int, signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 
@@ -37,7 +37,7 @@ def fingerprint() -> set:
         *(
             f"{name}={value}"
             for name, value in os.environ.items()
-            if name.startswith(READ_AT_IMPORT) and name not in (*APPLIED_AFTER_FORK, "LD_LIBRARY_PATH")
+            if name.startswith(READ_AT_IMPORT) and not name.startswith((*READ_AFTER_FORK, "LD_LIBRARY_PATH"))
         ),
     }
 

@@ -17,6 +17,7 @@ import marshal
 import os
 import resource
 import select
+import shutil
 import signal
 import socket
 import sys
@@ -57,6 +58,7 @@ def serve(address: Path, owner: int) -> tuple[Request, list[int]]:
             children.remove(child)
             _finish(child, kill=child.whole_group or child.pidfd not in ready)
         if stopping:
+            shutil.rmtree(address.parent, ignore_errors=True)  # a killed owner cannot
             os._exit(0)
         if listener not in ready:
             continue
