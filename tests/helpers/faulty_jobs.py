@@ -31,7 +31,7 @@ def tiny_job(
     pipelines: int = 3,
     epochs: int = 1,
     epoch_s: float = 5.0,
-    fates: dict[int, str] | None = None,
+    faults: dict[int, str] | None = None,
     launcher: str = "local",
     restarts: int = 0,
     more: tuple[str, ...] = (),
@@ -39,7 +39,7 @@ def tiny_job(
 ) -> FaultyJob:
     """Return a job that lasts `epochs` * `epoch_s` seconds on an idle machine without faults.
 
-    `fates` maps a pipeline to the point at which fault_script.py injects its fault.
+    `faults` maps a pipeline to the point at which fault_script.py injects its fault.
     """
     steps = int(epoch_s / STEP_S)
     values = {
@@ -50,8 +50,8 @@ def tiny_job(
     }  # fmt: skip
     task = {"train_size": steps * pipelines * BATCH, "batchnorm": True}
     program = [str(ROOT / "tests/helpers/tiny_task.py")]
-    if fates is not None:
-        program = [str(ROOT / "tests/helpers/fault_script.py"), json.dumps(fates)]
+    if faults is not None:
+        program = [str(ROOT / "tests/helpers/fault_script.py"), json.dumps(faults)]
     command = [*program, str(folder), json.dumps(values), json.dumps(task)]
     command += [option(name) for name in SWITCHES if settings.get(name)]  # for the launcher to see
     command += [word for name in LAUNCHER_SETTINGS if name in settings for word in (option(name), str(settings[name]))]

@@ -36,8 +36,8 @@ def test_a_killed_stage_takes_its_pipeline_with_it_and_the_others_end_well(tmp_p
 
 
 def test_a_job_begins_without_a_pipeline_that_dies_before_it_has_said_hello(tmp_path: Path) -> None:
-    fates = {0: "hello"}  # the pipeline of rank 0, who measures the blocks for all where it is there
-    with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=0.5, fates=fates, preduce=True, partition=None) as job:
+    faults = {0: "hello"}  # the pipeline of rank 0, who measures the blocks for all where it is there
+    with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=0.5, faults=faults, preduce=True, partition=None) as job:
         assert job.finish(within_s=PATIENCE_S) == 0, job.text()
         lost = "rank 1 (localhost, stage 1, pipeline 0) was ended by signal 9 (SIGKILL)"
         assert f"heturun: pipeline 0 is lost: {lost}" in job.text()
@@ -117,8 +117,8 @@ def test_a_frozen_worker_is_dropped_and_rejoins_when_it_goes_on(tmp_path: Path) 
 
 @thorough
 def test_a_worker_may_die_in_the_final_average_and_another_in_the_validation(tmp_path: Path) -> None:
-    fates = {1: "final", 2: "validation"}
-    with tiny_job(tmp_path, epochs=2, epoch_s=1.5, fates=fates, local_sgd=True) as job:
+    faults = {1: "final", 2: "validation"}
+    with tiny_job(tmp_path, epochs=2, epoch_s=1.5, faults=faults, local_sgd=True) as job:
         assert job.finish(within_s=PATIENCE_S) == 0, job.text()
         assert [entry.values["members"] for entry in check_final_average(job, 0)[0]] == [[0, 2]] * 2
         assert [entry.values["members"] for entry in check_final_average(job, 1)[0]] == [[0]]
@@ -140,8 +140,8 @@ def test_a_synchroniser_of_ones_own_may_say_that_no_pipeline_may_be_lost(tmp_pat
 
 @thorough
 def test_a_pipeline_that_starts_again_copies_another_replica_when_its_giver_dies(tmp_path: Path) -> None:
-    fates = {0: "giving"}  # the first to be asked, or never
-    with tiny_job(tmp_path, epoch_s=LONG_S, fates=fates, restarts=2, preduce=True) as job:
+    faults = {0: "giving"}  # the first to be asked, or never
+    with tiny_job(tmp_path, epoch_s=LONG_S, faults=faults, restarts=2, preduce=True) as job:
         job.wait_for_updates(5, within_s=PATIENCE_S)
         copies = len(job.entries("took"))
         killed = job.kill(1)

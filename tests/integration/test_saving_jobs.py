@@ -20,7 +20,7 @@ LONG_S = 120.0
 def test_a_pipeline_that_stood_still_while_it_saved_publishes_nothing_and_joins_again(tmp_path: Path) -> None:
     folder = tmp_path / "ck"
     options = {"stages": 2, "pipelines": 2, "preduce": True, "checkpoint": str(folder), "checkpoint_every": 40}
-    with tiny_job(tmp_path, epoch_s=LONG_S, fates={0: "standing"}, **options) as job:
+    with tiny_job(tmp_path, epoch_s=LONG_S, faults={0: "standing"}, **options) as job:
         job.wait_for("stands", pipeline=0, within_s=PATIENCE_S)
         job.wait_until(lambda: "pipeline 0 was declared lost" in job.text(), what="the loss", within_s=PATIENCE_S)
         job.wait_until(lambda: checkpoints(folder), what="the checkpoint of another pipeline", within_s=PATIENCE_S)
@@ -35,7 +35,7 @@ def test_a_pipeline_that_stood_still_while_it_saved_publishes_nothing_and_joins_
 def test_the_last_checkpoint_and_the_export_are_written_by_whoever_is_left(tmp_path: Path) -> None:
     folder, weights = tmp_path / "ck", tmp_path / "w.safetensors"
     options = {"pipelines": 3, "local_sgd": True, "checkpoint": str(folder), "export": str(weights)}
-    with tiny_job(tmp_path, epoch_s=1.5, fates={0: "saving", 1: "exporting"}, **options) as job:
+    with tiny_job(tmp_path, epoch_s=1.5, faults={0: "saving", 1: "exporting"}, **options) as job:
         assert job.finish(within_s=PATIENCE_S) == 0, job.text()
         assert (
             "it lost pipeline 0" in job.text() and "; pipeline 1" in job.text() and f"exported {weights}" in job.text()
