@@ -306,6 +306,7 @@ def im2rec(*arguments: str | Path, status: int = 0) -> str:
     return said.getvalue()
 
 
+@pytest.mark.integration
 def test_photographs_give_the_same_samples_from_records_as_from_their_folders(tmp_path: Path) -> None:
     """The folder is listed and packed as MXNet's users do; two processes make the file that one would make."""
     folder = shared_data("imagenet") / "train"
@@ -414,6 +415,7 @@ def test_labels_that_are_no_classes_are_named(tmp_path: Path) -> None:
     refused(tmp_path, r"label 1.5 is none of the classes 0 to 1")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_damaged_image_in_a_record_is_one_line_with_its_place(workers: int, tmp_path: Path) -> None:
     path = write(tmp_path)

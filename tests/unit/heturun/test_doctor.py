@@ -169,6 +169,7 @@ def test_a_responder_answers_those_alone_who_know_its_token() -> None:
         measure("127.0.0.1", responder.port, b"x" * 32)
 
 
+@pytest.mark.integration
 def test_two_hosts_are_examined_with_one_command_and_a_third_that_is_not_there_is_named(tmp_path: Path) -> None:
     nodes = ("{host: w0, workers: 1, chief: true}", "{host: w1, workers: 1}", "{host: nowhere.invalid, workers: 1}")
     (tmp_path / "three.yml").write_text("nodes:\n" + "".join(f"  - {node}\n" for node in nodes))
