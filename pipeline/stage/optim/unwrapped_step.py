@@ -19,7 +19,8 @@ def build_optimizer(make: Callable[[Any], Optimizer], parameters: Iterable[Any])
     add = inspect.unwrap(Optimizer.add_param_group)
     add.__dict__.setdefault("__dynamo_disable", add)  # torch's mark on a function that is already exempt
     optimizer = make(parameters)
-    optimizer.__class__ = _with_unwrapped_step(type(optimizer))
+    cls: type = type(optimizer)
+    optimizer.__class__ = _with_unwrapped_step(cls)
     return optimizer
 
 

@@ -43,7 +43,7 @@ def test_a_bucket_is_its_parameters_and_nothing_that_lies_between_them() -> None
 def test_what_is_not_finite_in_a_bucket_is_named_by_its_parameter() -> None:
     x = torch.zeros(32)
     x[17] = torch.nan
-    with pytest.raises(UserError, match=r"^1 of 3 numbers of bias's"):
+    with pytest.raises(UserError, match=r"^1 of 3 elements of bias's"):
         PerParameterCodec(ScaledSign(), x, buckets(PARTS, least=99)).encode(x)
 
 

@@ -140,7 +140,7 @@ def test_it_goes_on_from_its_state_as_if_nothing_had_been() -> None:
     [
         ({"compressor": "sign"}, "--compressor sign with --sync dgc: .*; give top-k:PART or random-k:PART"),
         ({"compressor": "random-k-unbiased"}, "--compressor random-k-unbiased with --sync dgc"),
-        ({"optimizer": "adamw"}, "--optimizer adamw with --sync dgc: it sends the momentum of sgd"),
+        ({"optimizer": "adamw"}, "--optimizer adamw with --sync dgc: it compresses SGD's momentum"),
         ({"optimizer": "lbsgd", "warmup_strategy": "lars"}, "--warmup-strategy lars with --sync dgc"),
         ({"clip_grad_norm": 1.0}, "--clip-grad-norm with --sync dgc"),
     ],
