@@ -121,7 +121,7 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
     function = load_object(given, option=option)
     if not callable(function):
         raise UserError(f"{option} {given} is {function!r:.60}; write a function")
-    parameters = inspect.signature(function).parameters.values()
+    parameters = _parameters(function)
     if any(each.kind is each.VAR_KEYWORD for each in parameters):
         return partial(function, **offered)
     named = [each for each in parameters if each.kind is not each.VAR_POSITIONAL]
@@ -129,6 +129,15 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
         if each.default is each.empty and each.name not in offered:
             raise UserError(f"{option} {given} asks for {each.name}; the available arguments are {', '.join(offered)}")
     return partial(function, **{each.name: offered[each.name] for each in named if each.name in offered})
+
+
+def _parameters(function: Any) -> list[inspect.Parameter]:
+    """Return a callable's parameters, skipping the placeholder `__init__` that a class inherits from a Protocol."""
+    if inspect.isclass(function) and getattr(function.__init__, "__module__", None) == "typing":
+        inits = (vars(base)["__init__"] for base in function.__mro__ if "__init__" in vars(base))
+        init = next(each for each in inits if getattr(each, "__module__", None) != "typing")
+        return [] if init is object.__init__ else list(inspect.signature(init).parameters.values())[1:]
+    return list(inspect.signature(function).parameters.values())
 
 
 def read_constant(given: str, attribute: str, otherwise: T, *, folders: Sequence[Path]) -> T:

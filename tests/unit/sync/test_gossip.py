@@ -279,7 +279,7 @@ def test_a_topology_that_does_not_fit_is_refused_in_one_line(sync: str, topology
 @pytest.mark.parametrize("compressor", ["random-k-unbiased:0.1", "qsgd:4"])
 def test_a_compressor_from_which_copies_would_run_away_is_refused(compressor: str) -> None:
     for sync in ("parallel_choco", "beer"):
-        with pytest.raises(UserError, match=f"--compressor {compressor}: .* or qsgd-biased:4"):
+        with pytest.raises(UserError, match=f"--compressor {compressor} is not contractive: .* or qsgd-biased:4"):
             make_synchroniser(Settings(sync=sync, compressor=compressor))
 
 

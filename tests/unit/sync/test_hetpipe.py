@@ -123,8 +123,8 @@ class Hasty(HetPipe):
 
     def renews(self, microbatch: int) -> bool:
         must = super().renews(microbatch)
-        self._needs -= 1
-        return must and (self._contains is None or self._contains < self._needs)
+        self._needed_clock -= 1
+        return must and (self._contained_clock is None or self._contained_clock < self._needed_clock)
 
 
 class Early(HetPipe):
