@@ -3,7 +3,7 @@
     def points(seed):                                         map-style data sets of (input, label):
         return TensorDataset(x, y), TensorDataset(u, v)       one to train on and, optionally, one to validate on
 
-The function and every `__getitem__` run with seeded global generators (pipeline/train/seeded_samples.py), so all ranks
+The function and every `__getitem__` run with seeded global generators (pipeline/datasets/seeding.py), so all ranks
 get the same split and the same samples. Labels keep their dtype and shape. A function may also return `Splits`, whose
 inputs and labels are read separately: the last stage then need not decode images.
 """
@@ -25,8 +25,7 @@ from torch.utils.data import ConcatDataset, Subset, get_worker_info
 from pipeline.core.plugins import load_plugin
 from pipeline.data.loader import Batch, Key
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index
-from pipeline.errors import UserError
-from pipeline.train.seeded_samples import (
+from pipeline.datasets.seeding import (
     TRAIN,
     VALIDATION,
     SeededSamples,
@@ -34,6 +33,7 @@ from pipeline.train.seeded_samples import (
     seeded_for_loading,
     seeded_for_sample,
 )
+from pipeline.errors import UserError
 
 VALIDATION_KEYS = ("val", "validation", "valid", "test")  # of a dict of data sets, in the order of preference
 REPEATED_SAMPLES = 16  # are read twice at the start, to see that their labels are repeatable

@@ -1,79 +1,17 @@
-"""Seed the global random generators around a user's data code.
-
-The first stage reads a sample's input and the last stage its label, often in different processes. Both get the same
-sample only if whatever the user's code draws from `torch`, `numpy.random` and `random` follows from the same seed.
-Built-in data sets draw from generators of their own, and are not wrapped.
-"""
+"""Seed the samples of a script's own `Task` if they draw from the global random generators."""
 
 from __future__ import annotations
 
-import random
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
-import numpy as np
 import torch
-from torch.utils.data import get_worker_info
 
-from pipeline.core.stateless_rng import draw
-from pipeline.data.loader import Batch, Key, Locatable, Samples
+from pipeline.data.loader import Samples
+from pipeline.datasets.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
 from pipeline.errors import UserError
-from pipeline.models.global_rng import forked_generators, seeded
-from pipeline.stage.rng import GENERATOR_LOCK, python_and_numpy_states
+from pipeline.stage.rng import python_and_numpy_states
 from pipeline.train.plan import Split, Task
-
-TRAIN, VALIDATION = 0, 1  # samples of the two splits draw different numbers
-
-
-def generator_lock() -> AbstractContextManager[None]:
-    """Return the lock under which stages seed the global generators, which workers that are threads share.
-
-    It may be taken again by the thread that holds it. A loader process takes no lock: it has one thread, and may have
-    been forked while another thread held the lock.
-    """
-    if GENERATOR_LOCK.held_by_this_thread() or get_worker_info() is not None:
-        return nullcontext()
-    return GENERATOR_LOCK
-
-
-@contextmanager
-def seeded_for_loading(seed: int) -> Iterator[None]:
-    """Run the body as after `torch.manual_seed(seed)`, `numpy.random.seed(seed)` and `random.seed(seed)`."""
-    with generator_lock(), seeded(seed):
-        yield
-
-
-@contextmanager
-def seeded_for_sample(seed: int, split: int, key: Key) -> Iterator[None]:
-    """Run the body with global generators that depend on the seed, the split, the epoch and the index alone."""
-    epoch, index = key if isinstance(key, tuple) else (0, key)
-    bits = draw(seed, split, int(epoch), int(index))
-    with generator_lock(), forked_generators():
-        # All three are Mersenne Twisters: with one seed, torch and NumPy would draw the same numbers.
-        torch.default_generator.manual_seed(bits)  # uses the low 32 bits
-        np.random.seed(bits >> 31)
-        random.seed(bits)
-        yield
-
-
-@dataclass(frozen=True, eq=False)
-class SeededSamples:
-    """Inputs or targets that are read under `seeded_for_sample`."""
-
-    samples: Samples
-    seed: int
-    split: int
-
-    def __len__(self) -> int:
-        return len(self.samples)
-
-    def __getitem__(self, key: Key) -> Batch:
-        with seeded_for_sample(self.seed, self.split, key):
-            return self.samples[key]
-
-    def place(self, index: int) -> str:
-        return self.samples.place(index) if isinstance(self.samples, Locatable) else f"sample {index}"
 
 
 @dataclass(frozen=True)

@@ -41,13 +41,13 @@ LAYERS: dict[str, str] = {
         "core schedules models transport coordination sync data placement stage report replicas timelines hetero"
     ),
     "hetero": "core models transport placement",
-    "datasets": "core data models",
+    "datasets": "core data models stage",
     "legacy": "*",
     "analysis": "*",
     "replicas": "core placement sync coordination cluster stage transport data report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync data stage hetero report "
-        "timelines replicas"
+        "timelines replicas datasets"
     ),
     "cli": "*",
     "compat": "*",
