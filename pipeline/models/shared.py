@@ -85,7 +85,7 @@ def _check_declared(model: LayeredModel, parameters: dict[str, nn.Parameter]) ->
 def with_all_ties(model: LayeredModel, shared: Sequence[SharedParameter] | None = None) -> LayeredModel:
     """Return the model with complete `ties`, which map every other name of a shared parameter to its owner's."""
     shared = shared_parameters(model) if shared is None else shared
-    ties = {use.name: each.owner.name for each in shared for use in each.uses if use != each.owner}
+    ties = {use.name: each.owner.name for each in shared for use in each.uses if use.name != each.owner.name}
     return model if ties == model.ties else replace(model, ties=ties)
 
 

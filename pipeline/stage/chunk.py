@@ -10,6 +10,7 @@ from torch import nn
 
 from pipeline.models.boundary import Call
 from pipeline.models.criterion import Criterion
+from pipeline.models.replay.blocks import Segment
 from pipeline.stage.blocks import BlockModule
 from pipeline.stage.state_dict import BufferBackup
 from pipeline.stage.weights import Version
@@ -45,6 +46,7 @@ class Chunk:
     window: int = 1
     in_flight: dict[int, InFlight] = field(default_factory=dict, init=False)
     steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # (block index, callable)
+    segment: Segment | None = field(default=None, init=False)  # replaces `steps` for the blocks of a cut model
     statistics: BufferBackup | None = field(default=None, init=False)  # set if forwards are recomputed
 
     @property

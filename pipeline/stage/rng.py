@@ -94,11 +94,11 @@ class SeededCaller:
         """Return `function(*arguments)`, with the generators seeded by `seed`."""
         if self._calls_without_rng.get(part, 0) >= WATCHED:
             if GENERATOR_LOCK.acquire(blocking=False):  # otherwise another part is using the generators
-                self._seed(seed)
+                self.reseed(seed)
                 GENERATOR_LOCK.release()
             return function(*arguments)
         with GENERATOR_LOCK:
-            self._seed(seed)
+            self.reseed(seed)
             if part in self._drawing:
                 return function(*arguments)
             before, others = self._states(), python_and_numpy_states()  # data loading seeds these too
@@ -107,7 +107,8 @@ class SeededCaller:
             self._note(part, drew=not unchanged)
         return result
 
-    def _seed(self, seed: int) -> None:
+    def reseed(self, seed: int) -> None:
+        """Seed the generators; a function in `call` may use it when it goes on to its next part."""
         for generator in self._generators:
             generator.manual_seed(seed)
 

@@ -23,6 +23,7 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
+from pipeline.models.replay.blocks import Segment, fused
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepared
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
@@ -117,9 +118,11 @@ class Stage:
         options = self.options
         chunk.blocks = [prepared(block, options) for block in chunk.blocks]
         wrap = compiler(options.compile_backend) if options.compile else (lambda module: module)
+        chunk.segment = fused([block.module for block in chunk.blocks], wrap)
         chunk.steps = [
             (block.index, caller(block.module, sequential=block.sequential, function=wrap(block.module)))
             for block in chunk.blocks
+            if chunk.segment is None
         ]
         if options.recompute and chunk.window > 1:
             chunk.statistics = BufferBackup(chunk.modules)
@@ -229,12 +232,27 @@ class Stage:
         return (loss,)
 
     def _run_blocks(self, local: Chunk, tensors: Tensors, microbatch: int | None) -> Tensors:
+        if local.segment is not None:
+            return self._run_segment(local, local.segment, tensors, microbatch)
         value = from_inputs(tensors) if local.first else unpack(tuple(map(writable, tensors)))
         for index, call in local.steps:
             if self.weights.late:
                 self.waited_s += self.weights.reach(self._slots_of[index])
             value = call(value) if microbatch is None else self._call(index, microbatch, call, value)
         return pack(value, str(local.blocks[-1].index)) if local.criterion is None else to_outputs(value)
+
+    def _run_segment(self, local: Chunk, segment: Segment, tensors: Tensors, microbatch: int | None) -> Tensors:
+        """Run the blocks of a cut model in one forward, which still gives each block its own seed."""
+        self.waited_s += self.weights.reach()  # not block by block: the forward holds the generators' lock
+        inputs = tensors if local.first else tuple(map(writable, tensors))
+        if microbatch is None:
+            return segment(inputs)
+
+        def on_block(index: int) -> None:
+            self._seeded.reseed(self._seed_of(index, microbatch))
+
+        outputs: Tensors = self._call(local.blocks[0].index, microbatch, segment, inputs, on_block)
+        return outputs
 
     @cached_property
     def _slots_of(self) -> dict[int, list[int]]:
@@ -246,8 +264,10 @@ class Stage:
 
     def _call(self, part: int, microbatch: int, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call block `part`, or the criterion after the last block, with its own seed for this micro-batch."""
-        seed = draw(self.options.seed, self.options.pipeline, microbatch, part)
-        return self._seeded.call(part, seed, function, *arguments)
+        return self._seeded.call(part, self._seed_of(part, microbatch), function, *arguments)
+
+    def _seed_of(self, part: int, microbatch: int) -> int:
+        return draw(self.options.seed, self.options.pipeline, microbatch, part)
 
     def _autocast(self) -> AbstractContextManager[Any]:
         if self.options.amp is None:

@@ -44,6 +44,7 @@ LAYERS: dict[str, str] = {
     "datasets": "core data models stage",
     "legacy": "*",
     "analysis": "*",
+    "api": "*",
     "replicas": "core placement sync coordination cluster stage transport data report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync data stage hetero report "

@@ -1,0 +1,1 @@
+"""The Python API that `heturun` exports: cut a model, and train it."""

@@ -1,0 +1,47 @@
+"""The criterion of a cut model, whose last block has already computed the micro-batch's mean loss."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from pipeline.models.boundary import Tensors
+from pipeline.models.criterion import LogFormat, TensorSums, mean_of
+
+WEIGHT = "loss_weight"  # the key of the sum of the weights
+
+
+class WeightedMean:
+    """Weights each micro-batch's means by what they are means of, so that an update equals that of the whole batch.
+
+    outputs: (loss, *metrics), all scalar means. targets: (weights (batch,),), whose sum is the number of tokens or
+    samples that the micro-batch's loss is a mean of.
+
+    Args:
+        metrics: the names of the further outputs.
+        uneven: whether the weights of two batches of one size may differ.
+    """
+
+    def __init__(self, metrics: Sequence[str] = (), *, uneven: bool = True) -> None:
+        self._means = ("loss", *metrics)
+        self.names, self.uneven = (*self._means, WEIGHT, "samples"), uneven
+        shown = " ".join(f"{name} {{{name}:.4f}}" for name in self._means if name.isidentifier())
+        self.wording = LogFormat(
+            f"{{epoch}} TRAIN {shown} lr {{lr:.2e}}, time {{seconds:.4f}}", f"{{epoch}} EVAL  {shown}", "loss={loss:f}"
+        )
+
+    def count(self, targets: Tensors) -> Tensors:
+        return (targets[0].float().sum(),)
+
+    def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
+        (weight,) = self.count(targets)
+        # The mean over no tokens is NaN, and must add nothing.
+        totals = [torch.where(weight > 0, mean.float(), 0.0) * weight for mean in outputs]
+        sums = {name: total.detach() for name, total in zip(self._means, totals, strict=True)}
+        samples = torch.full((), float(len(targets[0])), device=weight.device)
+        return totals[0] / torch.where(counts[0] > 0, counts[0], 1.0), sums | {WEIGHT: weight, "samples": samples}
+
+    def means(self, sums: Mapping[str, float]) -> dict[str, float]:
+        return {name: mean_of(sums, name, sums.get(WEIGHT, 0.0)) for name in self._means}

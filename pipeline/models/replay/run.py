@@ -1,0 +1,332 @@
+"""Run one stage's part of a forward: replay the events on the tape, compute and record the next ones, then leave."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+from torch.utils.weak import WeakIdKeyDictionary
+
+from pipeline.errors import UserError
+from pipeline.models.boundary import Tensors
+from pipeline.models.replay import tape
+from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
+from pipeline.models.replay.plan import Origin, Plan
+from pipeline.models.replay.shell import INTERCEPTOR, Shell, Unit
+
+END = sys.maxsize  # the position after the last unit
+# Functions that a placeholder answers as well as the real tensor.
+METADATA = frozenset(
+    """
+    shape size dim ndim ndimension numel nelement dtype device layout is_cuda is_cpu is_meta is_mps is_xla is_nested
+    is_sparse is_floating_point is_complex element_size get_device requires_grad __len__ __hash__ __repr__ _version
+    new_zeros new_ones new_full new_empty new_tensor zeros_like ones_like full_like empty_like
+    """.split()  # noqa: SIM905
+)
+FIRST_ARGUMENT_ONLY = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})  # of the others, metadata
+RANDOM = frozenset(
+    """
+    rand randn randint randperm rand_like randn_like randint_like bernoulli bernoulli_ normal normal_ uniform_ random_
+    exponential_ multinomial poisson dropout
+    """.split()  # noqa: SIM905
+)
+_TORCH = str(Path(torch.__file__).parent)
+_HERE = str(Path(__file__).parent)
+
+
+class _Leave(BaseException):
+    """Abandons the forward at the end of the stage. Not an `Exception`, which the model's code might catch."""
+
+
+def function_name(function: Any) -> str:
+    name: str = getattr(function, "__name__", type(function).__name__)
+    return function.__self__.__name__ if name in ("__get__", "__set__") else name
+
+
+def travels_everywhere(tensor: Tensor) -> bool:
+    """Whether an input goes to every stage, like token ids, masks and labels, or only where it is read, like images."""
+    return not (tensor.is_floating_point() or tensor.is_complex() or tensor.dtype is torch.uint8)
+
+
+class Run(TorchFunctionMode):
+    """One forward of the blocks `first` to `stop - 1`.
+
+    Args:
+        on_block: called with a block's index just before it begins to compute, for all but the first.
+    """
+
+    def __init__(
+        self, shell: Shell, plan: Plan, first: int, stop: int, on_block: Callable[[int], object] | None = None
+    ) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._shell, self._plan, self._on_block = shell, plan, on_block
+        self._block, self._is_first = first, first == 0
+        self._stop = plan.starts[stop] if stop < len(plan.starts) else END + 1
+        self._position, self._inside = 0, False
+        self._buffers = shell.buffer_ids()
+        self._may_need_grad = not torch.is_grad_enabled()  # --recompute runs the forward again, with gradients
+        self._events: list[Any] = []
+        self._replayed = 0  # events of `_events` that this forward has passed
+        self._count = 0  # tensors that events have made so far; each is known by its number
+        self._numbers: Any = WeakIdKeyDictionary()
+        self._absent: Any = WeakIdKeyDictionary()  # placeholder -> the event that it stands for
+        self._received: dict[int, Tensor] = {}
+        self._outgoing: dict[int, Tensor] = {}
+
+    def __call__(self, batches: BatchFormat, loss: Loss, inputs: Tensors) -> Tensors:
+        """Return the next stage's inputs; on the last stage, the loss and the further metrics.
+
+        The first stage takes the batch's tensors. Later ones take the tape, the inputs that travel everywhere, and the
+        tensors that are still needed.
+        """
+        everywhere = [travels_everywhere(tensor) for tensor in batches.example]
+        if self._is_first:
+            common = [tensor for tensor, travels in zip(inputs, everywhere, strict=True) if travels]
+        else:
+            events, numbers = tape.from_tensor(inputs[0])
+            common, rest = list(inputs[1 : 1 + sum(everywhere)]), inputs[1 + sum(everywhere) :]
+            self._events, self._received = list(events), dict(zip(numbers, rest, strict=True))
+        try:
+            tracked = iter(self._inputs([] if not self._is_first else _without(inputs, everywhere)))
+            copies = (tensor.clone() for tensor in common)  # the forward may write to them, on every stage
+            batch = batches.unflatten(tuple(next(copies if travels else tracked) for travels in everywhere))
+            with self, _intercepting(self._call_unit):
+                result = loss(self._shell.model, batch)
+            return self._finish(result)
+        except _Leave:
+            numbers, device = sorted(self._outgoing), self._shell.device
+            sent = (self._outgoing[number].to(device) for number in numbers)
+            return (tape.to_tensor([self._events, numbers], device), *common, *sent)
+
+    def _inputs(self, given: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Run the first event, whose results are the floating-point inputs and the shared buffers."""
+        homes = [name.rpartition(".") for name in self._plan.shared_buffers]
+        buffers = [(self._shell.model.get_submodule(path)._buffers, name) for path, _, name in homes]
+        inputs, values = self._event("input", None, (), lambda: (given, [held[name] for held, name in buffers]))
+        for (held, name), value in zip(buffers, values, strict=True):
+            held[name] = value
+        return list(inputs)
+
+    def _finish(self, result: Any) -> Tensors:
+        arguments = list(tape.leaves(result))
+        self._advance(END, arguments)
+        self._read(tape.tensors_in(arguments), "the result of the loss function")
+        loss, metrics = loss_and_metrics(result)
+        if set(metrics) != set(self._plan.metrics):
+            raise UserError(
+                f"the loss function returns the values {sorted(metrics)}, but returned {sorted(self._plan.metrics)} "
+                "for the first batch; return the same names every time"
+            )
+        return (loss, *(metrics[name] for name in self._plan.metrics))
+
+    # --- interception
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name = kwargs or {}, function_name(function)
+        if self._inside or name in METADATA:
+            return function(*args, **kwargs)
+        arguments = list(tape.leaves(args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)))
+        if not self._is_event(name, arguments):
+            return function(*args, **kwargs)
+        return self._event(name, _call_site(), arguments, lambda: function(*args, **kwargs))
+
+    def _is_event(self, name: str, arguments: Sequence[Any]) -> bool:
+        drawn = name in RANDOM or name in self._plan.random_functions
+        return drawn or any(isinstance(each, Tensor) and self._is_tracked(each) for each in arguments)
+
+    def _is_tracked(self, tensor: Tensor) -> bool:
+        return tensor in self._numbers or isinstance(tensor, nn.Parameter) or id(tensor) in self._buffers
+
+    def _call_unit(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        on_top = _get_current_function_mode() is self  # type: ignore[no-untyped-call]
+        with _pop_mode_temporarily() if on_top else nullcontext(), _intercepting(None):
+            self._inside = True
+            try:
+                return self._unit_event(unit, partial(function, *args, **kwargs), list(tape.leaves((args, kwargs))))
+            finally:
+                self._inside = False
+
+    def _unit_event(self, unit: Unit, call: Callable[[], Any], arguments: Sequence[Any]) -> Any:
+        """Replay or compute a unit, with the effects that leave it through forward hooks and attributes."""
+        self._advance(self._position_of(unit), arguments)
+        replayed = self._replayed < len(self._events)
+        if not (replayed or unit.held):
+            raise _other_path(f"calls {unit.path}, which the first batch did not call at this point")
+        result, hook_calls, attributes = self._event(unit.path, None, arguments, partial(self._compute, unit, call))
+        if replayed:
+            for part, args, kwargs, output in hook_calls:
+                _call_hooks(unit.parts[part], args, kwargs, output)
+            for path, name, value in attributes:
+                setattr(unit.module.get_submodule(path), name, value)
+        return result
+
+    def _position_of(self, unit: Unit) -> int:
+        return self._plan.positions.get(unit.path, 0)
+
+    def _compute(self, unit: Unit, call: Callable[[], Any]) -> tuple[Any, list[Any], list[Any]]:
+        """Return a unit's result, the arguments of its forward hooks, and the tensors that it left in attributes."""
+        calls: list[Any] = []
+
+        def record(index: int, module: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+            calls.append((index, args, kwargs if module._forward_hooks_with_kwargs.keys() - ours else {}, output))
+
+        hooked = [(index, part) for index, part in enumerate(unit.parts) if part._forward_hooks]
+        handles = [part.register_forward_hook(partial(record, i), prepend=True, with_kwargs=True) for i, part in hooked]
+        ours = {handle.id for handle in handles}
+        try:
+            result = call()
+        finally:
+            for handle in handles:
+                handle.remove()
+        homes = self._plan.attributes.get(unit.path, ())
+        return result, calls, [(path, name, vars(unit.module.get_submodule(path)).get(name)) for path, name in homes]
+
+    def _advance(self, position: int, arguments: Sequence[Any]) -> None:
+        """Move to a unit's position, and leave if it belongs to a later stage."""
+        self._position = max(self._position, position)
+        if self._position >= self._stop or position == END:
+            self._check_tape_is_used_up()
+        if self._position >= self._stop:
+            for tensor in tape.tensors_in(arguments):  # whatever the example did
+                if tensor in self._numbers and tensor not in self._absent:
+                    self._outgoing[self._numbers[tensor]] = tensor
+            raise _Leave
+        starts = self._plan.starts
+        while self._on_block is not None and self._block + 1 < len(starts) and starts[self._block + 1] <= position:
+            self._block += 1
+            self._on_block(self._block)
+
+    def _check_tape_is_used_up(self) -> None:
+        if self._replayed < len(self._events):
+            raise _other_path(f"skips {self._events[self._replayed][0]}, which an earlier stage computed")
+
+    # --- events
+
+    def _event(
+        self, name: str, site: tuple[str, int] | None, arguments: Sequence[Any], compute: Callable[[], Any]
+    ) -> Any:
+        self._replayed += 1
+        before = self._count
+
+        def origin() -> Origin:
+            return Origin(self._position, name, self._count - before if site is None else site)
+
+        if self._replayed > len(self._events):
+            return self._record(name, origin, arguments, compute)
+        recorded, written, description = self._events[self._replayed - 1]
+        if recorded != name:
+            raise _other_path(f"calls {name}, where an earlier stage called {recorded}")
+        for index, is_base, needs_grad in written:
+            self._adopt(arguments[index]._base if is_base else arguments[index], origin(), needs_grad)
+        made: list[Tensor] = []
+
+        def on_leaf(leaf: list[Any]) -> Any:
+            if leaf[0] != "tensor":
+                return (arguments if leaf[0] == "argument" else made)[leaf[1]]
+            made.append(self._restore(origin(), *leaf[1:]))
+            return made[-1]
+
+        return tape.rebuild(description, on_leaf, self._plan.classes)
+
+    def _record(self, name: str, origin: Callable[[], Origin], arguments: Sequence[Any], compute: Any) -> Any:
+        tensors = [(index, each) for index, each in enumerate(arguments) if isinstance(each, Tensor)]
+        self._read([tensor for _, tensor in tensors], name)
+        versions = [(index, each, each._version) for index, each in tensors if not self._is_tracked(each)]
+        result, written = compute(), []
+        for index, tensor, version in versions:  # a local tensor that an event writes to becomes a result
+            for target in (tensor, tensor._base) if tensor._version != version else ():
+                if target is not None and target not in self._numbers:
+                    written.append((index, target is not tensor, self._needs_grad(target)))
+                    self._track(target, origin())
+        known = {id(each): ["argument", index] for index, each in enumerate(arguments)}
+        first = self._count
+
+        def on_tensor(tensor: Tensor) -> list[Any]:
+            known[id(tensor)] = ["again", self._count - first]
+            self._track(tensor, origin())
+            on_host = tensor.device.type != self._shell.device.type
+            return ["tensor", tape.dtype_name(tensor.dtype), tuple(tensor.shape), on_host, self._needs_grad(tensor)]
+
+        self._events.append((name, written, tape.describe(result, known, on_tensor, self._plan.classes)))
+        return result
+
+    def _needs_grad(self, tensor: Tensor) -> bool:
+        return tensor.requires_grad or self._may_need_grad
+
+    def _read(self, tensors: Sequence[Tensor], name: str) -> None:
+        """Check that an event that is about to be computed has real inputs."""
+        for tensor in tensors:
+            missing = self._absent.get(tensor) or self._shell.placeholders.get(id(tensor))
+            if missing is not None:
+                raise _other_path(f"needs {missing} for {name}, which the first batch did not need at this point")
+
+    def _track(self, tensor: Tensor, origin: Origin, *, real: bool = True) -> None:
+        """Number an event's result, and keep it if a later stage reads such results, or nothing is known of them."""
+        self._numbers[tensor] = self._count
+        if not real:
+            self._absent[tensor] = f"a result of {origin.event}"
+        elif self._plan.last_read.get(origin, END) >= self._stop:
+            self._outgoing[self._count] = tensor
+        self._count += 1
+
+    def _restore(self, origin: Origin, dtype: str, shape: list[int], on_host: bool, needs_grad: bool) -> Tensor:
+        received = self._received.get(self._count)
+        if received is None:
+            tensor = self._shell.placeholder(shape, getattr(torch, dtype), on_host=on_host)
+        else:
+            tensor = received.cpu() if on_host else received
+            tensor = tensor if needs_grad else tensor.detach()
+        self._track(tensor, origin, real=received is not None)
+        return tensor
+
+    def _adopt(self, target: Tensor, origin: Origin, needs_grad: bool) -> None:
+        """Replay a write to a tensor that this stage has made for itself."""
+        received = self._received.get(self._count)
+        if received is not None:
+            target.copy_(received if needs_grad else received.detach())
+        self._track(target, origin, real=received is not None)
+
+
+def _without(tensors: Tensors, dropped: Sequence[bool]) -> list[Tensor]:
+    return [tensor for tensor, drop in zip(tensors, dropped, strict=True) if not drop]
+
+
+@contextmanager
+def _intercepting(interceptor: Any) -> Iterator[None]:
+    token = INTERCEPTOR.set(interceptor)
+    try:
+        yield
+    finally:
+        INTERCEPTOR.reset(token)
+
+
+def _call_hooks(module: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+    """Call a skipped module's forward hooks, by which transformers collects hidden states and router logits."""
+    for key, hook in module._forward_hooks.items():
+        with_kwargs = key in module._forward_hooks_with_kwargs
+        result = hook(module, args, kwargs, output) if with_kwargs else hook(module, args, output)
+        output = output if result is None else result
+
+
+def _call_site() -> tuple[str, int]:
+    """Return the file and line of the model's code that is calling a torch function."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and frame.f_code.co_filename.startswith((_TORCH, _HERE)):
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno
+
+
+def _other_path(what: str) -> UserError:
+    frames = [each for each in traceback.extract_stack() if not each.filename.startswith((_TORCH, _HERE))]
+    return UserError(
+        f"the forward takes another path than it was cut for: at {frames[-1].filename}:{frames[-1].lineno} it {what}; "
+        "make it call the same layers for every batch, or give the model as a list of blocks"
+    )

@@ -1,0 +1,140 @@
+"""The tape: the structure, shapes and Python values of each event's result, as JSON.
+
+    (hidden, None, 7)   ->   ["tuple", ["tensor", "float32", [8, 128, 768], false, true], null, 7]
+
+A result that is one of the call's arguments is recorded as such, so in-place operations keep their identity. Classes
+are recorded by name, and looked up only among those that this process has traced.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.errors import UserError
+
+_SCALARS = (bool, int, float, str, type(None))
+_SEQUENCES: Mapping[str, Callable[[Any], Any]] = {"tuple": tuple, "list": list, "size": torch.Size}
+_KINDS = {kind: name for name, kind in _SEQUENCES.items()}
+
+Description = Any  # a JSON value
+
+
+def leaves(value: Any) -> Iterator[Any]:
+    """Yield the tensors and other objects in nested tuples, lists, dicts and slices, skipping Python scalars."""
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, tuple | list):
+        for each in value:
+            yield from leaves(each)
+    elif isinstance(value, dict):
+        yield from leaves(list(value.values()))
+    elif isinstance(value, slice):
+        yield from leaves((value.start, value.stop, value.step))
+    elif not isinstance(value, _SCALARS):
+        yield value
+
+
+def tensors_in(value: Any) -> list[Tensor]:
+    """Return the tensors among the `leaves` of a value."""
+    return [each for each in leaves(value) if isinstance(each, Tensor)]
+
+
+def describe(
+    value: Any, known: Mapping[int, Description], on_tensor: Callable[[Tensor], Description], classes: dict[str, type]
+) -> Description:
+    """Describe a result.
+
+    Args:
+        known: id of an object -> its description, for arguments and tensors that were described before.
+        on_tensor: describes any other tensor.
+        classes: collects the classes of the containers.
+    """
+
+    def walk(value: Any) -> Description:
+        kind = type(value)
+        if kind in _SCALARS:
+            return value
+        if id(value) in known:
+            return known[id(value)]
+        if isinstance(value, Tensor):
+            return on_tensor(value)
+        if kind in _KINDS:
+            return [_KINDS[kind], *map(walk, value)]
+        if kind is torch.dtype:
+            return ["dtype", dtype_name(value)]
+        name = f"{kind.__module__}.{kind.__qualname__}"
+        if isinstance(value, tuple | dict) or dataclasses.is_dataclass(value):
+            classes.setdefault(name, kind)
+            items = value if isinstance(value, tuple) else (value if isinstance(value, dict) else vars(value)).items()
+            return ["object", name, *map(walk, items)]
+        return ["opaque", name]
+
+    return walk(value)
+
+
+def rebuild(description: Description, on_leaf: Callable[[list[Any]], Any], classes: Mapping[str, type]) -> Any:
+    """Rebuild a described result; `on_leaf` supplies tensors and arguments, in the order of their description."""
+    if not isinstance(description, list):
+        return description
+    kind = description[0]
+    if kind in _SEQUENCES:
+        return _SEQUENCES[kind]([rebuild(each, on_leaf, classes) for each in description[1:]])
+    if kind == "dtype":
+        return getattr(torch, description[1])
+    if kind not in ("object", "opaque"):
+        return on_leaf(description)
+    items = [rebuild(each, on_leaf, classes) for each in description[2:]]
+    known = classes.get(description[1]) if kind == "object" else None
+    return Unavailable(description[1]) if known is None else _instance(known, items)
+
+
+def _instance(kind: Any, items: Sequence[Any]) -> Any:
+    if issubclass(kind, tuple):
+        return kind(*items) if hasattr(kind, "_make") else kind(items)
+    if issubclass(kind, MutableMapping):  # transformers' outputs are dataclasses too
+        return kind(**dict(items)) if dataclasses.is_dataclass(kind) else kind(items)
+    made = object.__new__(kind)
+    vars(made).update(items)
+    return made
+
+
+class Unavailable:
+    """Stands for a result of an earlier stage that is neither a tensor nor a plain container."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __getattr__(self, attribute: str) -> Any:
+        if attribute.startswith("_"):
+            raise AttributeError(attribute)
+        raise UserError(
+            f"the forward reads `{attribute}` of a {self._name} that a layer of an earlier stage returned; let layers "
+            "return tensors in tuples, lists, dicts or dataclasses"
+        )
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def to_tensor(value: Description, device: torch.device) -> Tensor:
+    """Encode a tape as a uint8 tensor, which travels with the activations."""
+    text = bytearray(json.dumps(value, separators=(",", ":")).encode())
+    return torch.frombuffer(text, dtype=torch.uint8).to(device, non_blocking=True)
+
+
+def from_tensor(tensor: Tensor) -> Description:
+    """Decode a tape. The result is cached, so it must not be modified."""
+    return _parse(tensor.cpu().numpy().tobytes())
+
+
+@lru_cache(maxsize=16)
+def _parse(text: bytes) -> Description:
+    return json.loads(text)
