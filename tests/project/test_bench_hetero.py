@@ -78,6 +78,7 @@ def test_a_row_has_the_medians_of_the_rounds(bench: Any) -> None:
     assert bench.markdown([row]).splitlines()[-1] == "| 1x | preduce | 0.600 | 1.20 |  | 2.00 | 0.0% | 0.50 | 1.0% |"
 
 
+@pytest.mark.integration
 def test_the_scheduler_alone_runs_with_a_real_coordinator(bench: Any) -> None:
     options = bench.argparse.Namespace(steps=5)
     outcome = bench.schedule_alone(2.0, options)

@@ -141,6 +141,7 @@ def test_two_workers_form_a_group() -> None:
         assert one == two and one.members == (0, 1) and one.reason
 
 
+@pytest.mark.integration
 def test_a_whole_job_from_hello_to_bye() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     with job(address, stages=2, pipelines=2, even=True) as work:
@@ -482,6 +483,7 @@ def test_too_few_replicas_end_the_job() -> None:
 # --- the coordinator's own end
 
 
+@pytest.mark.integration
 def test_a_killed_coordinator_fails_everything_at_once() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     with job(address, heartbeat_timeout_s=60.0) as work:
@@ -498,6 +500,7 @@ def test_a_killed_coordinator_fails_everything_at_once() -> None:
     assert process.wait(SOON_S) == -signal.SIGKILL
 
 
+@pytest.mark.integration
 def test_a_frozen_coordinator_is_borne_for_a_while() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     try:
@@ -517,6 +520,7 @@ def test_a_frozen_coordinator_is_borne_for_a_while() -> None:
         process.wait()
 
 
+@pytest.mark.integration
 def test_a_silent_coordinator_is_lost() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     try:
@@ -546,6 +550,7 @@ def test_an_error_in_a_callback_reaches_who_waits() -> None:
             waiting.result(SOON_S)
 
 
+@pytest.mark.integration
 def test_the_coordinator_ends_when_nobody_ever_came() -> None:
     process, _ = spawn_coordinator(KEY, "127.0.0.1")
     assert process.stdin is not None
@@ -553,12 +558,14 @@ def test_the_coordinator_ends_when_nobody_ever_came() -> None:
     assert process.wait(SOON_S) == 0
 
 
+@pytest.mark.integration
 def test_sigterm_ends_it_with_status_0() -> None:
     process, _ = spawn_coordinator(KEY, "127.0.0.1")
     process.terminate()
     assert process.wait(SOON_S) == 0
 
 
+@pytest.mark.integration
 def test_sigterm_while_workers_need_it_is_a_failure() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     with job(address, pipelines=1) as work:

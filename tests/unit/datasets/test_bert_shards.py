@@ -101,6 +101,7 @@ def test_shards_named_test_are_validated_on(folder: Path) -> None:
     assert load(folder, validation=False).val is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
 def test_loader_processes_read_every_row_once_an_epoch(workers: int, folder: Path) -> None:
     train = load(folder, vocab_size=VOCABULARY).train
@@ -238,6 +239,7 @@ def change_row(path: Path, key: str, value: Any) -> None:
         file[key][1] = value
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [

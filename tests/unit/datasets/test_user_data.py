@@ -139,6 +139,7 @@ def test_loading_and_reading_leave_the_global_generators_alone():
     assert draws() == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", [1, 2])
 def test_loader_processes_read_the_same_samples_though_forked_while_a_stage_holds_the_generators(workers):
     train, plan = load("Noisy()").train, TrainSampler(size=24, batch_size=8)
