@@ -584,7 +584,7 @@ def test_a_mistake_is_one_line_and_status_2(tmp_path: Path) -> None:
     for flags, expected in (
         (("--optimizr", "sgd"), "run.py: error: unknown option --optimizr; did you mean --optimizer?"),
         (("--data_dir", "nowhere"), "run.py: error: --data_dir nowhere: no such directory"),
-        (("--arch", "rnn_lm", "--data", "epsilon"), "run.py: error: --data epsilon: not here; give one of"),
+        (("--arch", "rnn_lm", "--data", "epsilon"), "run.py: error: --data epsilon: not supported; give one of"),
     ):
         done = subprocess.run(
             [sys.executable, str(ROOT / "examples/chocosgd/run.py"), *flags],

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 import train_bert
 import train_resnet
 from heturun.__main__ import main as heturun
-from heturun.compare.storage import keep, read_comparison, read_run
+from heturun.compare.storage import read_comparison, read_run, save_comparison
 from pipeline.analysis.trace_replay import tell
 from pipeline.core.trace import write_chrome_trace
 from pipeline.errors import UserError
@@ -119,7 +119,7 @@ def test_metrics_are_read(run):
 
 def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
     folder = FIXTURES / "1cac1df" / "compare"
-    keep(tmp_path, read_comparison(folder))
+    save_comparison(tmp_path, read_comparison(folder))
     assert read(tmp_path / "results.json") == {"format": 1, **read(folder / "results.json")}
 
 
