@@ -307,7 +307,7 @@ def test_what_a_synchroniser_remembers_counts_where_there_are_replicas(tmp_path:
     def copies(pipelines: int) -> float:
         settings, counts = tiny_settings(tmp_path, sync="motef"), (len(costs),)
         plan = plan_run(settings, task, counts, pipelines=pipelines, elastic=pipelines > 1)
-        (memory,) = memory_check.worker_memories(plan, task, costs)
+        (memory,) = memory_check.estimate_workers(plan, task, costs)
         return memory.communication / memory.weights
 
     assert copies(1) == 0 and copies(2) >= 6 + 3

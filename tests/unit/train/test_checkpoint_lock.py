@@ -151,4 +151,4 @@ def test_a_folder_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
 
 
 def test_a_host_is_named_first() -> None:
-    assert OWNER.words == "process 4711 on w0, since 12:03:44" and " " in this_host()
+    assert OWNER.description == "process 4711 on w0, since 12:03:44" and " " in this_host()
