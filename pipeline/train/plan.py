@@ -33,6 +33,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.validator import validate
 from pipeline.settings import Settings
 from pipeline.stage.build import ties_of
+from pipeline.stage.optim.user import UserOptimizer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
@@ -77,6 +78,7 @@ class Task:
         listen: pipeline number -> an additional writer for the events of that pipeline's last stage.
         keep: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and the
             stage's weights, named as in `Stage.model_state`.
+        optimizer: the user's optimiser and scheduler, in place of those that the settings describe.
     """
 
     model: LayeredModel
@@ -88,6 +90,7 @@ class Task:
     pace: EmulatedTiming | None = None
     listen: Callable[[int], ScalarWriter] | None = None
     keep: Callable[[int, Mapping[str, Tensor]], None] | None = None
+    optimizer: UserOptimizer | None = None
 
     @cached_property
     def least_samples(self) -> int:
