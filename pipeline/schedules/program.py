@@ -116,7 +116,7 @@ def max_in_flight(schedule: Schedule, spec: PipelineSpec, worker: int) -> Mappin
     """Return the peak number of micro-batches in flight, for each stage of this worker.
 
     >>> from pipeline.schedules.orders import SCHEDULES
-    >>> max_in_flight(SCHEDULES["1f1b"], Shape(stages=4, microbatches=8), 1)
+    >>> max_in_flight(SCHEDULES["1f1b"], PipelineSpec(stages=4, microbatches=8), 1)
     {1: 3}
     """
     now, most = Counter[int](), Counter[int]()

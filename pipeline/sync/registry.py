@@ -319,7 +319,7 @@ STORES = ("local", "device", "nccl", "dist")  # MXNet's kvstore types, matched a
 def canonical_sync_name(given: str) -> str:
     """Return the registry's spelling of a name: `local-sgd` becomes `local_sgd`; FILE.py:NAME is unchanged.
 
-    >>> spelt("local-sgd"), spelt("ef_sign_sgd")
+    >>> canonical_sync_name("local-sgd"), canonical_sync_name("ef_sign_sgd")
     ('local_sgd', 'ef_sgd')
     """
     if is_plugin(given):
@@ -351,9 +351,8 @@ def momentum_order(given: Given) -> str:
 def resolve_local_steps(name: str, given: int | None = None) -> int:
     """Return the number of updates between two exchanges: `given`, or the synchroniser's default.
 
-    >>> resolve_local_steps("local_sgd"), resolve_local_steps("d_psgd"), resolve_local_steps("preduce"),
-    resolve_local_steps("sgp", 8)
-    (4, 1, 1, 8)
+    >>> [resolve_local_steps(name) for name in ("local_sgd", "d_psgd", "preduce")], resolve_local_steps("sgp", 8)
+    ([4, 1, 1], 8)
     """
     return given or (LOCAL_STEPS if name in LOCAL and name not in GOSSIPING else 1)
 

@@ -204,7 +204,7 @@ def test_eps_is_the_references_for_adamw_and_the_papers_for_lamb() -> None:
 
 def test_every_rule_that_may_be_chosen_is_there() -> None:
     (flag,) = (flag for flag in FLAGS if flag.field == "optimizer")
-    assert all(group_of(Settings(optimizer=name))["lr"] == 0.1 for name in flag.names("resnet"))
+    assert all(group_of(Settings(optimizer=name))["lr"] == 0.1 for name in flag.choices_for("resnet"))
 
 
 @pytest.mark.parametrize(("scale", "factor"), [("none", 1.0), ("linear", 12.0), ("sqrt", 12**0.5)])
