@@ -174,7 +174,7 @@ class NcclTransport(BaseTransport):
         if not self._arriving[source, channel]:
             raise RuntimeError(
                 f"{self._who} needs {CHANNELS[channel[0]]} {microbatch} from {self._who.name(source)}, and no exchange "
-                "has launched it: NCCL needs programs of a Shape(ordered=True)"
+                "has launched it: NCCL needs programs of a PipelineSpec(ordered=True)"
             )
         number, tensors, done = self._arriving[source, channel].popleft()
         if number != microbatch:
