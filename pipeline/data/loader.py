@@ -16,7 +16,7 @@ import multiprocessing
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
@@ -59,6 +59,13 @@ class Locatable(Protocol):
     """A data set that can name a sample's location, such as a file and row, for error messages."""
 
     def place(self, index: int, /) -> str: ...
+
+
+@runtime_checkable
+class Comparable(Protocol):
+    """Targets that say little about their samples, and offer other tensors for the check that all ranks agree."""
+
+    def compared(self, index: int, /) -> Batch: ...
 
 
 @runtime_checkable
@@ -272,11 +279,28 @@ class _BatchReader:
 
     def _one_by_one(self, keys: list[tuple[int, int]]) -> Batch:
         columns = zip(*map(self._one, keys), strict=True)
-        return tuple(self._stack(list(column)) for column in columns)
+        return tuple(self._stacked(list(column), keys) for column in columns)
+
+    def _stacked(self, column: list[Tensor], keys: list[tuple[int, int]]) -> Tensor:
+        try:
+            return self._stack(column)
+        except RuntimeError:
+            check_same_shapes(column, [index for _, index in keys])
+            raise
 
     def _one(self, key: tuple[int, int]) -> Batch:
         self._publish_index(key[1])
         return self._samples[key]
+
+
+def check_same_shapes(tensors: Sequence[Tensor], indices: Sequence[int], where: str = "") -> None:
+    """Raise `UserError` if the tensors of the samples `indices` cannot be stacked; `where` is their key in a sample."""
+    for index, tensor in zip(indices, tensors, strict=True):
+        if tensor.shape != tensors[0].shape:
+            raise UserError(
+                f"sample {indices[0]}{where} has shape {tuple(tensors[0].shape)}, but sample {index}{where} has "
+                f"{tuple(tensor.shape)}; give samples of one shape, or pad them with heturun.fit(..., collate=)"
+            )
 
 
 @dataclass(frozen=True)

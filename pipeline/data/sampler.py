@@ -23,6 +23,8 @@ from pipeline.core.stateless_rng import draw
 from pipeline.data.epochs import START_OF_DATA, DataPosition
 from pipeline.errors import UserError
 
+ENDLESS = 10**12  # the size of a stream that has no length
+
 
 class EpochOrder(Protocol):
     """Returns the order of all `size` samples in an epoch, (size,) int64."""
@@ -178,10 +180,17 @@ class TrainSampler:
 
     def indices(self, batch: int) -> list[int]:
         """Return the indices of this pipeline's samples in `batch`."""
-        full_order = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
-        order = full_order[self._before(batch) :]
-        chosen: list[int] = _slice(order, 0, self.batch_size, self.pipelines, self.pipeline).tolist()
+        start, length = self._span(batch)
+        if self.order is sequential_order:  # a stream may be too long for a tensor of its indices
+            return list(range(start, start + length))
+        order = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
+        chosen: list[int] = order[start : start + length].tolist()
         return chosen
+
+    def _span(self, batch: int) -> tuple[int, int]:
+        """Return the start in the epoch's order and the number of this pipeline's samples in `batch`."""
+        length = self.batch_length(batch)
+        return self._before(batch) + self.pipeline * length, length
 
     def microbatch_indices(self, batch: int, part: int) -> list[int]:
         """Return the indices of one of the batch's M micro-batches; never empty."""
@@ -200,8 +209,7 @@ class TrainSampler:
     def name(self, microbatch: int) -> int:
         """Return an ID that is unique over all pipelines and epochs: the number of samples before this micro-batch."""
         batch, part = divmod(microbatch, self.microbatches)
-        before = self.epoch(batch) * self.size + self._before(batch)
-        return before + self.pipeline * self.batch_length(batch) + self._bounds(batch, part)[0]
+        return self.epoch(batch) * self.size + self._span(batch)[0] + self._bounds(batch, part)[0]
 
     def _bounds(self, batch: int, part: int) -> tuple[int, int]:
         """Return a micro-batch's range within its batch, as torch.tensor_split divides it."""
@@ -253,7 +261,6 @@ class InterleavedSampler(TrainSampler):
         return self._rows._before(batch // self._teams)
 
     def _span(self, batch: int) -> tuple[int, int]:
-        """Return the start in the epoch's order and the number of this pipeline's samples in `batch`."""
         before, reader = self._before(batch), batch % self._teams * self.team + self.pipeline
         length, longer = divmod(min(self.batch_size * self.pipelines, self.size - before), self.pipelines)
         longer = longer if self.keep_tail else 0
@@ -261,16 +268,6 @@ class InterleavedSampler(TrainSampler):
 
     def batch_length(self, batch: int) -> int:
         return self._span(batch)[1]
-
-    def indices(self, batch: int) -> list[int]:
-        start, length = self._span(batch)
-        order = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
-        chosen: list[int] = order[start : start + length].tolist()
-        return chosen
-
-    def name(self, microbatch: int) -> int:
-        batch, part = divmod(microbatch, self.microbatches)
-        return self.epoch(batch) * self.size + self._span(batch)[0] + self._bounds(batch, part)[0]
 
 
 def interleaved_sampler(plan: TrainSampler, *, team: int = 1, keep_tail: bool = False) -> InterleavedSampler:

@@ -30,6 +30,7 @@ class Split:
 
     Attributes:
         places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
+        stream: whether the samples come from an iterable data set, and so are read in order by the training process.
     """
 
     inputs: Samples
@@ -39,6 +40,7 @@ class Split:
     vocab_size: int | None = None
     sequence_length: int | None = None
     places: int = 0
+    stream: bool = False
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -143,7 +143,7 @@ def _check_labels_repeat(given: str, reader: PairReader) -> None:
     for index in range(0, size, math.ceil(size / REPEATED_SAMPLES)):
         first = [label.clone() for label in reader.read(index)[1]]
         second = reader.read(index)[1]
-        if len(first) != len(second) or not all(map(_equal, first, second)):
+        if len(first) != len(second) or not all(map(same_values, first, second)):
             raise UserError(
                 f"--dataset {given}: sample {index} has another label each time it is read, so the first and the last "
                 "stage would not see the same sample; in __getitem__, draw from the global generators of torch, "
@@ -151,7 +151,8 @@ def _check_labels_repeat(given: str, reader: PairReader) -> None:
             )
 
 
-def _equal(one: Tensor, other: Tensor) -> bool:
+def same_values(one: Tensor, other: Tensor) -> bool:
+    """Whether two tensors are equal, NaNs included."""
     return one.shape == other.shape and bool(((one == other) | (one.isnan() & other.isnan())).all())
 
 
@@ -164,8 +165,7 @@ class PairReader:
 
     def __init__(self, pairs: Pairs, seed: int, split: int) -> None:
         self._pairs, self._seed, self._split = pairs, seed, split
-        self._kept: OrderedDict[tuple[int, int, int], Batch] = OrderedDict()  # by epoch, index and half
-        self._kept_bytes = 0
+        self._kept = KeptHalves()  # by epoch, index and half
 
     def __len__(self) -> int:
         return len(self._pairs)
@@ -182,25 +182,33 @@ class PairReader:
             return self.read(key)[which]
         epoch, index = epoch_and_index(key)
         with generator_lock():
-            kept = self._take((epoch, index, which))
+            kept = self._kept.take((epoch, index, which))
             if kept is not None:
                 return kept
             sample = self.read(key)
-            self._keep((epoch, index, 1 - which), sample[1 - which])
+            self._kept.keep((epoch, index, 1 - which), sample[1 - which])
             return sample[which]
 
-    def _take(self, name: tuple[int, int, int]) -> Batch | None:
+
+class KeptHalves:
+    """Inputs or labels that were read with their other half, and wait to be asked for; the oldest are dropped."""
+
+    def __init__(self) -> None:
+        self._kept: OrderedDict[Hashable, Batch] = OrderedDict()
+        self._kept_bytes = 0
+
+    def take(self, name: Hashable) -> Batch | None:
         half = self._kept.pop(name, None)
         if half is not None:
             self._kept_bytes -= _size_bytes(half)
         return half
 
-    def _keep(self, name: tuple[int, int, int], half: Batch) -> None:
-        self._take(name)
+    def keep(self, name: Hashable, half: Batch) -> None:
+        self.take(name)
         self._kept[name] = tuple(tensor.clone() for tensor in half)  # a view would keep its whole storage alive
         self._kept_bytes += _size_bytes(half)
         while self._kept_bytes > KEPT_BYTES:
-            self._take(next(iter(self._kept)))
+            self.take(next(iter(self._kept)))
 
 
 def _size_bytes(half: Batch) -> int:

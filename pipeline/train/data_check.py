@@ -1,7 +1,7 @@
 """Check at the start of a job that all ranks have the same data.
 
 Every rank loads the data set by itself, and an index must mean the same sample on all of them. They compare the size of
-each split and a digest of some labels; no input is compared.
+each split and a digest of some labels. Inputs are compared only where labels travel with them, as in `heturun.fit`.
 """
 
 from __future__ import annotations
@@ -11,15 +11,17 @@ import math
 from typing import Any, NamedTuple
 
 from pipeline.core.stateless_rng import draw
+from pipeline.data.loader import Comparable
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
-from pipeline.train.plan import Split, Task
+from pipeline.train.plan import Split, Task, is_stream
 
 COMPARED_LABELS = 100  # per split
 TOLERANCE = 1e-4  # of fractional labels, which two hosts may compute with different rounding
 _REMEDY = (
     "all ranks need the same samples in the same order: copy the same files to every host, and in a data set of your "
-    "own sort listings and sets, and seed every generator that it creates"
+    "own sort listings and sets, and seed every generator that it creates; in a script, seed what makes, splits "
+    "or shuffles the data: torch.manual_seed(0) before random_split, seed=0 in train_test_split and shuffle"
 )
 
 
@@ -44,9 +46,10 @@ def fingerprint(split: Split | None) -> DataFingerprint:
     digest, checksum, magnitude = hashlib.sha256(), 0.0, 0.0
     if split is None:
         return DataFingerprint(0, digest.hexdigest(), checksum, magnitude)
-    for index in _compared_indices(split.size):
+    targets = split.targets
+    for index in _compared_indices(min(split.size, COMPARED_LABELS) if is_stream(split) else split.size):
         try:
-            labels = split.targets[0, index]
+            labels = targets.compared(index) if isinstance(targets, Comparable) else targets[0, index]
         except UserError:  # a damaged sample is reported by the stage that needs it
             labels = ()
         for label in labels:

@@ -6,7 +6,7 @@ from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
 from pipeline.data.loader import DeviceNormalisable
 from pipeline.data.loader_tuning import default_loader_workers
-from pipeline.train.plan import RunPlan, Task
+from pipeline.train.plan import RunPlan, Task, is_stream
 
 
 def input_ranks(world: World) -> list[int]:
@@ -22,6 +22,8 @@ def input_ranks(world: World) -> list[int]:
 
 def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *, elastic: bool) -> int:
     """Return the number of processes that read this rank's inputs: `given` (--workers), else the default."""
+    if is_stream(task.train):  # each process would read all of it, and many streams shard themselves by process
+        return 0
     if given is not None:
         return given
     return default_loader_workers(

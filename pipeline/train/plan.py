@@ -18,7 +18,7 @@ from pipeline.core.log import STDOUT, get_logger
 from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
 from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
-from pipeline.data.sampler import EpochOrder, TrainSampler
+from pipeline.data.sampler import ENDLESS, EpochOrder, TrainSampler, sequential_order
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
@@ -56,6 +56,11 @@ class Split(Protocol):
     def targets(self) -> Samples: ...
     @property
     def size(self) -> int: ...
+
+
+def is_stream(split: Split) -> bool:
+    """Whether a split comes from an iterable data set, and must be read in order."""
+    return getattr(split, "stream", False)
 
 
 @dataclass(frozen=True)
@@ -151,6 +156,7 @@ def plan_run(
     """
     position = START_OF_DATA if resume is None else resume.position
     if not settings.evaluate:
+        _check_stream(settings, task.train)
         stored = {} if resume is None else resume.settings
         settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
         if warning := staleness_warning(settings, settings, stages=len(counts)):
@@ -191,6 +197,16 @@ def plan_run(
         least=least,
         resume=resume,
     )
+
+
+def _check_stream(settings: Settings, train: Split) -> None:
+    if train.size == ENDLESS and settings.max_steps is None:
+        raise UserError("the training data are a stream without a length; give --max-steps (max_steps= in Python)")
+    if is_stream(train) and settings.partition_data != "random":
+        raise UserError(
+            f"--partition-data {settings.partition_data} picks samples by index, but the training data are a stream; "
+            "give a map-style data set"
+        )
 
 
 def _check_deadlock_free(schedule: Schedule, shape: PipelineSpec, step_schedule: StepSchedule) -> None:
@@ -297,9 +313,9 @@ def samples_read(settings: Settings, size: int, *, pipelines: int) -> int:
 
 
 def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team: int) -> EpochOrder | None:
-    """Return the sample order that gives each team of pipelines its own partition; None for --partition-data random."""
+    """Return the sample order that gives each team of pipelines its own partition; None for a random order."""
     if settings.partition_data == "random":
-        return None
+        return sequential_order if is_stream(train) else None
     if settings.partition_data == "fixed":  # which does not look at the labels
         labels = torch.zeros(train.size, dtype=torch.int64)
     elif (first := train.targets[0][0]).numel() != 1:

@@ -1,0 +1,129 @@
+"""Collate a user's samples into a batch of tensors: by stacking them, or by the user's own function."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from numbers import Number
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from pipeline.data.loader import check_same_shapes
+from pipeline.errors import UserError
+
+Collate = Callable[[list[Any]], Any]
+
+
+class Collator:
+    """Turns samples into a batch.
+
+    Text columns cannot travel between stages. They are left out, unless the user's own function may need them.
+
+    Args:
+        collate: the user's function; None stacks the samples and never pads them.
+        model: a model that computes its own loss. If it takes `labels`, a column `label` is passed under that name.
+    """
+
+    def __init__(self, collate: Collate | None, model: nn.Module | None = None) -> None:
+        if collate is not None and not callable(collate):
+            raise UserError(f"collate is {collate!r:.60}; give a function from a list of samples to a batch")
+        of_transformers = type(collate).__module__.startswith("transformers.")
+        self._drops_text = collate is None or of_transformers
+        self._collate = _with_global_generator(collate) if of_transformers else collate
+        parameters = () if model is None else inspect.signature(model.forward).parameters
+        self._renames_label = "labels" in parameters and "label" not in parameters
+
+    def __call__(self, samples: Sequence[Any], indices: Sequence[int]) -> Any:
+        """Return the batch of `samples`, whose `indices` in the data set are named in errors."""
+        rows = [self._row(sample) for sample in samples]
+        batch = stack_samples(rows, indices) if self._collate is None else _with_tensors(self._collate(rows))
+        if self._renames_label and isinstance(batch, dict) and "labels" not in batch:
+            return {"labels" if key == "label" else key: value for key, value in batch.items()}
+        return batch
+
+    def _row(self, sample: Any) -> Any:
+        if not isinstance(sample, Mapping):
+            return sample
+        if not self._drops_text or all(map(_is_text, sample.values())):
+            return copy.copy(sample)  # collators pop keys
+        return {key: value for key, value in sample.items() if not _is_text(value)}
+
+
+def _with_global_generator(collate: Any) -> Any:
+    """Return a collator of transformers without its own generator, whose state would differ between the stages."""
+    if getattr(collate, "seed", None) is None or not hasattr(collate, "generator"):
+        return collate
+    twin = copy.copy(collate)
+    twin.seed = twin.generator = None
+    return twin
+
+
+def _is_text(value: Any) -> bool:
+    return isinstance(value, str) or (isinstance(value, list) and bool(value) and _is_text(value[0]))
+
+
+def _with_tensors(batch: Any) -> Any:
+    """Convert a batch's NumPy arrays to tensors, and its mappings to dicts."""
+    if isinstance(batch, Mapping):
+        return {key: _with_tensors(value) for key, value in batch.items()}
+    if isinstance(batch, tuple | list):
+        return _sequence_like(batch, [_with_tensors(each) for each in batch])
+    return torch.as_tensor(batch) if isinstance(batch, np.ndarray) and batch.dtype.kind in "biufc" else batch
+
+
+def _sequence_like(original: Any, items: list[Any]) -> Any:
+    return type(original)(*items) if hasattr(original, "_make") else tuple(items)
+
+
+def stack_samples(samples: Sequence[Any], indices: Sequence[int], where: str = "") -> Any:
+    """Stack samples as torch's `default_collate` does, except that a list of numbers is one tensor.
+
+    Raises:
+        UserError: the samples differ in keys or shapes, or hold something other than numbers.
+    """
+    first = samples[0]
+    for index, sample in zip(indices, samples, strict=True):
+        if _outline(sample) != _outline(first):
+            raise UserError(
+                f"sample {indices[0]}{where} is {_outline(first)}, but sample {index}{where} is {_outline(sample)}; "
+                "give samples of one form, or collate=, a function from a list of samples to a batch"
+            )
+    if first is None:
+        return None
+    if isinstance(first, Mapping):
+        return {key: stack_samples([each[key] for each in samples], indices, f"{where}[{key!r}]") for key in first}
+    if isinstance(first, tuple | list) and not _is_numbers(first):
+        parts = [stack_samples([each[n] for each in samples], indices, f"{where}[{n}]") for n in range(len(first))]
+        return _sequence_like(first, parts)
+    tensors = [_as_tensor(sample, f"sample {index}{where}") for index, sample in zip(indices, samples, strict=True)]
+    check_same_shapes(tensors, indices, where)
+    return torch.stack(tensors)
+
+
+def _outline(value: Any) -> str:
+    if isinstance(value, Mapping):
+        return f"a dict of {', '.join(sorted(map(str, value)))}"
+    if isinstance(value, tuple | list) and not _is_numbers(value):
+        return f"a sequence of {len(value)}"
+    return "None" if value is None else "a value"
+
+
+def _is_numbers(value: Any) -> bool:
+    """Whether this is a list of numbers, or of such lists, as Hugging Face's data sets return a tensor."""
+    return isinstance(value, list) and all(
+        isinstance(each, Number) or _is_numbers(each) for each in value[:1] + value[-1:]
+    )
+
+
+def _as_tensor(value: Any, name: str) -> Tensor:
+    try:
+        return torch.as_tensor(value)
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise UserError(
+            f"{name} is a {type(value).__name__} that cannot become a tensor ({value!r:.40}); convert it in the data "
+            "set, or give collate=, a function from a list of samples to a batch of tensors"
+        ) from error

@@ -1,0 +1,125 @@
+"""Count what the loss of a batch is a mean of, so that micro-batches can be weighted by it.
+
+    loss of the batch = sum of count(micro-batch) * loss(micro-batch) / sum of count(micro-batch)
+
+Whether a model shifts its labels, and which label it ignores, is observed in one forward: classes of the same name
+differ in it (GPT-2's causal model shifts them, BART's does not).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_map_only
+
+from pipeline.core.log import get_logger
+from pipeline.datasets.seeding import seeded_for_loading
+from pipeline.errors import UserError
+from pipeline.models.labels import IGNORE_INDEX
+from pipeline.models.replay.batch import Loss, input_and_label
+from pipeline.models.replay.units import alias, copy_modules
+
+logger = get_logger(__name__)
+
+Count = Callable[[Any], Any]  # batch -> a number
+
+
+@dataclass(frozen=True)
+class LabelCount:
+    """Counts the labels in `batch[key]` that are not ignored; if `shifted`, without the first of each sequence."""
+
+    key: Any
+    shifted: bool = False
+    ignored: int = IGNORE_INDEX
+
+    def __call__(self, batch: Any) -> int:
+        labels = batch[self.key][..., 1:] if self.shifted else batch[self.key]
+        return int((labels.long() != self.ignored).sum())
+
+
+def choose_count(model: nn.Module, example: Any, *, loss: Loss | None, count: Count | None) -> Count | None:
+    """Return `count`, else the function that suits the default loss; None if the loss is a mean over samples."""
+    if count is not None and not callable(count):
+        raise UserError(f"count is {count!r:.60}; give a function from a batch to what its loss is a mean of")
+    if count is not None or loss is not None:
+        return count
+    if (pair := input_and_label(model, example)) is not None:
+        keys = reversed(example) if isinstance(example, Mapping) else [1]
+        return LabelCount(next(key for key in keys if example[key] is pair[1])) if _is_tensor(pair[1]) else None
+    if not isinstance(example, Mapping):
+        return None
+    key = next((key for key in ("shift_labels", "labels", "label", "targets") if _is_tensor(example.get(key))), None)
+    if key is None or example[key].is_floating_point():
+        return None
+    if key == "shift_labels" or example[key].dim() < 2:
+        return LabelCount(key)
+    return _observed_count(model, example, key)
+
+
+def checked_count(count: Count, batch: Any) -> float:
+    """Return `count(batch)`, or raise `UserError` if it is not one number of 0 or more."""
+    value = count(batch)
+    try:
+        number = float(value)
+    except (TypeError, ValueError, RuntimeError):
+        number = math.nan
+    if not 0 <= number < math.inf:
+        shown = " ".join(repr(value).split())
+        raise UserError(f"count returns {shown:.60}; return one number of 0 or more, such as the batch's tokens")
+    return number
+
+
+def _is_tensor(value: Any) -> bool:
+    return isinstance(value, Tensor)
+
+
+class _LossCalls(TorchFunctionMode):
+    """Records the targets and the ignored label of each cross-entropy, and whether there is a CTC loss."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.targets: list[tuple[Tensor, int]] = []
+        self.ctc = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func in (F.cross_entropy, F.nll_loss):
+            target = args[1] if len(args) > 1 else kwargs["target"]
+            self.targets.append((target, kwargs.get("ignore_index", IGNORE_INDEX)))
+        self.ctc |= func is F.ctc_loss
+        return func(*args, **kwargs)
+
+
+def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str) -> Count | None:
+    """Run the model on labels that are 1 in the first position only, and see whether a 1 reaches the loss."""
+    marked = torch.zeros_like(example[key])
+    marked[..., 0] = 1
+    device = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
+    calls = _LossCalls()
+    if not any(parameter.is_meta for parameter in model.parameters()):
+        batch = tree_map_only(Tensor, lambda tensor: tensor.to(device, copy=True), {**example, key: marked})
+        twin = copy_modules(model, alias).eval()
+        try:
+            with seeded_for_loading(0), torch.no_grad(), calls:
+                twin(**batch)
+        except Exception as error:  # `cut` reports a model that fails on the real labels, too
+            logger.debug("the model fails on marked labels, so its class decides whether they are shifted: %r", error)
+    if calls.ctc:
+        return None
+    if not calls.targets:
+        return LabelCount(key, shifted=_is_causal(model))
+    target, ignored = max(calls.targets, key=lambda call: call[0].numel())
+    return LabelCount(key, shifted=not bool((target == 1).any()), ignored=ignored)
+
+
+def _is_causal(model: nn.Module) -> bool:
+    """Whether the outermost model of transformers in `model` generates text without an encoder."""
+    inner: Any = next((module for module in model.modules() if hasattr(type(module), "can_generate")), None)
+    return inner is not None and inner.can_generate() and not getattr(inner.config, "is_encoder_decoder", False)

@@ -1,0 +1,170 @@
+"""Read an iterable data set by index, so that samplers, checkpoints and dispatch treat it as an unshuffled data set.
+
+    stream        0 1 2 3 4 5 6 7 8 9 ...       2 pipelines, batches of 2
+    pipeline 0    0 1 . . 4 5 . . 8 9           . read and skipped
+    pipeline 1    . . 2 3 . . 6 7 . .
+
+Every reader iterates over the whole stream under the same seeds, and a resumed run skips to its position.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from PIL.Image import Image
+from torch import Tensor
+from torch.utils.data import IterableDataset
+
+from pipeline.core.log import get_logger
+from pipeline.data.sampler import ENDLESS
+from pipeline.datasets.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
+from pipeline.errors import UserError
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+WINDOW_BYTES = 64 << 20  # of recent samples, at first
+VALIDATION_BYTES = 2 << 30  # the most that a validation stream may hold
+_SAMPLE_BYTES = 4096  # the least that a sample is taken to cost
+_END = object()
+
+
+def is_stream(data: Any) -> bool:
+    """Whether a data set can only be iterated over. Hugging Face's streams have a `__getitem__`, for columns."""
+    indexed = hasattr(data, "__getitem__") and hasattr(data, "__len__")
+    return isinstance(data, IterableDataset) or (isinstance(data, Iterable) and not indexed)
+
+
+class StreamReader:
+    """The training samples of a stream, by epoch and index.
+
+    Inputs and targets are read at different times, so recent samples are kept. Going back further starts the stream
+    again, and doubles what is kept. A stream without a length is one epoch of `ENDLESS` samples: it starts again
+    whenever it ends.
+    """
+
+    def __init__(self, stream: Iterable[Any], seed: int) -> None:
+        self._stream, self._seed = stream, seed
+        try:
+            self._size = len(stream)  # type: ignore[arg-type]
+        except (TypeError, NotImplementedError):
+            self._size = ENDLESS
+        self._iterator: Iterator[Any] | None = None
+        self._epoch = self._next = self._passes = 0
+        self._recent: deque[tuple[Any, int]] = deque()  # the samples before `_next`, with their bytes
+        self._bytes, self._most_bytes = 0, WINDOW_BYTES
+
+    def __len__(self) -> int:
+        return self._size
+
+    def read(self, epoch: int, index: int) -> Any:
+        """Return a sample.
+
+        Raises:
+            UserError: the stream ends before it, or would have to start again and cannot.
+        """
+        position = epoch * self._size + index
+        with generator_lock():
+            behind = self._epoch * self._size + self._next - position
+            if behind > len(self._recent):
+                self._most_bytes *= 2
+            if self._iterator is None or behind > len(self._recent) or epoch > self._epoch + 1:
+                self._recent.clear()
+                self._bytes = 0
+                self._begin_epoch(epoch)
+            elif epoch > self._epoch:
+                while self._next < self._size and self._size - self._next <= len(self._recent):
+                    self._advance()  # another stage or pipeline of this process may still need the epoch's end
+                if self._next < self._size:
+                    self._recent.clear()
+                    self._bytes = 0
+                self._begin_epoch(epoch)
+            while self._epoch * self._size + self._next <= position:
+                self._advance()
+            return self._recent[position - self._epoch * self._size - self._next][0]
+
+    def _begin_epoch(self, epoch: int) -> None:
+        self._epoch, self._next = epoch, 0
+        self._begin_pass(epoch)
+
+    def _begin_pass(self, number: int) -> None:
+        if self._iterator is self._stream and not isinstance(self._stream, IterableDataset):
+            raise UserError(
+                "the training data are an iterator, which cannot start again for another pass; give an IterableDataset "
+                "whose __iter__ makes a new one, or train for fewer steps"
+            )
+        self._passes = number
+        with seeded_for_sample(self._seed, TRAIN, (number, ENDLESS)):
+            if hasattr(self._stream, "set_epoch"):  # Hugging Face's streams then shuffle differently
+                self._stream.set_epoch(number)
+            self._iterator = iter(self._stream)
+
+    def _advance(self) -> None:
+        sample = self._take()
+        if sample is _END and self._size == ENDLESS and self._next:
+            self._begin_pass(self._passes + 1)
+            if self._passes == 1:
+                logger.info(f"the stream has ended after {self._next} samples, and starts again")
+            sample = self._take()
+        if sample is _END:
+            expected = "give one that has samples" if self._size == ENDLESS else f"its length says {self._size}"
+            raise UserError(f"the training stream ends after {self._next} samples; {expected}")
+        self._next += 1
+        self._recent.append((sample, size := _size_bytes(sample)))
+        self._bytes += size
+        while self._bytes > self._most_bytes and len(self._recent) > 1:
+            self._bytes -= self._recent.popleft()[1]
+
+    def _take(self) -> Any:
+        assert self._iterator is not None
+        with seeded_for_sample(self._seed, TRAIN, (self._epoch, self._next)):
+            return _snapshot(next(self._iterator, _END))
+
+
+def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
+    """Return all samples of a validation stream, which the pipelines divide among themselves.
+
+    Raises:
+        UserError: it is endless, or too large to hold.
+    """
+    samples, total = list[Any](), 0
+    with seeded_for_sample(seed, VALIDATION, 0):
+        for sample in stream:
+            samples.append(_snapshot(sample))
+            total += _size_bytes(sample)
+            if total > VALIDATION_BYTES:
+                raise UserError(
+                    f"the validation stream is held in memory, and has not ended after {len(samples)} samples; give a "
+                    "part of it, such as stream.take(1000), or a map-style data set"
+                )
+    return samples
+
+
+def _snapshot(sample: Any) -> Any:
+    """Copy a sample's tensors and containers: a stream may fill the same buffer again, or yield views of large ones."""
+    if isinstance(sample, Tensor):
+        return sample.clone()
+    if type(sample) is dict:
+        return {key: _snapshot(value) for key, value in sample.items()}
+    if type(sample) is tuple:
+        return tuple(map(_snapshot, sample))
+    return sample.copy() if isinstance(sample, list | np.ndarray) else sample
+
+
+def _size_bytes(sample: Any) -> int:
+    return max(_SAMPLE_BYTES, _content_bytes(sample))
+
+
+def _content_bytes(value: Any) -> int:
+    if isinstance(value, Mapping):
+        return sum(map(_content_bytes, value.values()))
+    if isinstance(value, list) and value and isinstance(value[0], int | float):
+        return len(value) * sys.getsizeof(value[0])
+    if isinstance(value, tuple | list):
+        return sum(map(_content_bytes, value))
+    if isinstance(value, Image):
+        return value.width * value.height * len(value.getbands())
+    return int(getattr(value, "nbytes", 0)) or sys.getsizeof(value)
