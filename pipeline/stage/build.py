@@ -15,6 +15,7 @@ from pipeline.models.layered import LayeredModel, build_selected, tie
 from pipeline.models.module_copies import private_copy
 from pipeline.models.shared import SharedParameter, check_shared_norms, shared_parameters, with_all_ties
 from pipeline.schedules.pipeline_spec import PipelineSpec, worker_of
+from pipeline.stage.optim.bound import OptimizerBinder
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import BlockModule, Chunk, OptimizerFactory, Stage, StageOptions
 from pipeline.stage.tied_weights import Tie
@@ -64,7 +65,7 @@ def make_stage(
     model: LayeredModel,
     counts: Sequence[int],
     worker: int,
-    optimizer: OptimizerFactory,
+    optimizer: OptimizerFactory | OptimizerBinder,
     *,
     seed: int,
     criterion: Criterion | None,

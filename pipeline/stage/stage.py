@@ -27,8 +27,9 @@ from pipeline.models.replay.blocks import Segment, fused
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepared
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
+from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.loss_scaler import LossScaler
-from pipeline.stage.optim.state import fill_missing, momenta, reset
+from pipeline.stage.optim.state import fill_missing, momenta, reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.state_dict import BufferBackup, buffer_names, copied, floating_buffers, model_state
@@ -59,7 +60,7 @@ class Stage:
 
     Args:
         chunks: one per stage of the model that is held here, in order.
-        optimizer: builds a torch optimiser from one or two parameter groups.
+        optimizer: builds a torch optimiser from one or two parameter groups, or binds the user's to the weights.
         borrowed: full name here -> the owner's full name, for parameters that another worker owns.
         aliases: secondary names of tied parameters; never part of `model_state()`.
         owners: such a name -> the name under which the parameter is part of `model_state()`.
@@ -69,7 +70,7 @@ class Stage:
     def __init__(
         self,
         chunks: Sequence[Chunk],
-        optimizer: OptimizerFactory,
+        optimizer: OptimizerFactory | OptimizerBinder,
         *,
         device: torch.device,
         borrowed: dict[str, str] | None = None,
@@ -94,14 +95,12 @@ class Stage:
             self.modules, exclude=frozenset(borrowed or {}), owners=owners or {}, unfreezable=unfreezable
         )
         self._recomputes = any(may_recompute(module) for _, module in self.modules)
-        self._groups = _decay_groups(self.weights, self.options.decay_norm_and_bias)
-        leaves = self.weights.newest.leaves
-        self.optimizer = build_optimizer(
-            optimizer, [group | {"params": [leaves[i] for i in group["slots"]]} for group in self._groups]
-        )
-        self._states: list[dict[str, Any]] = [{} for _ in leaves]  # one per slot, common to all versions
-        self._leaves_of: dict[int, list[list[nn.Parameter]]] = {}
-        self._register_version(self.weights.newest)
+        self.user_optimizer: BoundOptimizer | None = None
+        if isinstance(optimizer, OptimizerBinder):
+            self.user_optimizer = optimizer.bind(self.weights)
+            self.optimizer = self.user_optimizer.optimizer
+        else:
+            self._build_optimizer(optimizer)
         self._sums = _RunningSums()
         scale = self.options.loss_scale if self.options.amp is torch.float16 else 1.0
         self.scaler = LossScaler(scale=scale, growth_interval=self.options.loss_scale_growth)
@@ -112,6 +111,16 @@ class Stage:
         self.skipped_updates = 0
         self.waited_s = 0.0  # time that the current forward has waited for weights
         self._seeded = SeededCaller(generators_of(device))
+
+    def _build_optimizer(self, factory: OptimizerFactory) -> None:
+        self._groups = _decay_groups(self.weights, self.options.decay_norm_and_bias)
+        leaves = self.weights.newest.leaves
+        self.optimizer = build_optimizer(
+            factory, [group | {"params": [leaves[i] for i in group["slots"]]} for group in self._groups]
+        )
+        self._states: list[dict[str, Any]] = [{} for _ in leaves]  # one per slot, common to all versions
+        self._leaves_of: dict[int, list[list[nn.Parameter]]] = {}
+        self._register_version(self.weights.newest)
 
     def _prepare(self, chunk: Chunk) -> None:
         """Apply the options to the chunk's blocks, and build their callables."""
@@ -318,10 +327,22 @@ class Stage:
         return True
 
     def update(self, learning_rate: float) -> None:
-        """Step the optimiser on the newest weights, and clear the gradients."""
-        weights = self.weights
+        """Step the optimiser on the newest weights, and clear the gradients.
+
+        A user's optimiser object keeps its own rates, whatever `learning_rate` is.
+        """
         self._check_still_frozen()
         self.make_writable()
+        if self.user_optimizer is None:
+            self._step_built_in(learning_rate)
+        else:
+            self.user_optimizer.step(learning_rate)
+        self.weights.forget_gradients()
+        self._commit_statistics()
+        self.updates += 1
+
+    def _step_built_in(self, learning_rate: float) -> None:
+        weights = self.weights
         leaves, gradients = weights.newest.leaves, tuple(weights.gradients)
         for group in self.optimizer.param_groups:
             group["lr"] = learning_rate
@@ -329,9 +350,6 @@ class Stage:
             self._step(leaves, gradients, range(len(leaves)))
         else:  # the gradients are still arriving from servers: the next forward steps each block as it reaches it
             weights.change(partial(self._step, leaves, gradients))
-        weights.forget_gradients()
-        self._commit_statistics()
-        self.updates += 1
 
     def _step(self, leaves: Sequence[Tensor], gradients: Sequence[Tensor | None], slots: Collection[int]) -> None:
         """Step the parameters in `slots`; the optimiser skips the others, since their `grad` is None."""
@@ -375,14 +393,19 @@ class Stage:
 
     def make_writable(self) -> None:
         """Make the newest weights safe to modify; micro-batches in flight keep their version."""
-        if self.weights.make_writable():
+        if self.weights.make_writable() and self.user_optimizer is None:
             self._follow_newest()
 
     @property
     def optimizer_states(self) -> list[dict[str, Any]]:
         """The live optimiser state of each parameter, after the last update."""
         self.weights.reach()
-        return self._states
+        return self._states if self.user_optimizer is None else self.user_optimizer.states()
+
+    @property
+    def optimizer_keys(self) -> frozenset[str] | None:
+        """The keys of the optimiser's state per parameter; None if they are unknown, as for a user's optimiser."""
+        return state_keys(self.optimizer) if self.user_optimizer is None else None
 
     def optimizer_tensors(self) -> list[Tensor]:
         """Return the optimiser's parameter-shaped state tensors (momentum, moments), in parameter order.
@@ -401,7 +424,7 @@ class Stage:
         return list(zip(self.weights.newest.leaves, self.optimizer_states, strict=True))
 
     def leaf_and_group(self, slot: int) -> tuple[nn.Parameter, dict[str, Any]]:
-        """Return a parameter's newest leaf, and its optimiser group."""
+        """Return a parameter's newest leaf, and its group in a built-in optimiser."""
         groups = zip(self._groups, self.optimizer.param_groups, strict=True)
         return self.weights.newest.leaves[slot], next(group for slots, group in groups if slot in slots["slots"])
 

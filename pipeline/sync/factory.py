@@ -7,6 +7,7 @@ from math import inf
 from types import MappingProxyType
 from typing import Any
 
+from pipeline.errors import UserError
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.config import AveragingConfig, CompressionConfig, SyncConfig
 from pipeline.sync.gradient.allreduce import AllReduce
@@ -101,6 +102,8 @@ def dist_sync(settings: SyncConfig) -> Synchroniser:
 
 def dist_async(settings: SyncConfig) -> Synchroniser:
     """Build the asynchronous parameter-server worker; the configured optimiser runs on the servers."""
+    if settings.optimizer not in OPTIMIZER_KEYS:
+        raise UserError(f"--optimizer {settings.optimizer} cannot run on parameter servers; choose --sync dist_sync")
     optimizer = {
         "name": settings.optimizer,
         "learning_rate": settings.learning_rate,

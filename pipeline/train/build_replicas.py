@@ -32,7 +32,6 @@ from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.reducer import SynchroniserReducer, averages_gradients
 from pipeline.replicas.static import StaticReplicas
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
-from pipeline.stage.optim.state import state_keys
 from pipeline.stage.stage import Stage
 from pipeline.sync import FullSynchroniser, make_synchroniser
 from pipeline.sync.config import AveragingConfig
@@ -164,7 +163,7 @@ def _elastic(
         ),
         on_rejoin=on_rejoin,
         timeout_s=world.timeout_s,
-        per_replica_momentum=mixes and state_keys(stage.optimizer) != frozenset(),
+        per_replica_momentum=mixes and stage.optimizer_keys != frozenset(),
         follows_team_leader=world.pipeline % settings.team > 0,
     )
     return SyncComponents(replicas, (SynchroniserState(sync, vector),))
@@ -224,7 +223,7 @@ def _early_gradients(stage: Stage, vector: StageVector, background: BackgroundRu
 
 def _updates_incrementally(stage: Stage, sync: FullSynchroniser) -> bool:
     """Return whether parameters can be updated one by one, as the synchroniser's result arrives."""
-    known = state_keys(stage.optimizer) is not None  # such optimisers treat each parameter separately
+    known = stage.optimizer_keys is not None  # such optimisers treat each parameter separately
     return sync.gives_early and known and len(stage.weights.newest.flats) == 1
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from pipeline.core.log import get_logger
 from pipeline.core.options.default import Default
 from pipeline.core.options.flags import option
+from pipeline.core.plugins import is_plugin
 from pipeline.settings import Settings
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.config import CompressionConfig
@@ -48,6 +49,8 @@ def with_sgd_defaults(settings: Settings, *, pipelines: int, synchronised: bool,
         value = float(stored[name]) if inherits else fresh
         if name == "momentum" and not value and (settings.nesterov or settings.sync_momentum == "quasi-global"):
             value = fresh = fresh or REDUCED_MOMENTUM  # these options need a momentum
+        if value == usual and is_plugin(settings.optimizer):  # it stays unset, so that the plugin's default holds
+            continue
         final[name] = value
         if value != fresh:
             kept[name] = value

@@ -6,6 +6,7 @@
     updates                                        made, skipped   per replica
     loss scale                                     scale ...       shared; float16 only
     plateau                                        best loss ...   shared; --lr-schedule plateau only
+    scheduler                                      its state_dict  shared; a user's torch scheduler only
     synchroniser   sync.<parameter>.<key>          steps ...       shared; error-feedback residuals per replica
 
 Tensors are named by parameter, so that a run with another partition finds its part. Shared state is equal on all
@@ -225,7 +226,7 @@ class OptimizerState:
             states[self._stage.weights.slot_of[parameter]][key] = tensor
 
 
-class _ValuesOnly:
+class ValuesOnly:
     """Base of the parts that have only values, all of them optional."""
 
     kinds: frozenset[str] = frozenset()
@@ -240,7 +241,7 @@ class _ValuesOnly:
         return {}
 
 
-class UpdatesState(_ValuesOnly):
+class UpdatesState(ValuesOnly):
     """The number of updates that the stage has made, and of those skipped after an overflow."""
 
     name, shared = "updates", False
@@ -255,7 +256,7 @@ class UpdatesState(_ValuesOnly):
         self._stage.updates, self._stage.skipped_updates = values.get("made", 0), values.get("skipped", 0)
 
 
-class LossScaleState(_ValuesOnly):
+class LossScaleState(ValuesOnly):
     """The dynamic loss scale of float16 training."""
 
     name, shared, kinds = "loss scale", True, frozenset({"loss scale"})
@@ -271,7 +272,7 @@ class LossScaleState(_ValuesOnly):
             self._scaler.scale, self._scaler.good_steps = values["scale"], values["good_steps"]
 
 
-class PlateauState(_ValuesOnly):
+class PlateauState(ValuesOnly):
     """The state of --lr-schedule plateau."""
 
     name, shared, kinds = "plateau", True, frozenset({"plateau"})

@@ -47,7 +47,7 @@ from pipeline.train.build_replicas import make_sync_components, plan_segments
 from pipeline.train.checkpointing.manager import CheckpointManager
 from pipeline.train.loader_setup import input_ranks, loader_workers
 from pipeline.train.lr.scheduler import LRScheduler
-from pipeline.train.lr.schedules import make_optimizer_factory
+from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Task
 from pipeline.train.stateful import (
     LossScaleState,
@@ -58,6 +58,7 @@ from pipeline.train.stateful import (
     UpdatesState,
     WeightsState,
 )
+from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
 from pipeline.train.validation import run_validation, validation_hooks
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Transport
@@ -148,6 +149,7 @@ class Trainer:
         started = perf_counter()
         self._intervals.append((self._segment_start, started))
         batches = self.batches = self.segments.sync_points[segment]
+        self.lr_scheduler.advance(self.step_schedule.updates_after(batches))
         end, stats = self.segments.batch_indices(segment)[1], self.replicas.sync_stats()
         self.log.stopped(batches, end, stats, pipeline=self.world.pipeline, samples=float(self.samples))
         self._log_traffic()
@@ -306,7 +308,7 @@ class Trainer:
             uneven=task.criterion.uneven,
         )
         self.replicas = components.replicas
-        self.lr_scheduler = LRScheduler(plan, task, pipelines=world.num_pipelines, add_up=collectives.sum_over_all)
+        self.lr_scheduler = self._make_lr_scheduler()
         self.cuda_timer = self._make_cuda_timer()
         self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step
         self.hooks = Hooks(
@@ -348,11 +350,11 @@ class Trainer:
             decay_norm_and_bias=not settings.no_decay_norm_bias,
             max_norm=settings.clip_grad_norm,
         )
-        return make_stage(
+        stage = make_stage(
             self.task.model,
             self.plan.counts,
             self.world.stage,
-            make_optimizer_factory(settings),
+            choose_optimizer(settings, self.task.optimizer, threads=self.world.identity.threads),
             seed=settings.seed,
             criterion=self.task.criterion,
             in_flight=schedules.max_in_flight(self.plan.schedule, spec, self.world.stage),
@@ -360,6 +362,15 @@ class Trainer:
             device=self.world.device,
             options=options,
         )
+        check_splittable(stage.user_optimizer, workers=spec.workers)
+        return stage
+
+    def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:
+        bound, add_up = self.stage.user_optimizer, self.collectives.sum_over_all
+        if bound is not None and bound.lr_factors is None:
+            return UserLRScheduler(bound, self.plan, self.task, add_up=add_up, guard=self.guard)
+        factor = bound.lr_factors[0] if bound is not None and bound.lr_factors else 1.0
+        return LRScheduler(self.plan, self.task, pipelines=self.world.num_pipelines, add_up=add_up, first_group=factor)
 
     def _make_cuda_timer(self) -> CudaTimer | None:
         if self.world.device.type != "cuda":
@@ -409,7 +420,7 @@ class Trainer:
             is_logging_rank=collectives.is_logging_rank,
             listeners=collectives.metrics_channel() if self.step_schedule.syncs_at_epoch_end else in_step,
             length=lambda batch_index: batches_per_index * self.sampler.batch_length(batch_index),
-            rate=self.lr_scheduler,
+            rate=self.lr_scheduler.logged,
             progress=self.progress,
             busy_s=lambda: self.executor.busy_s,
             device=str(self.world.device),
@@ -421,7 +432,9 @@ class Trainer:
 
 def _stage_states(stage: Stage) -> list[Stateful]:
     """Return the stage's stateful parts, in the order in which they are loaded."""
-    parts: list[Stateful] = [WeightsState(stage), OptimizerState(stage), UpdatesState(stage)]
+    bound = stage.user_optimizer
+    optimizer = OptimizerState(stage) if bound is None else UserOptimizerState(bound, stage.weights)
+    parts: list[Stateful] = [WeightsState(stage), optimizer, UpdatesState(stage)]
     if stage.options.amp is torch.float16:
         parts.append(LossScaleState(stage.scaler))
     return parts

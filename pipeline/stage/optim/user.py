@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Collection
 
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from pipeline.core.options.flags import option
+from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.errors import UserError
+from pipeline.stage.optim.bound import BoundOptimizer
+from pipeline.stage.optim.checks import check_optimizer
+from pipeline.stage.optim.copies import copy_optimizer
+from pipeline.stage.weights import Weights
 
 # The options of the built-in optimisers and schedules, which would have no effect on a user's objects.
 REPLACED_OPTIONS = (
@@ -20,16 +26,75 @@ REPLACED_OPTIONS = (
 
 
 class UserOptimizer:
-    """A user's optimiser with the names of its parameters, and its scheduler.
+    """A user's optimiser with the names of its parameters, and its scheduler; an `OptimizerBinder`.
 
     Args:
         model: the module on whose parameters the optimiser was built.
         optimizer: by default, the scheduler's.
         scheduler: stepped once per update, or once per validation if it is a `ReduceLROnPlateau`.
+
+    Raises:
+        UserError: the three do not belong together, or stages cannot use the optimiser or the scheduler.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer | None, scheduler: LRScheduler | None = None) -> None:
-        self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
+        if scheduler is not None:
+            _check_scheduler(scheduler)
+            optimizer = scheduler.optimizer if optimizer is None else optimizer
+        check_optimizer(optimizer)
+        assert optimizer is not None
+        if scheduler is not None and scheduler.optimizer is not optimizer:
+            raise UserError("the scheduler was built on another optimiser than the one given; build it on that one")
+        if not isinstance(model, nn.Module):
+            raise UserError(
+                f"an optimiser object needs the nn.Module that it was built on, and the model is a "
+                f"{type(model).__name__}; give the module, or --optimizer {PLUGIN_SYNTAX}"
+            )
+        self.optimizer, self.scheduler = optimizer, scheduler
+        self._parameters = dict(model.named_parameters(remove_duplicate=False))
+        self._check_parameters()
+
+    def _check_parameters(self) -> None:
+        known = set(self._parameters.values())
+        for number, group in enumerate(self.optimizer.param_groups):
+            foreign = next((each for each in group["params"] if each not in known), None)
+            if foreign is not None:
+                raise UserError(
+                    f"group {number} of the optimiser has a tensor of shape {tuple(foreign.shape)} that is not a "
+                    "parameter of the model; register it in the model, and build the optimiser after the last change "
+                    "to the model"
+                )
+
+    def copy(self) -> UserOptimizer:
+        """Return a copy with its own optimiser and scheduler, for one of several workers in a process."""
+        twin = copy.copy(self)
+        twin.optimizer, twin.scheduler = copy_optimizer(self.optimizer, self.scheduler)
+        return twin
+
+    def bind(self, weights: Weights) -> BoundOptimizer:
+        """Match a stage's weights with the optimiser's parameters by name, and free the state of other stages'."""
+        own = [self._parameters[slot.name] for slot in weights.slots]
+        held = {*own, *(self._parameters[name] for name in weights.frozen)}
+        for parameter in set(self._parameters.values()) - held:
+            self.optimizer.state.pop(parameter, None)
+        return BoundOptimizer(self.optimizer, weights, own, scheduler=self.scheduler)
+
+
+def _check_scheduler(scheduler: object) -> None:
+    if not isinstance(scheduler, LRScheduler):
+        raise UserError(
+            f"the scheduler is a {type(scheduler).__name__}; expected an object of torch.optim.lr_scheduler, such as "
+            "LambdaLR(optimizer, function)"
+        )
+    if isinstance(scheduler, ReduceLROnPlateau) and scheduler.mode != "min":
+        raise UserError(f'ReduceLROnPlateau has mode="{scheduler.mode}", but is given the validation loss; use "min"')
+
+
+def describe(optimizer: Optimizer, scheduler: LRScheduler | None) -> str:
+    """Return what must stay the same for stored state to fit, as in "AdamW (2 groups) and OneCycleLR"."""
+    groups = len(optimizer.param_groups)
+    schedule = "no scheduler" if scheduler is None else type(scheduler).__name__
+    return f"{type(optimizer).__name__} ({groups} group{'s' * (groups > 1)}) and {schedule}"
 
 
 def check_no_optimizer_options(given: Collection[str]) -> None:

@@ -23,14 +23,22 @@ class LRScheduler:
 
     Args:
         add_up: sums each value over all ranks; a collective.
+        first_group: the rate of the optimiser's first group, as a multiple of the schedule's.
 
     Attributes:
         stateful: its state for checkpoints; empty unless the schedule is plateau.
     """
 
     def __init__(
-        self, plan: RunPlan, task: Task, *, pipelines: int, add_up: Callable[[dict[str, float]], dict[str, float]]
+        self,
+        plan: RunPlan,
+        task: Task,
+        *,
+        pipelines: int,
+        add_up: Callable[[dict[str, float]], dict[str, float]],
+        first_group: float = 1.0,
     ) -> None:
+        self._first_group = first_group
         self._settings, self._step_schedule = plan.settings, plan.step_schedule
         self._means, self._add_up = task.criterion.means, add_up
         self._schedule = make_learning_rate(
@@ -45,6 +53,13 @@ class LRScheduler:
     def __call__(self, update: int) -> float:
         return self._schedule(update - self._step_schedule.shift) * self._state.plateau.scale
 
+    def logged(self, update: int) -> float:
+        """Return the rate that the log shows for an update."""
+        return self(update) * self._first_group
+
+    def advance(self, updates: int) -> None:
+        """Do nothing: unlike a torch scheduler, these schedules need no stepping."""
+
     def after_validation(self, batches: int, sums: dict[str, float]) -> str:
         """Pass in this rank's validation sums; a collective. Return a message if the learning rate falls, else ""."""
         if not self.stateful or not self._counts_for_plateau(batches):
@@ -57,7 +72,7 @@ class LRScheduler:
         self._state.plateau = before.after(self._means(total)["loss"], patience=patience, factor=factor)
         if self._state.plateau.scale == before.scale:
             return ""
-        lr = self(self._step_schedule.updates_after(batches))
+        lr = self.logged(self._step_schedule.updates_after(batches))
         return f"no better loss in {before.waited + 1} validation(s): the learning rate falls to {lr:g}"
 
     def _counts_for_plateau(self, batches: int) -> bool:

@@ -16,6 +16,7 @@ from types import MappingProxyType
 
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.options.piecewise_lr import Piece, lr_at, parse_lr_pieces
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
@@ -34,7 +35,12 @@ POLY_POWER = 2.0
 
 
 def make_optimizer_factory(settings: SyncConfig) -> OptimizerFactory:
-    """Return the factory of the run's optimiser; if parameter servers update, one that only stashes the gradients."""
+    """Return the factory of the run's optimiser; if parameter servers update, one that only stashes the gradients.
+
+    For a plugin, which `PluginOptimizer` builds, it is AdamW: a stand-in for estimates of time and memory.
+    """
+    if is_plugin(settings.optimizer):
+        return make_optimizer("adamw", learning_rate=settings.learning_rate)
     if make_synchroniser(settings).updates_elsewhere:
         return GradientStash
     if momentum_before_compression(settings):

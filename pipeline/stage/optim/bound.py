@@ -1,0 +1,134 @@
+"""An optimiser that was built on other parameter objects than the leaves that a stage trains.
+
+    between steps    param_groups: the user's parameters, all of them       state[user's parameter]
+    during step()    param_groups: the newest leaves of this stage          state[leaf]
+
+So the object stays a normal torch optimiser: its owner may change, add or save groups, and use it again afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Protocol, runtime_checkable
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from pipeline.errors import UserError
+from pipeline.stage.optim.checks import needs_closure
+from pipeline.stage.optim.state import STEP
+from pipeline.stage.weights import Weights
+
+
+class BoundOptimizer:
+    """Steps `optimizer` on a stage's weights.
+
+    Args:
+        parameters: per slot of `weights`, the object by which the optimiser knows the parameter.
+        scheduler: the optimiser's; the trainer steps it.
+        lr_factors: per group, its rate as a multiple of the run's; None if the groups' rates are not the run's to set.
+    """
+
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        weights: Weights,
+        parameters: Sequence[Tensor],
+        *,
+        scheduler: LRScheduler | None = None,
+        lr_factors: Sequence[float] | None = None,
+    ) -> None:
+        self.optimizer, self.scheduler, self.lr_factors = optimizer, scheduler, lr_factors
+        self._weights, self._parameters = weights, tuple(parameters)
+        self._slot_of = {parameter: slot for slot, parameter in enumerate(parameters)}
+        self._placed: object = None  # the `optimizer.state` whose tensors are on the stage's device
+        # The schedule may advance before this worker's first step: after an overflow, or on a slow pipeline.
+        vars(optimizer)["_opt_called"] = True
+
+    def groups(self) -> dict[int, dict[str, Any]]:
+        """Return the group of each slot that is in one."""
+        pairs = ((parameter, group) for group in self.optimizer.param_groups for parameter in group["params"])
+        return {self._slot_of[parameter]: group for parameter, group in pairs if parameter in self._slot_of}
+
+    def states(self) -> list[dict[str, Any]]:
+        """Return the live state of each slot; that of a parameter in no group is empty."""
+        groups, state = self.groups(), self.optimizer.state
+        found = [state[parameter] if slot in groups else {} for slot, parameter in enumerate(self._parameters)]
+        if state is not self._placed:  # at first, and after `load_state_dict`
+            self._placed, leaves = state, self._weights.newest.leaves
+            for slot, group in groups.items():
+                found[slot].update({key: _placed(key, each, leaves[slot], group) for key, each in found[slot].items()})
+        return found
+
+    def step(self, learning_rate: float) -> None:
+        """Call the optimiser's `step` once, hooks included, with the accumulated gradients on the newest weights.
+
+        Raises:
+            UserError: it asks for a closure.
+        """
+        weights = self._weights
+        if self.lr_factors is not None:
+            for group, factor in zip(self.optimizer.param_groups, self.lr_factors, strict=True):
+                group["lr"] = learning_rate * factor
+        gradients, version = weights.all_gradients(), weights.newest
+        for leaf, gradient in zip(version.leaves, gradients, strict=True):
+            leaf.grad = gradient
+        try:
+            with self._holding(version.leaves):
+                self.optimizer.step()
+        except (AssertionError, RuntimeError, TypeError, ValueError) as error:
+            if "closure" in str(error).lower():
+                raise needs_closure(self.optimizer) from error
+            raise
+        for leaf in version.leaves:
+            leaf.grad = None
+        weights.reclaim(version)  # hand-written optimisers assign to `parameter.data`
+
+    @contextmanager
+    def _holding(self, leaves: Sequence[Tensor]) -> Iterator[None]:
+        """Make the optimiser see these leaves in place of its parameters, and no parameter of another stage."""
+        self.states()
+        groups, state = self.optimizer.param_groups, self.optimizer.state
+        own = [{key: group[key] for key in ("params", "param_names") if key in group} for group in groups]
+        pairs = [(self._parameters[slot], leaves[slot]) for slot in self.groups()]
+        for group, lists in zip(groups, own, strict=True):
+            slots = [self._slot_of.get(parameter) for parameter in lists["params"]]
+            group["params"] = [leaves[slot] for slot in slots if slot is not None]
+            if "param_names" in lists:
+                named = zip(lists["param_names"], slots, strict=True)
+                group["param_names"] = [name for name, slot in named if slot is not None]
+        for parameter, leaf in pairs:
+            state[leaf] = state.pop(parameter)
+        try:
+            yield
+        finally:
+            for parameter, leaf in pairs:
+                state[parameter] = state.pop(leaf, {})
+            for group, lists in zip(groups, own, strict=True):
+                group.update(lists)
+
+
+@runtime_checkable
+class OptimizerBinder(Protocol):
+    """Provides a stage's optimiser once its weights exist; an alternative to an `OptimizerFactory`."""
+
+    def bind(self, weights: Weights) -> BoundOptimizer: ...
+
+
+def _placed(key: str, value: Any, leaf: Tensor, group: dict[str, Any]) -> Any:
+    """Return a state entry on the device, and in the memory format, in which a step of `leaf` needs it."""
+    if not isinstance(value, Tensor):
+        return value
+    if value.is_meta:
+        raise UserError(
+            "the optimiser has state on the meta device, which has no values; choose one that creates its state in "
+            "its first step, such as AdamW"
+        )
+    if key == STEP and not (group.get("fused") or group.get("capturable")):
+        return value
+    if value.shape == leaf.shape and value.stride() != leaf.stride():
+        return torch.empty_like(leaf.detach(), dtype=value.dtype).copy_(value)
+    return value.to(leaf.device)

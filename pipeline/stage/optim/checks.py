@@ -1,0 +1,95 @@
+"""Check that a user's optimiser can be split over stages, each of which steps it on its own parameters."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from pipeline.errors import UserError
+from pipeline.models.global_rng import seeded
+from pipeline.stage.optim.copies import copy_optimizer
+
+PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
+PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
+REMEDY = "choose one that updates each parameter by itself, such as AdamW"
+
+
+def needs_closure(optimizer: Optimizer) -> UserError:
+    """Return the error for an optimiser that evaluates the model itself."""
+    return UserError(
+        f"{type(optimizer).__name__} needs a closure that evaluates the whole model, which a pipeline stage does not "
+        f"have; {REMEDY}"
+    )
+
+
+def check_optimizer(optimizer: object) -> None:
+    """Raise `UserError` unless this is a torch optimiser that steps its `param_groups` from dense gradients alone."""
+    name = type(optimizer).__name__
+    if not isinstance(optimizer, Optimizer):
+        given = f"the class {optimizer.__name__}" if isinstance(optimizer, type) else f"a {name}"
+        raise UserError(
+            f"the optimiser is {given}; expected one torch.optim.Optimizer object, as in "
+            "torch.optim.AdamW(model.parameters())"
+        )
+    arguments = list(inspect.signature(type(optimizer).step).parameters.values())[1:]
+    required = any(each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD for each in arguments)
+    if required or isinstance(optimizer, torch.optim.LBFGS):
+        raise needs_closure(optimizer)
+    if isinstance(optimizer, torch.optim.SparseAdam):
+        raise UserError(f"{name} needs sparse gradients, and a stage makes all gradients dense; choose Adam")
+    for attribute, value in vars(optimizer).items():
+        if attribute not in ("state", "param_groups") and _holds_parameters(value):
+            raise UserError(
+                f"{name} holds parameters or another optimiser in `{attribute}`, outside its param_groups, where "
+                f"training cannot update them; {REMEDY}"
+            )
+
+
+def _holds_parameters(value: Any) -> bool:
+    if isinstance(value, Mapping):
+        return any(map(_holds_parameters, (*value, *value.values())))
+    if isinstance(value, list | tuple | set):
+        return any(map(_holds_parameters, value))
+    return isinstance(value, nn.Parameter | Optimizer)
+
+
+def check_independent_updates(optimizer: Optimizer) -> None:
+    """Raise `UserError` if the update of one parameter depends on others, as with a global norm or step size.
+
+    torch's own optimisers are known. Of any other, two copies step small stand-in parameters, half of which differ
+    between the two: the other half must come out the same. The caller holds the lock of the random generators.
+    """
+    if type(optimizer).__module__.startswith("torch.optim."):
+        return
+    try:
+        first, second = _probe(optimizer, 1.0), _probe(optimizer, -300.0)
+    except Exception:  # it runs only on a GPU or on its real shapes; any other error comes again in the first step
+        return
+    if not all(torch.allclose(a, b, rtol=0, atol=0, equal_nan=True) for a, b in zip(first, second, strict=True)):
+        raise UserError(
+            f"{type(optimizer).__name__} needs all parameters at once (the update of one depends on the others), but "
+            f"each stage has only its own; {REMEDY}, and clip with --clip-grad-norm"
+        )
+
+
+def _probe(optimizer: Optimizer, scale: float) -> list[Tensor]:
+    """Step a copy on two stand-ins per group, the second of them multiplied by `scale`; return the first ones."""
+    probe, _ = copy_optimizer(optimizer, None, fresh=True)
+    groups = [group for group in probe.param_groups if group["params"]]
+    with seeded(0):
+        gradients = {}
+        for group in groups:
+            shape = [min(size, PROBE_WIDTH) for size in max(group["params"], key=Tensor.dim).shape]
+            pair = {nn.Parameter(torch.randn(shape) * each * 1e-3): torch.randn(shape) * each for each in (1.0, scale)}
+            group.update(params=list(pair), lr=float(group["lr"]) or 1e-2)  # a warm-up starts at 0
+            gradients |= pair
+        for step in range(PROBE_STEPS):
+            for parameter, gradient in gradients.items():
+                parameter.grad = gradient * (1 + step % 3) + torch.randn_like(gradient)
+            probe.step()
+    return [group["params"][0].detach() for group in groups]

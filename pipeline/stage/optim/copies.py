@@ -1,0 +1,50 @@
+"""Copy an optimiser together with its scheduler.
+
+`copy.deepcopy` would copy the parameters too, and drop the hooks and the attributes of a subclass.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict, defaultdict
+from functools import partial
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from pipeline.errors import UserError
+
+SCHEDULER_MARK = "_wrapped_by_lr_sched"  # on the `step` that a scheduler has put on an optimiser object
+
+
+def copy_optimizer(
+    optimizer: Optimizer, scheduler: LRScheduler | None, *, fresh: bool = False
+) -> tuple[Optimizer, LRScheduler | None]:
+    """Return copies that share the parameter objects and hook functions with the originals, and nothing else.
+
+    Args:
+        fresh: leave out the state and the hooks.
+
+    Raises:
+        UserError: they cannot be copied.
+    """
+    cls, attributes = type(optimizer), dict(vars(optimizer))
+    problem = f"{cls.__name__} cannot be copied for workers that are threads"
+    if "step" in attributes and not hasattr(attributes.pop("step"), SCHEDULER_MARK) and not fresh:
+        raise UserError(f"{problem}, since its `step` was replaced; use a step hook, or leave out --launcher threads")
+    hooks = {name: attributes.pop(name) for name in list(attributes) if name.endswith("_hooks")}
+    if fresh:
+        attributes["state"] = defaultdict(dict)
+    twin = object.__new__(cls)
+    memo: dict[int, Any] = {id(each): each for group in optimizer.param_groups for each in group["params"]}
+    memo[id(optimizer)] = twin
+    try:
+        attributes, scheduler = copy.deepcopy((attributes, scheduler), memo)
+    except (TypeError, RuntimeError, copy.Error) as error:
+        raise UserError(f"{problem} ({error}); leave out --launcher threads") from None
+    step = partial(cls.step, twin)
+    setattr(step, SCHEDULER_MARK, True)
+    vars(twin).update(attributes, step=step)
+    vars(twin).update({name: OrderedDict() if fresh else copy.copy(each) for name, each in hooks.items()})
+    return twin, scheduler

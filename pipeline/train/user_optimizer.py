@@ -1,0 +1,170 @@
+"""A user's optimiser in a run, given as an object or by `--optimizer FILE.py:NAME`: its checks and its stored state.
+
+    optim.<parameter>.<key>            a state tensor, as for the built-in optimisers
+    optim.<parameter>.<key>-<dtype>    one whose dtype is not the usual one
+    optim.<parameter>.values-json      the parameter's other state, such as a step count that is an int, as UTF-8
+
+Only tensors are stored by every stage, which is why the last is one. The groups' options are values.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.core.plugins import is_plugin
+from pipeline.errors import UserError
+from pipeline.settings import Settings
+from pipeline.stage.optim.base import OptimizerFactory
+from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
+from pipeline.stage.optim.checks import check_independent_updates
+from pipeline.stage.optim.plugin import PluginOptimizer
+from pipeline.stage.optim.state import STEP, allocate_state
+from pipeline.stage.optim.user import UserOptimizer, describe
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.stage.weights import Weights
+from pipeline.sync import make_synchroniser
+from pipeline.sync.factory import momentum_before_compression
+from pipeline.train.checkpointing.json_state import decode, dtype_name, dtype_named, encode
+from pipeline.train.lr.schedules import make_optimizer_factory
+
+VALUES = "values-json"
+MEMBER_LISTS = ("params", "param_names")  # the entries of a group that are not options
+RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)  # their state starts at zero
+
+
+def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
+    """Raise `UserError` if the run has a user's optimiser, and a synchroniser that does the optimiser's work."""
+    if user is None and not is_plugin(settings.optimizer):
+        return
+    name = f"--optimizer {settings.optimizer}" if user is None else f"the {type(user.optimizer).__name__} object"
+    sync = f"--sync {settings.sync or settings.synchroniser}"
+    if settings.synchroniser == "dgc" or settings.sync == "ef_sign_sgd" or momentum_before_compression(settings):
+        raise UserError(
+            f"{sync} cannot use {name}: it applies SGD's momentum itself, before compression; choose --sync ef_sgd "
+            "without --momentum-order, or the built-in --optimizer sgd"
+        )
+    if settings.synchroniser == "dist_async" or make_synchroniser(settings).updates_elsewhere:
+        raise UserError(
+            f"{sync} cannot use {name}: its parameter servers make the updates; choose --sync dist_sync, or a "
+            "built-in --optimizer"
+        )
+    resettable = user is not None and isinstance(user.optimizer, RESETTABLE)
+    if settings.sync_momentum == "quasi-global" or (settings.sync_momentum == "reset" and not resettable):
+        raise UserError(
+            f"--sync-momentum {settings.sync_momentum} cannot rewrite the state of {name}; leave it out, or choose "
+            "the built-in --optimizer sgd"
+        )
+
+
+def choose_optimizer(
+    settings: Settings, user: UserOptimizer | None, *, threads: bool
+) -> OptimizerFactory | OptimizerBinder:
+    """Return the source of a stage's optimiser; workers that are `threads` get a copy each of a user's object."""
+    check_synchroniser(settings, user)
+    if user is not None:
+        return user.copy() if threads else user
+    return PluginOptimizer(settings) if is_plugin(settings.optimizer) else make_optimizer_factory(settings)
+
+
+def check_splittable(bound: BoundOptimizer | None, *, workers: int) -> None:
+    """Raise `UserError` if a pipeline has several `workers`, and the user's optimiser needs all parameters at once."""
+    if bound is not None and workers > 1:
+        with GENERATOR_LOCK:
+            check_independent_updates(bound.optimizer)
+
+
+def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, folder: str) -> None:
+    """Raise `UserError` unless a checkpoint with these `states` has the same kind of optimiser object as the run."""
+    stored = states.get(UserOptimizerState.name, {}).get("kind")
+    own = None if user is None else describe(user.optimizer, user.scheduler)
+    if stored != own:
+        built_in = "an optimiser chosen by --optimizer"
+        raise UserError(
+            f"{folder} was written with {stored or built_in}, this run has {own or built_in}; give the same, or "
+            "--init to load the weights only"
+        )
+
+
+class UserOptimizerState:
+    """The `Stateful` part for a user's optimiser: its state by parameter name, and the options of its groups."""
+
+    name, shared = "optimizer", False
+    kinds: frozenset[str] = frozenset()
+
+    def __init__(self, bound: BoundOptimizer, weights: Weights) -> None:
+        self._bound, self._weights, self._optimizer = bound, weights, bound.optimizer
+        self._is_plugin = bound.lr_factors is not None
+        # A plugin's options come from the command line; only what its steps add to a group is state.
+        self._configured = {key for group in bound.optimizer.param_groups for key in group if self._is_plugin}
+
+    def tensors(self) -> dict[str, Tensor]:
+        found, leaves = {}, self._weights.newest.leaves
+        for slot, leaf, state in zip(self._weights.slots, leaves, self._bound.states(), strict=True):
+            others = {}
+            for key, value in state.items():
+                if isinstance(value, Tensor) and isinstance(key, str) and key.isidentifier():
+                    usual = value.dtype == (torch.float32 if key == STEP else leaf.dtype)
+                    found[f"optim.{slot.name}.{key}" + ("" if usual else f"-{dtype_name(value.dtype)}")] = value
+                else:
+                    others[key] = value
+            if others:
+                found[f"optim.{slot.name}.{VALUES}"] = self._as_bytes(others, slot.name)
+        return found
+
+    def _as_bytes(self, values: dict[Any, Any], parameter: str) -> Tensor:
+        try:
+            return torch.frombuffer(bytearray(json.dumps(encode(values, strict=True)).encode()), dtype=torch.uint8)
+        except TypeError as error:
+            raise UserError(
+                f"the state of {type(self._optimizer).__name__} for {parameter}: {error}; keep only tensors, numbers "
+                "and containers of them in it"
+            ) from None
+
+    def values(self) -> dict[str, Any]:
+        kind = None if self._is_plugin else describe(self._optimizer, self._bound.scheduler)
+        common = {key: value for key, value in self._optimizer.state.items() if not isinstance(key, Tensor)}
+        return {"kind": kind, "groups": encode(self._options()), "common": encode(common)}
+
+    def _options(self) -> list[dict[str, Any]]:
+        skipped = {*MEMBER_LISTS, *self._configured}
+        return [{key: each[key] for key in each if key not in skipped} for each in self._optimizer.param_groups]
+
+    def accepts(self, kind: str) -> bool:
+        return kind.startswith("optim.")
+
+    def load_targets(self, shapes: Mapping[str, torch.Size]) -> dict[str, Tensor]:
+        groups, leaves, targets = self._bound.groups(), self._weights.newest.leaves, {}
+        for name, shape in shapes.items():
+            parameter, _, entry = name.removeprefix("optim.").rpartition(".")
+            slot = self._weights.slot_of.get(parameter, -1)
+            if not name.startswith("optim.") or slot not in groups:
+                continue
+            if entry == VALUES:
+                targets[name] = torch.zeros(shape, dtype=torch.uint8)
+            else:
+                key, _, dtype = entry.partition("-")
+                target = allocate_state(key, shape, leaves[slot], groups[slot])
+                targets[name] = target.to(dtype_named(dtype)) if dtype else target
+        return targets
+
+    def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
+        states, device = self._bound.states(), self._weights.device
+        for state in states:
+            state.clear()
+        for name, tensor in tensors.items():
+            parameter, _, entry = name.removeprefix("optim.").rpartition(".")
+            state = states[self._weights.slot_of[parameter]]
+            if entry == VALUES:
+                state.update(decode(json.loads(tensor.numpy().tobytes()), device=device))
+            else:
+                state[entry.partition("-")[0]] = tensor
+        if values:
+            stored = decode(values["groups"], like=self._options(), device=device)
+            for group, options in zip(self._optimizer.param_groups, stored, strict=False):
+                group.update(options)
+            self._optimizer.state.update(decode(values["common"], device=device))
