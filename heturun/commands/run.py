@@ -59,6 +59,7 @@ def parser() -> Parser:
     add = result.add_argument_group("fault tolerance").add_argument
     add("--max-restarts", type=int, default=0, metavar="N", help="elastic jobs: restarts per pipeline (default: 0)")
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
+    add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
     add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")
 
     add = result.add_argument_group("advanced").add_argument
@@ -107,6 +108,8 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     """Parse a command line and plan its processes; raise `UserError` if that is not possible."""
     options = parser().parse_args(argv)
     _check(options)
+    if options.grace is not None:
+        options.env = [*options.env, f"HETURUN_GRACE={options.grace:g}"]
     command = [word for i, word in enumerate(options.command) if i or word != "--"]
     if "--placement=auto" in command or ("--placement", "auto") in pairwise(command):
         if options.print:
@@ -220,6 +223,9 @@ def _check(options: argparse.Namespace) -> None:
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         raise UserError(f"--timeout {options.timeout:g}: expected seconds above 0")
     check_limit("--timeout", options.timeout or 0, MAX_TIMEOUT_S)
+    if options.grace is not None and not 0 <= options.grace < float("inf"):
+        raise UserError(f"--grace {options.grace:g}: expected 0 or more seconds")
+    check_limit("--grace", options.grace or 0, MAX_TIMEOUT_S)
     if options.identity is not None and not options.identity.is_file():
         raise UserError(f"-i {options.identity}: no such file; give the private key, e.g. ~/.ssh/id_ed25519")
     if options.command in ([], ["--"]):

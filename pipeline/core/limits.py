@@ -28,6 +28,7 @@ OPTION_LIMITS = {  # of the training scripts, by the field of `Settings`
     "image_size": 16_384,
     "sequence_length": 10**7,
     "timeout": MAX_TIMEOUT_S,
+    "grace": MAX_TIMEOUT_S,
     "heartbeat_timeout": MAX_TIMEOUT_S,
 }
 MAX_INTEGER = 2**64 - 1  # any other whole number

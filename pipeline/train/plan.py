@@ -256,7 +256,7 @@ def _step_schedule(
         accumulate=settings.accumulate,
         max_updates=settings.max_steps,
         validate_every=0 if task.val is None else settings.validate_every,
-        checkpoint_every=settings.checkpoint_every if settings.checkpoint or task.keep else None,
+        checkpoint_every=settings.checkpoint_steps if settings.checkpoint or task.keep else None,
         syncs_at_epoch_end=syncs_at_epoch_end,
         start=data.first_batch,
         made=0 if resume is None else resume.updates,

@@ -425,7 +425,7 @@ class Trainer:
             busy_s=lambda: self.executor.busy_s,
             device=str(self.world.device),
             run_name=collectives.agree_on_run_name(run_name(self.settings.name, now=datetime.now())),
-            resumed=self.settings.resume is not None or collectives.joined_late,  # append to what others have written
+            resumed=self.plan.resume is not None or collectives.joined_late,  # append to what others have written
             own_writer=None if self.task.listen is None else self.task.listen(self.world.pipeline),
         )
 

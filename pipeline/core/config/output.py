@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
+from pipeline.core.options.value_parsers import duration_s, parse_interval
 from pipeline.errors import UserError
+
+DEFAULT_GRACE_S = 25.0  # Slurm and Kubernetes send SIGKILL 30 s after SIGTERM
+GRACE_VARIABLE = "HETURUN_GRACE"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,7 +21,16 @@ class CheckpointConfig(Config):
     checkpoint: str | None = flag(
         None, "save a checkpoint in DIR after every epoch", group="checkpoints", metavar="DIR"
     )
-    checkpoint_every: int = flag(0, "also save a checkpoint every N steps; 0: only after epochs", ge=0)
+    checkpoint_every: int | str = flag(
+        0,
+        "also save a checkpoint every N steps, or at intervals such as 90s, 15m or 2h; 0: only after epochs",
+        convert=parse_interval,
+        metavar="N|TIME",
+        ge=0,
+    )
+    grace: float | None = flag(
+        None, "seconds allowed for saving after SIGTERM or SIGUSR1 (default: heturun's, else 25)", metavar="S", ge=0
+    )
     keep: int = flag(3, "number of checkpoints to keep", metavar="K", ge=1)
     checkpoint_errors: str = flag(
         "warn",
@@ -24,12 +38,17 @@ class CheckpointConfig(Config):
         choices=("warn", "stop"),
     )
     resume: str | None = flag(
-        None, "resume from the newest checkpoint in DIR; without DIR, in that of --checkpoint", metavar="DIR", const=""
+        None,
+        "resume from the newest checkpoint in DIR; without DIR, from that of --checkpoint if there is one",
+        metavar="DIR",
+        const="",
     )
     export: str | None = flag(None, "write the trained weights to FILE as safetensors", metavar="FILE")
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if isinstance(self.checkpoint_every, str):
+            object.__setattr__(self, "checkpoint_every", parse_interval(self.checkpoint_every))
         if self.checkpoint_every and self.checkpoint is None:
             raise UserError("--checkpoint-every needs --checkpoint DIR, the directory to save to")
         if self.resume == "" and self.checkpoint is None:
@@ -39,6 +58,21 @@ class CheckpointConfig(Config):
     def resume_directory(self) -> str | None:
         """The directory to resume from, or None for a fresh start; a bare --resume means that of --checkpoint."""
         return self.checkpoint if self.resume == "" else self.resume
+
+    @property
+    def checkpoint_steps(self) -> int:
+        """The updates between two checkpoints; 0 unless --checkpoint-every is a number."""
+        return 0 if isinstance(self.checkpoint_every, str) else self.checkpoint_every
+
+    @property
+    def checkpoint_interval_s(self) -> float | None:
+        """The seconds between two checkpoints; None unless --checkpoint-every is a time."""
+        return duration_s(self.checkpoint_every) if isinstance(self.checkpoint_every, str) else None
+
+    @property
+    def grace_s(self) -> float:
+        """The seconds allowed for saving after a signal: --grace, else the launcher's, else 25."""
+        return float(os.environ.get(GRACE_VARIABLE) or DEFAULT_GRACE_S) if self.grace is None else self.grace
 
 
 @dataclass(frozen=True, kw_only=True)

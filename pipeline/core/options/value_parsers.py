@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from pipeline.core.options.units import AmbiguousUnit, bytes_per_second
 from pipeline.errors import UserError
 
@@ -14,6 +16,31 @@ def parse_bandwidth(text: str) -> float:
         raise UserError(f"--bandwidth {text}: {error}") from None
     except ValueError:
         raise UserError(f"--bandwidth {text}: expected bytes per second, as in 1e9, 12.3GB or 10Gbit") from None
+
+
+def duration_s(text: str) -> float | None:
+    """Return the seconds of a time such as '90s', '15m', '1.5h' or '1h30m'; None if the text is not one.
+
+    >>> duration_s("1h30m"), duration_s("15min"), duration_s("15")
+    (5400.0, 900.0, None)
+    """
+    part = r"(\d+(?:\.\d+)?|\.\d+)(s|min|m|h|d)"
+    if re.fullmatch(f"(?:{part})+", text) is None:
+        return None
+    unit_s = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
+    return sum(float(number) * unit_s[unit] for number, unit in re.findall(part, text))
+
+
+def parse_interval(text: str) -> int | str:
+    """Parse a number of steps; a time such as '15m' is checked, and stays text."""
+    if duration_s(text):
+        return text
+    try:
+        return int(text)
+    except ValueError:
+        raise UserError(
+            f"--checkpoint-every {text}: expected a number of steps, or a time above 0 such as 90s, 15m or 2h"
+        ) from None
 
 
 def parse_milestones(text: str) -> tuple[int, ...]:

@@ -75,6 +75,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "motef_lambda": 0.1,
         "replica_transport": "tcp",
         "log_level": None,
+        "grace": None,
         "device": None,
         "tf32": "cudnn",
         "cudnn_benchmark": "off",

@@ -20,6 +20,7 @@ from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 from pipeline.models.bert_config import read_shape, shape_of
 from pipeline.settings import Settings, default_settings, option
+from pipeline.train.checkpointing.directory import find_latest
 from pipeline.train.checkpointing.migrations import migrate_settings
 
 WEIGHTS = "its weights"
@@ -85,6 +86,12 @@ class ResumeState:
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> ResumeState:
         return cls(values["folder"], DataPosition(*values["position"]), values["updates"], values.get("settings", {}))
+
+
+def starts_afresh(settings: Settings) -> bool:
+    """Return whether a bare --resume finds no checkpoint, as at the first start of a job that may be requeued."""
+    bare = settings.resume == "" and not settings.evaluate
+    return bare and settings.checkpoint is not None and find_latest(settings.checkpoint) is None
 
 
 def find_resume_state(directory: str, settings: Settings, *, samples: int | None) -> ResumeState:
