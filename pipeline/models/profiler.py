@@ -164,21 +164,48 @@ def block_sizes(
 
     Kernels differ between devices in what they save, so a measured profile is more accurate.
     """
-    costs, blocks = [], scratch_blocks(model)
+    blocks = scratch_blocks(model)
     try:
         with (
             _random_state_kept(torch.device("cpu")),
             FakeTensorMode(allow_non_fake_inputs=True),  # the targets are real tensors
         ):  # unlike meta tensors, fake ones select the real kernels
-            tensors = model.sample(batch)
-            for index, built in enumerate(blocks):
-                block, module = model.blocks[index], _AsAStage(model, index, built).train()
-                finish = loss if index == len(model.blocks) - 1 else None
-                kept, more = _memory(module, tensors, autocast, finish)
-                tensors = _as_leaves(_forward(module, _as_leaves(tensors), autocast, None)[0])
-                costs.append(_sizes(block.name, module, tensors, kept, more))
+            return _sizes_of_blocks(model, blocks, batch, autocast, loss)
     except (AssertionError, NotImplementedError, RuntimeError, ValueError, TypeError):
         return None
+
+
+def extrapolated_sizes(model: LayeredModel, *, batch: int, autocast: torch.dtype | None = None) -> list[BlockCost]:
+    """Measure each block's memory for 2 and 4 real samples, and extend it linearly to `batch`; all times are 0."""
+
+    def measured(size: int) -> list[BlockCost]:
+        with _random_state_kept(torch.device("cpu")):
+            return _sizes_of_blocks(model, scratch_blocks(model), size, autocast, None)
+
+    def extended(two: BlockCost, four: BlockCost) -> BlockCost:
+        sizes = {
+            name: getattr(four, name) + max(0, getattr(four, name) - getattr(two, name)) * (batch - 4) // 2
+            for name in ("output_bytes", "activation_bytes", "workspace_bytes")
+        }
+        return replace(four, **sizes)
+
+    return measured(batch) if batch <= 4 else list(map(extended, measured(2), measured(4)))
+
+
+def _sizes_of_blocks(
+    model: LayeredModel,
+    blocks: Iterable[nn.Module],
+    batch: int,
+    autocast: torch.dtype | None,
+    loss: Callable[[Tensors], Tensor] | None,
+) -> list[BlockCost]:
+    costs, tensors = [], model.sample(batch)
+    for index, built in enumerate(blocks):
+        block, module = model.blocks[index], _AsAStage(model, index, built).train()
+        finish = loss if index == len(model.blocks) - 1 else None
+        kept, more = _memory(module, tensors, autocast, finish)
+        tensors = _as_leaves(_forward(module, _as_leaves(tensors), autocast, None)[0])
+        costs.append(_sizes(block.name, module, tensors, kept, more))
     return costs
 
 

@@ -15,6 +15,7 @@ an event. Everything else (masks, positions, rotary tables) each stage computes 
     trace.py   one forward per mode finds the order of the units, the possible cuts, and the tensors that cross them
     run.py     replays, computes and records events; `tape.py` is their format
     blocks.py  the blocks that the engine sees, and the segment that runs a stage's blocks in one forward
+    meta.py    stands in for the weights of a model that is built on the meta device
     check.py   compares the cut model with the whole one
     cut.py     puts these together as a `LayeredModel`
 """

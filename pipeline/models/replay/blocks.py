@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from pipeline.models.boundary import Tensors
 from pipeline.models.replay.batch import BatchFormat, Loss
+from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.run import Run
 from pipeline.models.replay.shell import Shell
@@ -23,7 +24,9 @@ class Recipe:
 
     Attributes:
         template: a private copy of the module tree, whose parameters share their memory with the user's.
-        weight: returns a block's own tensor for one of the template's.
+
+    Args:
+        stored: the values of the parameters for which the template has only stand-ins.
     """
 
     def __init__(
@@ -32,9 +35,12 @@ class Recipe:
         plan: Plan,
         batches: BatchFormat,
         loss: Loss,
-        weight: Callable[[Tensor], Tensor] = alias,
+        stored: Stored | None = None,
     ) -> None:
-        self.template, self.plan, self.batches, self.loss, self.weight = template, plan, batches, loss, weight
+        self.template, self.plan, self.batches, self.loss = template, plan, batches, loss
+        self._readers = {
+            id(each): stored[name] for name, each in template.named_parameters() if stored and name in stored
+        }
         self._paths: dict[int, list[str]] = {}
         for path, module in template.named_modules(remove_duplicate=False):
             self._paths.setdefault(id(module), []).append(path)
@@ -46,7 +52,10 @@ class Recipe:
 
     @contextmanager
     def instance(self, seed: int = 0) -> Iterator[None]:
-        """Context in which built blocks share tied tensors with each other, and no tensor object with other blocks."""
+        """Context in which built blocks share tied tensors with each other, and no tensor object with other blocks.
+
+        Stored weights are read only in it; blocks that are built to be inspected keep the stand-ins.
+        """
         token = self._instance.set({})
         try:
             yield
@@ -57,10 +66,10 @@ class Recipe:
         """Build a block whose state has the names that it has in the model."""
         block, contents = ReplayBlock(self, index), self.plan.contents[index]
         memo = self._instance.get()
-        memo = self._inspected if memo is None else memo
+        memo, weight = (self._inspected, alias) if memo is None else (memo, self._initial_value)
         for path in contents.units:
             original = self.template.get_submodule(path)
-            unit = copy_modules(original, self.weight, memo)
+            unit = copy_modules(original, weight, memo)
             for other in self._paths[id(original)]:
                 parent, _, name = other.rpartition(".")
                 if not self._is_inside_a_unit(parent):
@@ -69,9 +78,16 @@ class Recipe:
             path, _, attribute = name.rpartition(".")
             holder, original = _node(block, path), getattr(self.template.get_submodule(path), attribute)
             if attribute not in holder._parameters and attribute not in holder._buffers:
-                tensor = memo[id(original)] = memo[id(original)] if id(original) in memo else self.weight(original)
-                (holder._parameters if isinstance(tensor, nn.Parameter) else holder._buffers)[attribute] = tensor
+                tensor = memo[id(original)] = memo[id(original)] if id(original) in memo else weight(original)
+                if isinstance(tensor, nn.Parameter):
+                    holder._parameters[attribute] = tensor
+                else:
+                    holder._buffers[attribute] = tensor
         return block
+
+    def _initial_value(self, tensor: Tensor) -> Tensor:
+        read = self._readers.get(id(tensor))
+        return alias(tensor, None if read is None else read().to(tensor.dtype, copy=True))
 
     def _is_inside_a_unit(self, path: str) -> bool:
         return any(f"{path}.".startswith(f"{unit}.") for unit in self.plan.units)

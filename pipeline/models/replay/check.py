@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -12,10 +13,11 @@ from pipeline.models.boundary import Tensors, is_differentiable, writable
 from pipeline.models.global_rng import seeded
 from pipeline.models.replay.batch import loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
-from pipeline.models.replay.units import copy_modules
+from pipeline.models.replay.units import alias, copy_modules
 
 TOLERANCE, HALF_TOLERANCE = 1e-4, 5e-2  # relative to a tensor's largest magnitude
 NOISE = 1e-3  # of the largest gradient of all: smaller ones, such as those that should be 0, are compared to this
+FOLD = 16381  # values compared per gradient; a prime, so that a row, which may sum to 0, is spread over them
 
 Gradients = dict[str, Tensor]
 
@@ -47,17 +49,19 @@ def check_cut(recipe: Recipe) -> None:
 
 
 def _whole(recipe: Recipe, training: bool) -> tuple[Tensor, Gradients]:
-    model = copy_modules(recipe.template, recipe.weight).train(training)
+    model = copy_modules(recipe.template, alias).train(training)
+    gradients = _collect_gradients([model], recipe.template)
     with seeded(0):
         loss, _ = loss_and_metrics(recipe.loss(model, recipe.batches.unflatten(_example(recipe))))
         if loss.requires_grad:
             loss.backward()  # type: ignore[no-untyped-call]
-    return loss.detach(), _gradients([model])
+    return loss.detach(), gradients
 
 
 def _in_blocks(recipe: Recipe, training: bool) -> tuple[Tensor, Gradients]:
     with recipe.instance():
         blocks = [recipe.build(index).train(training) for index in range(len(recipe.plan.starts))]
+    gradients = _collect_gradients(blocks, recipe.template)
     boundaries: list[tuple[Tensors, Tensors]] = []
     with seeded(0):
         tensors = blocks[0](*_example(recipe))
@@ -70,19 +74,40 @@ def _in_blocks(recipe: Recipe, training: bool) -> tuple[Tensor, Gradients]:
         for sent, received in reversed(boundaries):
             pairs = [(a, b.grad) for a, b in zip(sent, received, strict=True) if a.requires_grad and b.grad is not None]
             if pairs:
-                torch.autograd.backward(*zip(*pairs, strict=True))
-    names = {id(parameter): name for name, parameter in recipe.template.named_parameters()}
-    first_name = {name: names[id(each)] for name, each in recipe.template.named_parameters(remove_duplicate=False)}
-    return tensors[0].detach(), {first_name[name]: gradient for name, gradient in _gradients(blocks).items()}
+                torch.autograd.backward([output for output, _ in pairs], [gradient for _, gradient in pairs])
+    return tensors[0].detach(), gradients
 
 
 def _example(recipe: Recipe) -> Tensors:
     return tuple(tensor.clone() for tensor in recipe.batches.example)
 
 
-def _gradients(modules: Sequence[nn.Module]) -> Gradients:
-    named = (each for module in modules for each in module.named_parameters())
-    return {name: parameter.grad.to_dense() for name, parameter in named if parameter.grad is not None}
+def _collect_gradients(modules: Sequence[nn.Module], template: nn.Module) -> Gradients:
+    """Return a dict that backward passes fill with the folded gradients; each full one is freed at once."""
+    names = {id(parameter): name for name, parameter in template.named_parameters()}
+    first_name = {name: names[id(each)] for name, each in template.named_parameters(remove_duplicate=False)}
+    gradients: Gradients = {}
+
+    def collect(name: str, parameter: Tensor) -> None:
+        if parameter.grad is not None:
+            gradients[name] = gradients.get(name, 0) + _folded(parameter.grad.to_dense())
+        parameter.grad = None
+
+    named = {each: name for module in modules for name, each in module.named_parameters() if each.requires_grad}
+    for parameter, name in named.items():
+        parameter.register_post_accumulate_grad_hook(partial(collect, first_name[name]))  # type: ignore[no-untyped-call]
+    return gradients
+
+
+def _folded(tensor: Tensor) -> Tensor:
+    """Add up the elements whose indices are equal modulo `FOLD`."""
+    flat = tensor.flatten()
+    whole = len(flat) // FOLD * FOLD
+    if not whole:
+        return flat.float()
+    folded = flat[:whole].view(-1, FOLD).sum(0, dtype=torch.float32)
+    folded[: len(flat) - whole] += flat[whole:]
+    return folded
 
 
 def _magnitude(tensor: Tensor) -> float:

@@ -66,7 +66,7 @@ class Run(TorchFunctionMode):
     def __init__(
         self, shell: Shell, plan: Plan, first: int, stop: int, on_block: Callable[[int], object] | None = None
     ) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._shell, self._plan, self._on_block = shell, plan, on_block
         self._block, self._is_first = first, first == 0
         self._stop = plan.starts[stop] if stop < len(plan.starts) else END + 1

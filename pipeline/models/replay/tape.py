@@ -99,7 +99,8 @@ def _instance(kind: Any, items: Sequence[Any]) -> Any:
     if issubclass(kind, tuple):
         return kind(*items) if hasattr(kind, "_make") else kind(items)
     if issubclass(kind, MutableMapping):  # transformers' outputs are dataclasses too
-        return kind(**dict(items)) if dataclasses.is_dataclass(kind) else kind(items)
+        construct: Any = kind
+        return construct(**dict(items)) if dataclasses.is_dataclass(kind) else construct(items)
     made = object.__new__(kind)
     vars(made).update(items)
     return made

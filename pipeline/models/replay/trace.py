@@ -189,12 +189,10 @@ def _foreign_parameter(name: str) -> UserError:
     )
 
 
-def make_plan(
-    template: nn.Module, batches: BatchFormat, loss: Loss, weight: Callable[[Tensor], Tensor] = alias
-) -> Plan:
-    """Trace throwaway copies of the model, whose tensors `weight` supplies, and return the plan."""
+def make_plan(template: nn.Module, batches: BatchFormat, loss: Loss) -> Plan:
+    """Trace throwaway copies of the model, and return the plan."""
     plan = Plan(find_units(template))
-    trace = partial(_trace, template, plan, batches, loss, weight)
+    trace = partial(_trace, template, plan, batches, loss)
     tracers = [trace(training=False), trace(training=True)]
     if plan.random_functions:  # their first calls were not yet events
         tracers = [trace(training=False), trace(training=True)]
@@ -218,15 +216,8 @@ def make_plan(
     return plan
 
 
-def _trace(
-    template: nn.Module,
-    plan: Plan,
-    batches: BatchFormat,
-    loss: Loss,
-    weight: Callable[[Tensor], Tensor],
-    training: bool,
-) -> Tracer:
-    model = copy_modules(template, weight)
+def _trace(template: nn.Module, plan: Plan, batches: BatchFormat, loss: Loss, training: bool) -> Tracer:
+    model = copy_modules(template, alias)
     units = {path: model.get_submodule(path) for path in plan.units}
     holders = {name: model.get_submodule(name.rpartition(".")[0]) for name, _ in named_state(model)}
     shell = Shell(template, plan, units, holders, device=torch.device("cpu"))

@@ -66,11 +66,15 @@ def named_state(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
         yield from ((f"{path}.{name}".lstrip("."), tensor) for name, tensor in own_state(module).items())
 
 
-def alias(tensor: Tensor) -> Tensor:
-    """Return a new parameter over a parameter's memory, or a copy of any other tensor, which a forward may change."""
+def alias(tensor: Tensor, values: Tensor | None = None) -> Tensor:
+    """Return a new parameter over a parameter's memory, or a copy of any other tensor, which a forward may change.
+
+    The result is on the CPU. With `values`, it has those instead of the tensor's own.
+    """
+    values = tensor if values is None else values
     if not isinstance(tensor, nn.Parameter):
-        return tensor.detach().clone()
-    twin = nn.Parameter(tensor.data, tensor.requires_grad)
+        return values.detach().to("cpu", copy=True)
+    twin = nn.Parameter(values.data.cpu(), tensor.requires_grad)
     vars(twin).update(vars(tensor))
     for hook in (tensor._backward_hooks or {}).values():
         twin.register_hook(hook)  # type: ignore[no-untyped-call]

@@ -24,7 +24,8 @@ from pipeline.core.io.formatting import human_bytes, numeric_table
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.models.profile_file import BlockCost
-from pipeline.models.profiler import block_sizes, blocks_and_sizes, guessed_sizes, tied_size
+from pipeline.models.profiler import block_sizes, blocks_and_sizes, extrapolated_sizes, guessed_sizes, tied_size
+from pipeline.models.replay.cut import CutModel
 from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
@@ -138,6 +139,8 @@ def _measured(profile: ProfileCache) -> Sequence[BlockCost] | None:
 def _by_shapes(settings: Settings, task: Task) -> Sequence[BlockCost] | None:
     """Trace the blocks' sizes from shapes, without a loss that depends on values; None if the model itself does."""
     batch = microbatch_size(settings)
+    if isinstance(task.model, CutModel):  # its tape has values
+        return extrapolated_sizes(task.model, batch=batch, autocast=AMP[settings.amp])
     sizes = partial(block_sizes, task.model, batch=batch, autocast=AMP[settings.amp])
     return sizes(loss=task.first_loss(batch, torch.device("cpu"))) or sizes()
 
