@@ -49,7 +49,7 @@ def use_on_side_stream(wait, record):
 @pytest.mark.integration
 def test_a_missing_stream_wait_and_a_missing_record_stream_are_found():
     assert run(use_on_side_stream, True, True) == [2, 2]
-    with pytest.raises(RankFailed, match=r"RACE: mul at tests/test_simulated_gpu\.py"):
+    with pytest.raises(RankFailed, match=r"RACE: mul at tests/gpu/test_simulated_gpu\.py"):
         run(use_on_side_stream, False, True)
     with pytest.raises(RankFailed, match=r"FREED .* no record_stream"):
         run(use_on_side_stream, True, False)

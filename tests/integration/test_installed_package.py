@@ -130,7 +130,7 @@ def test_init_works_from_an_editable_install(checkout: Path, tmp_path: Path) -> 
 
 
 def test_a_wheel_and_its_checkout_count_as_the_same_version(installed: Installation) -> None:
-    assert version_check.edition(installed.site_packages) == version_check.edition(ROOT)
+    assert version_check.version_string(installed.site_packages) == version_check.version_string(ROOT)
 
 
 def test_presets_work_in_an_empty_directory(installed: Installation, tmp_path: Path) -> None:

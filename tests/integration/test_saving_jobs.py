@@ -38,7 +38,7 @@ def test_the_last_checkpoint_and_the_export_are_written_by_whoever_is_left(tmp_p
     with tiny_job(tmp_path, epoch_s=1.5, faults={0: "saving", 1: "exporting"}, **options) as job:
         assert job.finish(within_s=PATIENCE_S) == 0, job.text()
         assert (
-            "it lost pipeline 0" in job.text() and "; pipeline 1" in job.text() and f"exported {weights}" in job.text()
+            "but lost pipeline 0" in job.text() and "; pipeline 1" in job.text() and f"exported {weights}" in job.text()
         )
         assert not job.processes()
     saved = dcp.latest(folder)

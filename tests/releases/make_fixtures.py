@@ -1,4 +1,4 @@
-"""Run a release of this project and keep the files that it writes, for tests/test_released_files.py.
+"""Run a release of this project and keep the files that it writes, for test_released_files.py.
 
     python tests/releases/make_fixtures.py caf1492
     python tests/releases/make_fixtures.py 1cac1df --python ENV/bin/python --only sgd adamw
