@@ -10,6 +10,8 @@ from pipeline.core.version import VERSION as __version__
 
 if TYPE_CHECKING:
     from pipeline.api.cut import cut
+    from pipeline.api.fit import fit
+    from pipeline.api.result import Result
 
-__all__ = ["__version__", "cut"]
-__getattr__ = exports(__name__, {"cut": "pipeline.api.cut"})
+__all__ = ["Result", "__version__", "cut", "fit"]
+__getattr__ = exports(__name__, {"Result": "pipeline.api.result", "cut": "pipeline.api.cut", "fit": "pipeline.api.fit"})

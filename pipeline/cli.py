@@ -9,21 +9,23 @@ This module does not import torch.
 from __future__ import annotations
 
 import os
-from argparse import ArgumentTypeError
+from argparse import SUPPRESS, ArgumentTypeError
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from itertools import groupby
 from types import MappingProxyType
 from typing import Any, NoReturn
 
 from pipeline.cluster.exit_handler import USER_STATUS, report_user_error
+from pipeline.core.config.base import FIT
+from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.log import muted, set_log_level
 from pipeline.core.options.argparser import Parser
 from pipeline.core.options.flags import NAMES, Convert, Flag, option
 from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.core.startup import resume_gc
 from pipeline.errors import UserError
-from pipeline.settings import FLAGS, TASKS, Settings, default_settings
+from pipeline.settings import FIT_FLAGS, FLAGS, TASKS, Settings, default_settings
 
 GROUPS: Mapping[str, tuple[Flag, ...]] = MappingProxyType(
     {title: tuple(flags) for title, flags in groupby(FLAGS, lambda flag: flag.group)}
@@ -61,6 +63,11 @@ def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
         description=f"Train {model} with pipeline and data parallelism. Most runs need only the common options.",
         allow_abbrev=False,
     )
+    _add_options(parser, task, data_sets)
+    return parser
+
+
+def _add_options(parser: Parser, task: str, data_sets: Collection[str] = ()) -> None:
     by_field = {flag.field: flag for flag in FLAGS}
     sections = {"common options": [by_field[field] for field in COMMON_OPTIONS]}
     sections |= {title: [flag for flag in flags if flag.field not in COMMON_OPTIONS] for title, flags in GROUPS.items()}
@@ -68,11 +75,10 @@ def make_parser(task: str, *, data_sets: Collection[str] = ()) -> OneLineParser:
     for title, flags in sections.items():
         group = parser.add_argument_group(title)
         for flag in flags:
-            if flag.applies_to(task):
+            if flag in FIT_FLAGS if task == FIT else flag.applies_to(task):
                 names = _names(flag, task, data_sets)
                 spellings = [option(name) for name in (flag.field, flag.alias) if name]
                 group.add_argument(*spellings, **_argument(flag, names, getattr(defaults, flag.field)))
-    return parser
 
 
 def flags_as_markdown(data_sets: Mapping[str, Collection[str]] = MappingProxyType({})) -> str:
@@ -130,12 +136,38 @@ class OneLineParser(Parser):
         return super().parse_args(args, namespace)
 
 
-def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings:
+class GivenOptionsParser(Parser):
+    """Parser of the options of `heturun.fit`. It raises `UserError` instead of exiting."""
+
+    def __init__(self) -> None:
+        description = "Train with pipeline and data parallelism. These flags override the script's keyword arguments."
+        super().__init__(usage="%(prog)s [options]", description=description, allow_abbrev=False)
+        _add_options(self, FIT)
+        for action in self._actions:
+            action.default = SUPPRESS
+
+    def given(self, argv: Sequence[str], *, note: str = "") -> dict[str, Any]:
+        """Return field -> value of the options in `argv`; the error for an unknown one ends in `note`."""
+        parsed, unknown = self.parse_known_args(list(argv))
+        if unknown:
+            self.error(self._unknown(unknown) + (f" ({note})" if note else ""))
+        return vars(parsed)
+
+    def error(self, message: str) -> NoReturn:
+        raise UserError(" ".join(message.split()))
+
+
+def only_rank_zero_warns() -> AbstractContextManager[None]:
+    """Return a context for parsing options: every rank parses the same ones, and one warns about them."""
     rank = next((os.environ[name] for name in _RANK_VARIABLES if name in os.environ), "0")
-    with nullcontext() if rank == "0" else muted():  # every rank parses the same options; one warns about them
-        given = vars(parser.parse_args(list(argv)))
-        set_log_level(given["log_level"])
+    return nullcontext() if rank == "0" else muted()
+
+
+def _parse(argv: Sequence[str], parser: OneLineParser, *, task: str) -> Settings:
+    with only_rank_zero_warns():
         try:
+            given = vars(parser.parse_args([*arguments_in(os.environ, USER_ARGS), *argv]))
+            set_log_level(given["log_level"])
             return Settings(task=task, **given)
         except UserError as error:
             parser.error(str(error))

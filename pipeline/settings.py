@@ -15,13 +15,16 @@ train_bert.py. Both follow SDPipe: batch size 128 at learning rate 0.1 for ResNe
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from pipeline.core.config.base import FIT
 from pipeline.core.config.base import TASKS as TASKS
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.config.output import CheckpointConfig, LoggingConfig
 from pipeline.core.config.training import ComputeConfig, DataConfig, PlacementConfig, TrainingConfig
+from pipeline.core.options.default import Default
 from pipeline.core.options.flags import flags_of, to_values
 from pipeline.core.options.flags import option as option
 from pipeline.errors import UserError
@@ -69,10 +72,36 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
 
 
 FLAGS = flags_of(Settings)
+_BUILT_IN_ONLY = (  # options that describe the scripts' models and data sets
+    *("model", "bert_config", "sequence_length", "norm", "dropout", "memory_efficient", "pooling", "untied", "vocab"),
+    *("dataset", "data", "image_size", "test_io", "top_k", "loss", "emulate"),
+)
+FIT_FLAGS = tuple(flag for flag in FLAGS if flag.field not in _BUILT_IN_ONLY)
+FIT_DEFAULTS: Mapping[str, Any] = {
+    "model": "user",
+    "dataset": "user",
+    "pipeline": "1f1b",
+    "optimizer": "adamw",
+    "learning_rate": Default(1e-3),
+    "lr_schedule": "constant",
+    "epochs": 1,
+    "batch_size": 8,
+    "device": "auto",
+}
+
+
+def fit_settings(given: Mapping[str, Any]) -> Settings:
+    """Return the settings of `heturun.fit` with these options; AdamW has torch's defaults, and nothing else decays."""
+    values = {**FIT_DEFAULTS, **given}
+    is_adamw = values["optimizer"] == "adamw"
+    of_optimizer: dict[str, Any] = {"weight_decay": 0.01, "adam_eps": 1e-8} if is_adamw else {"weight_decay": 0.0}
+    return Settings(task=FIT, **{**of_optimizer, **values})
 
 
 def default_settings(task: str) -> Settings:
     """Return the settings of a task ("resnet" or "bert") for an empty command line."""
+    if task == FIT:
+        return fit_settings({})
     defaults = {flag.field: flag.task_defaults[task] for flag in FLAGS if task in flag.task_defaults}
     return Settings(task=task, **defaults)
 

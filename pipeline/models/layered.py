@@ -89,6 +89,11 @@ class LayeredModel:
         """Every block with meta tensors, to inspect names and shapes; do not run or modify them."""
         return self._outline.skeletons
 
+    @property
+    def is_prebuilt(self) -> bool:
+        """Whether `build` may return modules that exist already, rather than initialise new ones from the seed."""
+        return self._outline.prebuilt
+
     @cached_property
     def _outline(self) -> _Outline:
         twins: Any = WeakIdKeyDictionary()

@@ -19,13 +19,14 @@ from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import resolve_partition
 from pipeline.train.plan import Task, plan_run, with_launch_order
 from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, needs_launch_order
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 
-def evaluate(settings: Settings, task: Task, world: World) -> None:
+def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:
     """Validate the weights of --resume, else those of --init, else the model's own, as this rank of `world`.
 
     Every pipeline takes its share of the samples. With --export the weights are also written there.
@@ -40,10 +41,10 @@ def evaluate(settings: Settings, task: Task, world: World) -> None:
     set_log_level(settings.log_level)
     set_up_device(settings, world)
     with logging_rank(world.rank):
-        _evaluate(settings, task, world)
+        _evaluate(settings, task, world, hooks)
 
 
-def _evaluate(settings: Settings, task: Task, world: World) -> None:
+def _evaluate(settings: Settings, task: Task, world: World, hooks: RunHooks) -> None:
     collectives = StaticCollectives(world)
     counts = resolve_partition(settings, task, collectives, profile=ProfileCache(settings, task, world.device))
     resume = broadcast_resume_state(settings, collectives, samples=None)
@@ -54,15 +55,18 @@ def _evaluate(settings: Settings, task: Task, world: World) -> None:
     check_same_data(task, collectives)
     outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
     check_outputs_writable([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
+    hooks.before_build(collectives)
     shape = plan.shape
     transport = choose_transport(settings.backend, world, edges(plan.schedule, shape), laps=shape.stages_per_worker)
     trainer = Trainer(plan, task, collectives, transport)
     trainer.checkpoints.load()
+    hooks.after_load(trainer)
     if resume is None and settings.init is None and settings.evaluate:  # else the caller has loaded the model itself
         logger.info("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
     trainer.evaluate()
     trainer.checkpoints.export(trainer.batches)
     transport.close()
+    hooks.finish(trainer)
     trainer.progress.close()
     collectives.close()
     trainer.checkpoints.raise_if_failed()

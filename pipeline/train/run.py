@@ -54,6 +54,7 @@ from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_laun
 from pipeline.train.profiling.measure import measure
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
 from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.seeded_samples import with_seeded_samples
 from pipeline.train.thread_launcher import run_threads
 from pipeline.train.trainer import Trainer
@@ -66,7 +67,7 @@ rank_zero_logger = get_logger(__name__, rank_zero_only=True)
 DEFAULT_TIMEOUT_S = 300.0
 
 
-def train(settings: Settings, task: Task, world: World) -> None:
+def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:
     """Train `task` as this rank of `world`; rank 0 prints the summary and writes the plots.
 
     With --dry-run, --evaluate or --measure, do that instead. Under `heturun --launcher threads` this one process runs
@@ -95,19 +96,27 @@ def train(settings: Settings, task: Task, world: World) -> None:
             mode = "--evaluate" if settings.evaluate else "heturun profile"
             raise UserError(f"{mode} with --launcher threads: workers there only train; give --launcher local")
         if settings.evaluate:
-            evaluate(settings, task, world)
+            evaluate(settings, task, world, hooks=hooks)
         elif settings.measure:
             check_weights(settings, task)
             measure(settings, task, StaticCollectives(world))
         elif world.identity.threads:
-            run_threads(settings, task, world, train_rank)
+            run_threads(settings, task, world, partial(train_rank, hooks=hooks))
         else:
             if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
                 settings = replace(settings, min_replicas=world.num_pipelines)
-            train_rank(settings, task, ElasticCollectives(world, settings) if elastic else StaticCollectives(world))
+            collectives = ElasticCollectives(world, settings) if elastic else StaticCollectives(world)
+            train_rank(settings, task, collectives, hooks=hooks)
 
 
-def train_rank(settings: Settings, task: Task, collectives: Collectives, transport: Transport | None = None) -> None:
+def train_rank(
+    settings: Settings,
+    task: Task,
+    collectives: Collectives,
+    transport: Transport | None = None,
+    *,
+    hooks: RunHooks = NO_HOOKS,
+) -> None:
     """Plan the run, build the trainer, train and write the results, over `transport` or that of --backend."""
     world = collectives.world
     slowdowns = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
@@ -116,6 +125,7 @@ def train_rank(settings: Settings, task: Task, collectives: Collectives, transpo
     machine = _preemptible_machine(slowdowns, world)
     machine.come_back()
     plan, task = _plan_and_check(settings, task, collectives)
+    hooks.before_build(collectives)
     transport = transport or choose_transport(
         settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
     )
@@ -127,6 +137,7 @@ def train_rank(settings: Settings, task: Task, collectives: Collectives, transpo
     with checkpoints.open():
         if not collectives.joined_late:  # else it copies a live replica
             checkpoints.load()
+        hooks.after_load(trainer)
         gc.freeze()  # else a collection scans all that was loaded in the middle of a step, and the other ranks wait
         collectives.barrier()
         started = perf_counter()
@@ -139,6 +150,7 @@ def train_rank(settings: Settings, task: Task, collectives: Collectives, transpo
                 checkpoints.rescue()
                 trace_failure = write_trace(trainer)
                 summary_failure = write_summary(trainer)
+                hooks.finish(trainer)
     trainer.progress.close()
     collectives.close()
     checkpoints.raise_if_failed(trace_failure, summary_failure)

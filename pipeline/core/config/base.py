@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from pipeline.core.options.flags import flags_of
 from pipeline.errors import UserError
 
-TASKS = ("resnet", "bert")
+TASKS = ("resnet", "bert")  # of the two scripts
+FIT = "fit"  # the task of `heturun.fit`, whose caller supplies the model and the data
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,7 +26,7 @@ class Config:
     task: str = "resnet"
 
     def __post_init__(self) -> None:
-        if self.task not in TASKS:
+        if self.task not in (*TASKS, FIT):
             raise UserError(f"--task {self.task}: choose from {', '.join(TASKS)}")
         for flag in flags_of(type(self)):
             flag.check(getattr(self, flag.field), self.task)

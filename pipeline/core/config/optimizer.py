@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import pairwise
 
+from pipeline.core.config.base import FIT
 from pipeline.core.config.training import TrainingConfig
 from pipeline.core.options.default import Default
 from pipeline.core.options.flags import flag, flags_of, option
@@ -145,6 +146,8 @@ class LearningRateConfig(OptimizerConfig):
             return round(self.warmup_epochs * updates_per_epoch)
         if self.optimizer == "lbsgd":
             return round(LBSGD_WARMUP_EPOCHS * updates_per_epoch)
+        if self.task == FIT:
+            return 0
         return BERT_WARMUP_STEPS if self.task == "bert" else round(RESNET_WARMUP_EPOCHS * updates_per_epoch)
 
     def _check_warmup(self) -> None:

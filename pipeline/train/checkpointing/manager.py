@@ -26,7 +26,7 @@ from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
 from pipeline.train.checkpointing.directory import find_replica_checkpoint
-from pipeline.train.checkpointing.export_metadata import export_metadata
+from pipeline.train.checkpointing.export_metadata import export_metadata, transformers_config, write_config
 from pipeline.train.checkpointing.pretrained import load_initial_weights, open_source
 from pipeline.train.checkpointing.resume import (
     ResumeState,
@@ -87,6 +87,7 @@ class CheckpointManager:
         self._stage, self._states, self._replicas, self._log = stage, states, replicas, log
         self._guard, self._data_position = guard, data_position
         self._invariants = resume_invariants(plan.settings)  # read now: the files that it needs may go away
+        self._config = transformers_config(task.model, plan.settings)  # likewise
         self._store = CheckpointStore(plan.settings, collectives)
         self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
         self._export_failure = ""
@@ -258,6 +259,7 @@ class CheckpointManager:
             return
         try:
             dcp.export(saved, path)
+            write_config(self._config, Path(path))
         except UserError as error:
             self._export_failure = str(error)
             retry = f"from pipeline.train.checkpointing.dcp import export; export({str(saved)!r}, {path!r})"

@@ -1,0 +1,135 @@
+"""Collect the trained weights on one rank, and move weights into and out of the user's model."""
+
+from __future__ import annotations
+
+import math
+import os
+import tempfile
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from pipeline.api.initial_weights import as_bytes
+from pipeline.api.job import chief_host
+from pipeline.cluster.json_collectives import gather_values
+from pipeline.cluster.world import World
+from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.units import named_state
+from pipeline.stage.stage import Stage
+from pipeline.train.trainer import Trainer
+
+Weights = dict[str, Tensor]  # by name in the whole model, on the CPU; a tied weight under one of its names
+
+
+def stage_weights(stage: Stage) -> Weights:
+    """Return a copy of the weights that a stage owns. Frozen parameters on the CPU are not copied."""
+    frozen = stage.weights.frozen
+    named = {name.removeprefix("model."): each for name, each in stage.model_state().items()}
+    return {
+        name: each.detach().to("cpu", copy=name not in frozen, memory_format=torch.contiguous_format)
+        for name, each in named.items()
+        if isinstance(each, Tensor)
+    }
+
+
+def collect_weights(trainer: Trainer, own: Weights, *, on_disk: bool = False) -> Weights | None:
+    """Return the whole model's weights on the main rank, and None on the others. All ranks call it, at a sync point.
+
+    The main rank is the lowest live one on the chief's host, else the lowest live one. It receives the weights from the
+    other stages of its pipeline. If it is lost meanwhile, the next one takes over.
+
+    Args:
+        own: this rank's `stage_weights`.
+        on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
+    """
+    collectives, world = trainer.collectives, trainer.world
+    chief, places = chief_host(world), world.places
+    while True:
+        live = map(int, collectives.sum_over_all({str(world.rank): 1.0}))
+        main = min(live, key=lambda rank: (places[rank].host != chief, rank))
+        found = (
+            _gather(own, world, main % world.num_stages, on_disk)
+            if main // world.num_stages == world.pipeline
+            else None
+        )
+        if collectives.any_of(found is not None):
+            return found
+
+
+def _gather(own: Weights, world: World, receiver: int, on_disk: bool) -> Weights | None:
+    group = world.pipeline_group()
+    if group is None:
+        return own
+    layouts = gather_values({name: [str(each.dtype), list(each.shape)] for name, each in own.items()}, group)
+    if world.stage != receiver:
+        for tensor in own.values():
+            dist.send(as_bytes(tensor), dist.get_global_rank(group, receiver), group=group)
+        return None
+    weights = dict(own)
+    for stage, layout in enumerate(layouts):
+        for name, (dtype, shape) in layout.items() if stage != receiver else ():
+            weights[name] = _empty(shape, getattr(torch, dtype.removeprefix("torch.")), on_disk)
+            dist.recv(as_bytes(weights[name]), dist.get_global_rank(group, stage), group=group)
+    return weights
+
+
+def _empty(shape: list[int], dtype: torch.dtype, on_disk: bool) -> Tensor:
+    size = math.prod(shape)
+    if on_disk and size:
+        with suppress(OSError), tempfile.NamedTemporaryFile(prefix="heturun-weights-") as file:  # else in memory
+            os.posix_fallocate(file.fileno(), 0, size * dtype.itemsize)  # a full disk fails here, not with SIGBUS
+            return torch.from_file(file.name, shared=True, size=size, dtype=dtype).view(shape)
+    return torch.empty(shape, dtype=dtype)
+
+
+def values_by_id(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[int, Tensor]:
+    """Return id(tensor) -> value, for the model's tensors that `weights` has under any of their names."""
+    return {id(tensor): weights[name] for name, tensor in named_state(model) if name in weights}
+
+
+def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
+    """Make these values the model's, without copying them. Parameter objects stay, unless they were on meta."""
+    values, replacements = values_by_id(model, weights), {}
+    for _, tensor in list(named_state(model)):
+        if id(tensor) in values and tensor.is_meta:
+            replacements[id(tensor)] = like(tensor, values[id(tensor)])
+        elif id(tensor) in values:
+            tensor.data = values[id(tensor)].to(tensor.device)
+    _replace(model, replacements)
+
+
+def release_weights(model: nn.Module, cut: CutModel) -> None:
+    """Free the whole model's parameters once the stage has its own; those of `model` move to the meta device."""
+    names = _names_in_blocks(cut)
+    held = {id(each): each for name, each in model.named_parameters(remove_duplicate=False) if name in names}
+    aliases = [each for name, each in cut.recipe.template.named_parameters() if name in names]
+    aliases += [each for block in cut.blocks for each in block.build().parameters()]  # the ones kept for inspection
+    _replace(model, {key: like(each, torch.empty_like(each, device="meta")) for key, each in held.items()})
+    for each in (*held.values(), *aliases):  # an optimiser may still refer to them
+        if not each.is_meta:
+            each.data = each.new_full((), math.nan if each.is_floating_point() else 0).expand(each.shape)
+    buffers = [each for name, each in model.named_buffers() if name in names]
+    _replace(model, {id(each): torch.empty_like(each, device="meta") for each in buffers})
+
+
+def like(tensor: Tensor, value: Tensor) -> Tensor:
+    """Return `value` as a parameter if `tensor` is one."""
+    return nn.Parameter(value, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else value
+
+
+def _names_in_blocks(cut: CutModel) -> Collection[str]:
+    return {name for skeleton in cut.skeletons for name, _ in named_state(skeleton)}
+
+
+def _replace(model: nn.Module, replacements: Mapping[int, Tensor]) -> None:
+    for table, name in list(_homes(model)):
+        table[name] = replacements.get(id(table[name]), table[name])
+
+
+def _homes(model: nn.Module) -> Iterator[tuple[dict[str, Tensor], str]]:
+    for module in model.modules():
+        for table in (vars(module)["_parameters"], vars(module)["_buffers"]):
+            yield from ((table, name) for name in table)

@@ -1,0 +1,186 @@
+"""`heturun.fit`: train any model on any data set, in one process or as one rank of a job."""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from weakref import WeakSet
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from pipeline.api.final_weights import Weights, collect_weights, put_weights, release_weights, stage_weights
+from pipeline.api.initial_weights import share_initial_weights
+from pipeline.api.job import join_job, report_uncaught_errors
+from pipeline.api.options import Options, resolve_options
+from pipeline.api.result import Result
+from pipeline.api.task import is_on_meta, make_task
+from pipeline.cluster.world import World
+from pipeline.core.log import get_logger, logging_rank
+from pipeline.datasets.collate import Collate
+from pipeline.datasets.counting import Count
+from pipeline.errors import UserError
+from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.batch import Loss
+from pipeline.models.replay.cut import CutModel
+from pipeline.replicas.collectives import Collectives
+from pipeline.settings import Settings
+from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
+from pipeline.train.output_paths import Output, check_outputs_writable
+from pipeline.train.plan import Task
+from pipeline.train.run import train
+from pipeline.train.run_hooks import RunHooks
+from pipeline.train.trainer import Trainer
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+_PARTIAL: WeakSet[nn.Module] = WeakSet()  # models of which this rank holds only its stage
+
+
+def fit(
+    model: nn.Module | LayeredModel,
+    data: Any,
+    *,
+    val: Any = None,
+    loss: Loss | None = None,
+    count: Count | None = None,
+    collate: Collate | None = None,
+    optimizer: Optimizer | str | None = None,
+    scheduler: LRScheduler | None = None,
+    init: str | os.PathLike[str] | None = None,
+    argv: Sequence[str] | None = None,
+    **options: Any,
+) -> Result:
+    """Train an unchanged model. Every rank calls this with its own copy of the model and of the data.
+
+    In one process, `model` then holds the trained weights. On several ranks it holds those of the rank's own stage,
+    and the others are on the meta device; `Result.export` writes all of them.
+
+    Args:
+        data, val: map-style or iterable data sets of dicts or tuples, for training and validation.
+        loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
+            and the cross-entropy for (input, label). For hand-written blocks, a `Criterion`.
+        count: batch -> the number of items that its loss is a mean of.
+        collate: list of samples -> batch.
+        optimizer: a torch optimiser on the model's parameters, or a value of --optimizer; by default AdamW.
+        scheduler: a torch scheduler of that optimiser.
+        init: the weights to start from: safetensors, a `save_pretrained` directory or a name on the Hugging Face Hub.
+        argv: flags, which override `options`; by default the script's arguments, but none in a notebook or in pytest.
+        options: any flag by its name, such as `epochs=3` or `pipeline="gpipe"`.
+
+    Raises:
+        UserError: the options, the model and the data do not fit together, or do not fit the launched processes.
+        SystemExit: with status 0 after the flags --help, --dry-run or --measure, so that the script goes no further.
+    """
+    report_uncaught_errors()
+    named = optimizer if isinstance(optimizer, str) else None
+    resolved = resolve_options({**options, "optimizer": named, "init": init}, argv)
+    own_optimizer = _user_optimizer(model, None if isinstance(optimizer, str) else optimizer, scheduler, resolved)
+    settings, world = resolved.settings, join_job(resolved)
+    with logging_rank(world.rank):
+        _check_start(model, settings, world)
+        logger.info(describe_batch(model, settings, world))
+        task = make_task(model, data, settings, val=val, loss=loss, count=count, collate=collate)
+    result = _run(model, replace(task, optimizer=own_optimizer), settings, world)
+    if resolved.flags.keys() & {"dry_run", "measure"}:
+        raise SystemExit(0)
+    if settings.export is not None:
+        result.export(settings.export)
+    return result
+
+
+def describe_batch(model: nn.Module | LayeredModel, settings: Settings, world: World) -> str:
+    """Return the first line of a run, which states the global batch."""
+    name = model.name if isinstance(model, LayeredModel) else type(model).__name__
+    total = settings.batch_size * world.num_pipelines * settings.accumulate
+    parts = f"{settings.batch_size} per pipeline x {world.num_pipelines} pipeline(s)"
+    accumulated = f" x {settings.accumulate} accumulated" if settings.accumulate > 1 else ""
+    return f"{name}: global batch {total} ({parts}{accumulated})"
+
+
+def _user_optimizer(
+    model: nn.Module | LayeredModel, optimizer: Optimizer | None, scheduler: LRScheduler | None, options: Options
+) -> UserOptimizer | None:
+    if optimizer is None and scheduler is None:
+        return None
+    if not isinstance(model, nn.Module):
+        raise UserError("an optimiser object needs the nn.Module that it was built on; give that, not its blocks")
+    check_no_optimizer_options(options.given)
+    return UserOptimizer(model, optimizer, scheduler)
+
+
+def _check_start(model: nn.Module | LayeredModel, settings: Settings, world: World) -> None:
+    module = model.recipe.template if isinstance(model, CutModel) else model
+    if isinstance(module, nn.Module) and module in _PARTIAL and settings.init is None:
+        raise UserError(
+            "after fit on several ranks, each holds only its stage of this model; export the result, and build the "
+            "model again from that, or give it as init="
+        )
+    if settings.init_partial and is_on_meta(model):
+        raise UserError(
+            "--init-partial with a model on the meta device: no weight has a value of its own; leave it out"
+        )
+    if settings.export is not None and world.rank == 0 and not settings.dry_run:
+        check_outputs_writable([Output("export", Path(settings.export).absolute().parent, "folder")])
+
+
+def _run(model: nn.Module | LayeredModel, task: Task, settings: Settings, world: World) -> Result:
+    hooks, was_frozen = _FitHooks(model, task, world), gc.get_freeze_count() > 0
+    # `Result.export` needs no shared file system, unlike the trainer's export.
+    of_trainer = replace(settings, export=None, init=None if is_on_meta(model) else settings.init)
+    try:
+        train(of_trainer, task, world, hooks=hooks)
+    finally:
+        if not was_frozen:
+            gc.unfreeze()  # the trainer froze all objects, its own among them
+    if hooks.module is not None:
+        put_weights(hooks.module, hooks.own)
+    return Result(steps=hooks.steps, val_losses=hooks.val_losses, settings=settings, weights=hooks.all, _model=model)
+
+
+class _FitHooks(RunHooks):
+    """The `RunHooks` of `fit`; workers that are threads share one.
+
+    Attributes:
+        module: the module that is to hold the trained weights, if there is one.
+        own: the trained weights of this process.
+        all: those of the whole model, in the main process.
+    """
+
+    def __init__(self, model: nn.Module | LayeredModel, task: Task, world: World) -> None:
+        self._blocks = task.model
+        self._one_process = world.size == 1 or world.identity.threads
+        source = model.recipe.template if isinstance(model, CutModel) else model
+        self.module = source if isinstance(source, nn.Module) else None
+        self._on_meta = is_on_meta(source)
+        self.own: Weights = {}
+        self.all: Weights | None = None
+        self.steps, self.val_losses = 0, tuple[float, ...]()
+
+    def before_build(self, collectives: Collectives) -> None:
+        share_initial_weights(self._blocks, collectives)
+
+    def after_load(self, trainer: Trainer) -> None:
+        if self._one_process or self.module is None or not isinstance(self._blocks, CutModel):
+            return
+        if not self._on_meta:
+            release_weights(self.module, self._blocks)
+        if trainer.world.num_stages > 1:
+            _PARTIAL.add(self.module)
+            logger.info("each rank keeps only its stage of the model; result.export() writes all weights")
+
+    def finish(self, trainer: Trainer) -> None:
+        self.steps = trainer.step_schedule.updates_after(trainer.batches)
+        validations = trainer.collectives.from_last_stage(trainer.log.curves()["validations"])
+        self.val_losses = tuple(float(value) for _, value in validations)
+        if not self._one_process:
+            self.own = stage_weights(trainer.stage)
+            self.all = collect_weights(trainer, self.own, on_disk=self._on_meta)
+        elif trainer.world.pipeline == trainer.replicas.writer_pipeline:
+            self.own.update(stage_weights(trainer.stage))
+            self.all = self.own

@@ -1,0 +1,106 @@
+"""Give all ranks the same initial weights, although each has built its own model without a seed.
+
+A static job copies rank 0's. In an elastic job every pipeline copies its first stage's here, which makes tied copies
+equal, and `Replicas.initial_sync` then copies the first pipeline's state. Only tensors that differ are sent.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Mapping
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from pipeline.cluster.json_collectives import gather_values
+from pipeline.errors import UserError
+from pipeline.models.layered import LayeredModel, build_selected
+from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.units import named_state
+from pipeline.replicas.collectives import Collectives
+
+TOLERANCE = 1e-4  # of constants that two hosts compute with different rounding
+
+
+def share_initial_weights(model: LayeredModel, collectives: Collectives) -> None:
+    """Overwrite the tensors that the blocks are built from; all ranks call it, after `collectives.connect()`.
+
+    Raises:
+        UserError: the ranks have built different models.
+    """
+    world = collectives.world
+    if world.size == 1 or world.identity.threads:
+        return
+    source = _source_of(model)
+    group = world.pipeline_group() if collectives.is_elastic else dist.group.WORLD
+    if group is not None:
+        _copy_first(_tensors_of(source), group)
+    if collectives.is_elastic:
+        _check_same_constants(source, collectives)
+
+
+def as_bytes(tensor: Tensor) -> Tensor:
+    """Return a tensor's elements as a flat uint8 tensor on the CPU: a view if it is contiguous and there already."""
+    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
+
+
+def _source_of(model: LayeredModel) -> nn.Module:
+    """Return the modules that exist before the blocks are built; other blocks are initialised from --seed."""
+    if isinstance(model, CutModel):
+        return model.recipe.template
+    existing = nn.ModuleList()
+    for index in range(len(model.blocks) if model.instance is None and model.is_prebuilt else 0):
+        existing.extend(build_selected(model, [index], 0).values())
+    return existing
+
+
+def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters, the buffers, and the tensors in plain attributes, unless they have no values yet."""
+    return {
+        f"{path}.{name}".lstrip("."): value
+        for path, module in model.named_modules()
+        for name, value in {**vars(module), **module._buffers, **module._parameters}.items()
+        if isinstance(value, Tensor) and not value.is_meta and value.layout is torch.strided and value.numel()
+    }
+
+
+def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> None:
+    mine = {
+        name: [f"{tensor.dtype} {tuple(tensor.shape)}", zlib.crc32(as_bytes(tensor).numpy().data)]
+        for name, tensor in tensors.items()
+    }
+    first, *others = gather_values(mine, group)
+    for other in others:
+        for name in sorted(first.keys() | other.keys()):
+            one, another = (each.get(name, ["missing"])[0] for each in (first, other))
+            if one != another:
+                raise UserError(
+                    f"the models differ: {name} is {one} on one rank, {another} on another; build the same on all"
+                )
+    for name in first:
+        if any(other[name] != first[name] for other in others):
+            value = tensors[name].detach().cpu().contiguous()
+            dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)
+            tensors[name].data.copy_(value)
+
+
+def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:
+    """Refuse random tensors outside the state dict, which elastic replicas cannot copy from each other."""
+    state = {name for name, _ in named_state(model)}
+    mine = {name: _checksum(tensor) for name, tensor in _tensors_of(model).items() if name not in state}
+    reference = collectives.reference_value(mine)
+    differing = (name for name in mine if not math.isclose(mine[name], reference.get(name, 0.0), rel_tol=TOLERANCE))
+    problem = collectives.first_problem(next(differing, None))
+    if problem is not None:
+        raise UserError(
+            f"{problem} differs between pipelines, and is not in the model's state dict; make it a persistent buffer, "
+            "or call torch.manual_seed(0) before building the model"
+        )
+
+
+def _checksum(tensor: Tensor) -> float:
+    values = tensor.detach().cpu().flatten()
+    values = (values.real if values.is_complex() else values).double().nan_to_num(0.0, 0.0, 0.0)
+    return float((values.abs() * torch.arange(len(values)).cos().add(2)).sum())

@@ -1,0 +1,122 @@
+"""Join the job from a user's script, and check its options against what the launcher has started."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from pipeline.api.options import SYNC_FIELDS, Options
+from pipeline.cluster.exit_handler import report_failures
+from pipeline.cluster.rank_info import RankInfo, identify
+from pipeline.cluster.world import World, join_world
+from pipeline.core.extra_arguments import STARTED_FOR, USER_ARGS
+from pipeline.core.options.flags import option
+from pipeline.errors import UserError
+from pipeline.placement import DEFAULT_FILE, load_placement
+from pipeline.sync.registry import ALLREDUCE, chosen
+from pipeline.train.run import deadline, use_threads
+
+_WHERE = f"on heturun's command line, after the script, or in {USER_ARGS}"
+
+
+def report_uncaught_errors() -> None:
+    """Under a launcher, make an exception that the script does not catch end the job as `report_failures` does."""
+    if _identity().launcher != "nobody" and sys.excepthook is sys.__excepthook__:
+        sys.excepthook = _report
+
+
+def _report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    if not isinstance(error, Exception):
+        sys.__excepthook__(kind, error, trace)
+        return
+    with report_failures():  # Python takes the exit status from its SystemExit
+        raise error
+
+
+def join_job(options: Options) -> World:
+    """Return this process's `World`, which has not selected its device yet. No peer is contacted.
+
+    Without a layout, every process is a pipeline of one stage.
+
+    Raises:
+        UserError: the options disagree with the processes that were started.
+    """
+    report_uncaught_errors()
+    me, settings, directory = _identity(), options.settings, _script_directory()
+    _check_placement(options, me, directory)
+    if me.launcher == "heturun":
+        _check_started_for(options, _started_for())
+    has_default = me.size > 1 and (directory / DEFAULT_FILE).is_file()
+    spec = settings.placement or (None if has_default else f"1x{me.size}")
+    world = join_world(spec, timeout_s=deadline(settings), directory=directory)
+    if world.size > 1:
+        use_threads(world)
+    return world
+
+
+def chief_host(world: World) -> str:
+    """Return the host that is to hold the results: the cluster's chief, else that of rank 0."""
+    return str(_started_for().get("chief") or world.places[0].host)
+
+
+def _identity() -> RankInfo:
+    return identify(os.environ, hostname=socket.gethostname())
+
+
+def _script_directory() -> Path:
+    return Path(getattr(sys.modules.get("__main__"), "__file__", None) or "notebook").parent
+
+
+def _started_for() -> dict[str, Any]:
+    return dict(json.loads(os.environ.get(STARTED_FOR) or "{}"))
+
+
+def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
+    wanted = options.keywords.get("placement") if me.launcher == "heturun" else options.settings.placement
+    if wanted is None or wanted == _started_for().get("placement"):
+        return
+    if wanted == "auto":
+        raise UserError(f"placement auto is chosen by the launcher; give --placement auto {_WHERE}")
+    layout = load_placement(wanted, directory=directory)
+    if me.launcher == "nobody" and layout.size > 1:
+        raise UserError(
+            f"--placement {wanted} needs {layout.size} processes, and this is the only one; start the script with "
+            f"heturun -w {layout.size} python3 SCRIPT --placement {wanted}"
+        )
+    started = f"1x{me.size}" if me.placement is None else me.placement.name
+    if me.launcher == "heturun" and layout.name != started:
+        raise UserError(
+            f"placement={wanted!r}, but heturun, which cannot see keyword arguments, has started layout {started}; "
+            f"give --placement {wanted} {_WHERE}, or leave the keyword out"
+        )
+
+
+def _check_started_for(options: Options, started: Mapping[str, Any]) -> None:
+    """Raise `UserError` if the synchroniser or its servers are not those that the launcher has read from the flags."""
+    if not started:
+        return
+    settings, keywords = options.settings, options.keywords
+    by_keyword = chosen(keywords.get)
+    names_one = by_keyword != ALLREDUCE or bool(SYNC_FIELDS & keywords.keys())
+    wanted = {"sync": by_keyword if names_one else None}
+    wanted |= {name: keywords.get(name) for name in ("server_replicas", "min_replicas")}
+    for name, value in wanted.items():
+        actual = settings.synchroniser if name == "sync" else getattr(settings, name)
+        if value is not None and value != started[name]:
+            switch = f"{option(value)}, or " if name == "sync" and keywords.get(value) is True else ""
+            raise UserError(
+                f"a keyword argument asks for {option(name)} {value}, but heturun, which cannot see keyword arguments, "
+                f"has started the job for {option(name)} {started[name]}; give {switch}{option(name)} {value} "
+                f"{_WHERE}, or leave the keyword out"
+            )
+        if actual != started[name]:
+            raise UserError(
+                f"heturun has started the job for {option(name)} {started[name]}, but argv= results in "
+                f"{option(name)} {actual}; pass the script's arguments on as argv=, or give the flag in {USER_ARGS}"
+            )

@@ -1,0 +1,106 @@
+"""Resolve the options of `fit` and `Pipeline`: defaults < keyword arguments < HETURUN_ARGS < `argv`."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from pipeline.cli import GivenOptionsParser, only_rank_zero_warns
+from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
+from pipeline.core.log import set_log_level
+from pipeline.core.options.flags import Flag, option
+from pipeline.core.registry import nearest
+from pipeline.errors import UserError
+from pipeline.settings import FIT_FLAGS, FLAGS, Settings, fit_settings
+from pipeline.sync.registry import SWITCHES
+
+SYNC_FIELDS = frozenset({"sync", "kvstore", *SWITCHES})  # the options that choose the synchroniser
+_ALTERNATIVES = (SYNC_FIELDS, frozenset({"warmup_epochs", "warmup_steps"}))  # a flag overrides all of its set
+_OWN_FLAGS = "if the script has flags of its own, pass argv=[] or the rest of parse_known_args as argv="
+
+
+class Options(NamedTuple):
+    """The settings of a call, and where they came from.
+
+    Attributes:
+        keywords: field -> value, of the keyword arguments, including those that flags override.
+        flags: the same of the flags.
+    """
+
+    settings: Settings
+    keywords: Mapping[str, Any]
+    flags: Mapping[str, Any]
+
+    @property
+    def given(self) -> frozenset[str]:
+        """The fields that are not defaults."""
+        return frozenset({*self.keywords, *self.flags})
+
+
+def resolve_options(keywords: Mapping[str, Any], argv: Sequence[str] | None = None) -> Options:
+    """Return the options of a call. `argv` defaults to `default_argv()`.
+
+    Raises:
+        UserError: an option is unknown or invalid, or two conflict.
+    """
+    if isinstance(argv, str):
+        raise UserError(f"argv={argv!r}: expected a list of words, as in argv={argv.split()}")
+    with only_rank_zero_warns():
+        parser = GivenOptionsParser()
+        by_keyword = parser.given([word for name, value in keywords.items() for word in _as_words(name, value)])
+        layers = [
+            parser.given(arguments_in(os.environ, USER_ARGS), note=f"in {USER_ARGS}"),
+            parser.given([str(word) for word in (default_argv() if argv is None else argv)], note=_OWN_FLAGS),
+            parser.given(arguments_in(os.environ, ADDED_ARGS)),
+        ]
+        by_flag: dict[str, Any] = {}
+        for layer in layers:
+            by_flag = _overridden(by_flag, layer)
+        given = _overridden(by_keyword, by_flag)
+        settings = fit_settings(given)
+    set_log_level(settings.log_level)
+    return Options(settings, by_keyword, by_flag)
+
+
+def default_argv() -> list[str]:
+    """Return the script's arguments; none in a notebook or under pytest, where they are another program's."""
+    has_script = hasattr(sys.modules.get("__main__"), "__file__")
+    in_notebook = "kernel_launcher" in "".join(sys.argv[:1]) or ("ipykernel" in sys.modules and not has_script)
+    # The variables that pytest sets would not do: a script that a test starts inherits them.
+    frames = traceback.walk_stack(sys._current_frames().get(threading.main_thread().ident or 0))
+    in_pytest = any(str(frame.f_globals.get("__name__")).startswith("_pytest.") for frame, _ in frames)
+    return [] if in_notebook or in_pytest else sys.argv[1:]
+
+
+def _overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
+    replaced = {name for names in _ALTERNATIVES if names & later.keys() for name in names}
+    return {name: value for name, value in earlier.items() if name not in replaced} | dict(later)
+
+
+def _as_words(name: str, value: Any) -> list[str]:
+    """Return the flag that a keyword argument stands for, so that both are converted and checked alike."""
+    flag = _flag_named(name)
+    takes_no_value = flag.convert is None or flag.const is not None
+    if value is None or (takes_no_value and value is False):
+        return []
+    if takes_no_value and value is True:
+        return [option(name)]
+    if flag.convert is None:
+        raise UserError(f"{name}={value!r}: expected True or False")
+    values = value if isinstance(value, tuple | list) else [value]
+    texts = [os.fspath(each) if isinstance(each, os.PathLike) else str(each) for each in values]
+    return [f"{option(name)}={','.join(texts)}"]
+
+
+def _flag_named(name: str) -> Flag:
+    flags = {spelling: flag for flag in FIT_FLAGS for spelling in (flag.field, flag.alias) if spelling}
+    if name in flags:
+        return flags[name]
+    if any(flag.field == name for flag in FLAGS):
+        raise UserError(f"{name}= is an option of the built-in models and data sets only; leave it out")
+    near = "learning_rate" if name == "lr" else nearest(name, list(flags))
+    raise UserError(f"unknown option {name}=; " + (f"did you mean {near}=?" if near else "--help lists the options"))

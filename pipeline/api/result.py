@@ -1,0 +1,61 @@
+"""`heturun.Result`: what `fit` returns."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from torch import Tensor, nn
+
+from pipeline.api.export import export_model
+from pipeline.core.log import get_logger
+from pipeline.models.layered import LayeredModel
+from pipeline.settings import Settings
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Result:
+    """The outcome of `fit` on one rank.
+
+    Attributes:
+        steps: the number of optimiser steps of the run, including those before a resume.
+        val_losses: the loss of every validation.
+        settings: all options of the run.
+        weights: on the main rank, the final parameters and buffers by name; a tied one has one of its names.
+    """
+
+    steps: int = 0
+    val_losses: tuple[float, ...] = ()
+    settings: Settings = field(repr=False)
+    weights: Mapping[str, Tensor] | None = field(default=None, repr=False)
+    _model: nn.Module | LayeredModel = field(repr=False)
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the one process that has all weights: the lowest live rank on the chief's host."""
+        return self.weights is not None
+
+    @property
+    def val_loss(self) -> float | None:
+        """The loss of the last validation, if there was one."""
+        return self.val_losses[-1] if self.val_losses else None
+
+    def export(self, path: str | os.PathLike[str]) -> Path | None:
+        """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.
+
+        A transformers model becomes a `save_pretrained` directory, a peft model its adapter, and any other model a
+        safetensors file.
+
+        Raises:
+            UserError: the path cannot be written, or the weights are NaN.
+        """
+        if self.weights is None:
+            return None
+        written = export_model(self._model, self.weights, path)
+        logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
+        return written

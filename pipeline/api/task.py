@@ -1,0 +1,98 @@
+"""Turn the arguments of `fit` into the `Task` that the trainer takes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+from pipeline.api.cut import cut
+from pipeline.datasets.base import Split
+from pipeline.datasets.collate import Collate
+from pipeline.datasets.counting import Count
+from pipeline.datasets.seeding import TRAIN, VALIDATION
+from pipeline.datasets.user_batches import prepare_data
+from pipeline.datasets.user_dataset import PairComponent, PairReader
+from pipeline.errors import UserError
+from pipeline.models.criterion import Classification
+from pipeline.models.labels import IGNORE_INDEX
+from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.batch import default_loss
+from pipeline.models.replay.criterion import WeightedMean
+from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.units import named_state
+from pipeline.settings import Settings
+from pipeline.train.plan import Task
+
+
+def make_task(
+    model: nn.Module | LayeredModel,
+    data: Any,
+    settings: Settings,
+    *,
+    val: Any = None,
+    loss: Any = None,
+    count: Count | None = None,
+    collate: Collate | None = None,
+) -> Task:
+    """Cut the model unless it has blocks already, and pair it with its data. The arguments are those of `fit`.
+
+    The blocks of a model on the meta device read `settings.init` themselves; the trainer must not load it again.
+
+    Raises:
+        UserError: the model cannot be cut, or does not fit the data.
+    """
+    if not isinstance(model, nn.Module | LayeredModel):
+        raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module or a LayeredModel")
+    if isinstance(model, LayeredModel) and not isinstance(model, CutModel):
+        if count is not None or collate is not None:
+            raise UserError("count= and collate= need an nn.Module; hand-written blocks take (input, label) samples")
+        return _task_of_blocks(model, data, val, loss, settings.seed)
+    if isinstance(model, CutModel):
+        if loss is not None and loss is not model.recipe.loss:
+            raise UserError("loss= was given with a model that is cut already; give it to heturun.cut")
+        loss = None if model.recipe.loss is default_loss else model.recipe.loss
+    module = model.recipe.template if isinstance(model, CutModel) else model
+    prepared = prepare_data(
+        module,
+        data,
+        val=val,
+        loss=loss,
+        count=count,
+        collate=collate,
+        seed=settings.seed,
+        microbatch_size=-(-settings.batch_size // settings.num_microbatches),
+    )
+    if isinstance(model, CutModel):
+        model.recipe.batches.flatten(prepared.example)  # raises if the data are unlike the example of the cut
+    init = settings.init if is_on_meta(model) else None
+    blocks = model if isinstance(model, CutModel) else cut(model, prepared.example, loss=loss, init=init)
+    splits, criterion = prepared.splits(), WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
+    return Task(model=blocks, criterion=criterion, train=splits.train, val=splits.val)
+
+
+def is_on_meta(model: nn.Module | LayeredModel) -> bool:
+    """Return whether any of a module's weights are on the meta device."""
+    return isinstance(model, nn.Module) and any(tensor.is_meta for _, tensor in named_state(model))
+
+
+def _task_of_blocks(model: LayeredModel, data: Any, val: Any, loss: Any, seed: int) -> Task:
+    if loss is not None and not hasattr(loss, "count"):
+        raise UserError(
+            "loss= of hand-written blocks must be a Criterion, since no stage has the whole model; for a function "
+            "(model, batch) -> loss, give an nn.Module"
+        )
+    train, held_out = _pairs(data, seed, TRAIN), None if val is None else _pairs(val, seed, VALIDATION)
+    return Task(model=model, criterion=loss or Classification(ignore_index=IGNORE_INDEX), train=train, val=held_out)
+
+
+def _pairs(data: Any, seed: int, split: int) -> Split:
+    if isinstance(data, Split):
+        return data
+    is_indexed = hasattr(data, "__len__") and hasattr(data, "__getitem__") and len(data) > 0
+    if not (is_indexed and isinstance(first := data[0], tuple | list) and len(first) == 2):
+        raise UserError(
+            "hand-written blocks need a map-style data set of (input, label) samples; for other data, give an nn.Module"
+        )
+    reader = PairReader(data, seed, split)
+    return Split(inputs=PairComponent(reader, 0), targets=PairComponent(reader, 1), size=len(data))

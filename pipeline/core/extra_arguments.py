@@ -1,0 +1,24 @@
+"""The environment variables that carry flags, and other facts of the launch, to a training script."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+
+from pipeline.errors import UserError
+
+USER_ARGS = "HETURUN_ARGS"  # the user's flags; the command line overrides them
+ADDED_ARGS = "HETURUN_ADDED_ARGS"  # the launcher's flags, such as --dry-run; they override the command line
+STARTED_FOR = "HETURUN_STARTED_FOR"  # JSON: the options from which the launcher derived the processes, and the chief
+
+
+def arguments_in(environment: Mapping[str, str | None], name: str) -> list[str]:
+    """Return the words of a variable, split as a shell does.
+
+    Raises:
+        UserError: its quotes are unbalanced.
+    """
+    try:
+        return shlex.split(environment.get(name) or "")
+    except ValueError as error:
+        raise UserError(f"{name}={environment[name]}: {str(error).lower()}; quote it as for a shell") from None

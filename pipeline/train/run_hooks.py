@@ -1,0 +1,25 @@
+"""The points of a run at which its caller may act on every rank."""
+
+from __future__ import annotations
+
+from pipeline.replicas.collectives import Collectives
+from pipeline.train.trainer import Trainer
+
+
+class RunHooks:
+    """Callbacks of `train`, which do nothing unless overridden.
+
+    All ranks make the same calls, so they may use collectives.
+    """
+
+    def before_build(self, collectives: Collectives) -> None:
+        """Called when the ranks are connected, before the stage is built."""
+
+    def after_load(self, trainer: Trainer) -> None:
+        """Called when the stage has its weights, those of --init or --resume included."""
+
+    def finish(self, trainer: Trainer) -> None:
+        """Called at the end on the ranks that are still in the job; all replicas have the same weights."""
+
+
+NO_HOOKS = RunHooks()
