@@ -58,6 +58,7 @@ from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.seeded_samples import with_seeded_samples
 from pipeline.train.thread_launcher import run_threads
 from pipeline.train.trainer import Trainer
+from pipeline.train.user_optimizer import check_synchroniser
 from pipeline.transport import choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.protocol import Transport
 
@@ -82,6 +83,7 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
     keep_freed_memory()
     atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
     check_layout(settings, world)
+    check_synchroniser(settings, task.optimizer)
     with logging_rank(world.rank):
         settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
         settings = with_macrobatch(settings, pipelines=world.num_pipelines)

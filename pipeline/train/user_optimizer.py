@@ -20,7 +20,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.stage.optim.base import OptimizerFactory
-from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
+from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.checks import check_independent_updates
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import STEP, allocate_state
@@ -33,7 +33,6 @@ from pipeline.train.checkpointing.json_state import decode, dtype_name, dtype_na
 from pipeline.train.lr.schedules import make_optimizer_factory
 
 VALUES = "values-json"
-MEMBER_LISTS = ("params", "param_names")  # the entries of a group that are not options
 RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)  # their state starts at zero
 
 
@@ -88,6 +87,11 @@ def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, 
             f"{folder} was written with {stored or built_in}, this run has {own or built_in}; give the same, or "
             "--init to load the weights only"
         )
+
+
+def without_optimizer(states: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a checkpoint's `states` without those of a user's optimiser and scheduler."""
+    return {name: state for name, state in states.items() if name not in (UserOptimizerState.name, "scheduler")}
 
 
 class UserOptimizerState:

@@ -34,6 +34,7 @@ class OptimizerConfig(TrainingConfig):
         "optimiser",
         group="optimiser",
         choices=("sgd", "adamw", "lars", "lamb", "lbsgd", "adam", "rmsprop", "adagrad", "signum"),
+        plugin=True,
         task_defaults={"bert": "adamw"},
     )
     learning_rate: float = flag(

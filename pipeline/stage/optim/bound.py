@@ -22,6 +22,8 @@ from pipeline.stage.optim.checks import needs_closure
 from pipeline.stage.optim.state import STEP
 from pipeline.stage.weights import Weights
 
+MEMBER_LISTS: tuple[str, ...] = ("params", "param_names")  # the entries of a group that are not options
+
 
 class BoundOptimizer:
     """Steps `optimizer` on a stage's weights.
@@ -56,7 +58,9 @@ class BoundOptimizer:
     def states(self) -> list[dict[str, Any]]:
         """Return the live state of each slot; that of a parameter in no group is empty."""
         groups, state = self.groups(), self.optimizer.state
-        found = [state[parameter] if slot in groups else {} for slot, parameter in enumerate(self._parameters)]
+        found: list[dict[str, Any]] = [
+            state[parameter] if slot in groups else {} for slot, parameter in enumerate(self._parameters)
+        ]
         if state is not self._placed:  # at first, and after `load_state_dict`
             self._placed, leaves = state, self._weights.newest.leaves
             for slot, group in groups.items():
@@ -92,7 +96,7 @@ class BoundOptimizer:
         """Make the optimiser see these leaves in place of its parameters, and no parameter of another stage."""
         self.states()
         groups, state = self.optimizer.param_groups, self.optimizer.state
-        own = [{key: group[key] for key in ("params", "param_names") if key in group} for group in groups]
+        own = [{key: group[key] for key in MEMBER_LISTS if key in group} for group in groups]
         pairs = [(self._parameters[slot], leaves[slot]) for slot in self.groups()]
         for group, lists in zip(groups, own, strict=True):
             slots = [self._slot_of.get(parameter) for parameter in lists["params"]]

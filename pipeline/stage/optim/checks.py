@@ -82,7 +82,7 @@ def _probe(optimizer: Optimizer, scale: float) -> list[Tensor]:
     probe, _ = copy_optimizer(optimizer, None, fresh=True)
     groups = [group for group in probe.param_groups if group["params"]]
     with seeded(0):
-        gradients = {}
+        gradients: dict[nn.Parameter, Tensor] = {}
         for group in groups:
             shape = [min(size, PROBE_WIDTH) for size in max(group["params"], key=Tensor.dim).shape]
             pair = {nn.Parameter(torch.randn(shape) * each * 1e-3): torch.randn(shape) * each for each in (1.0, scale)}

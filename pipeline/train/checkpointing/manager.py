@@ -38,6 +38,7 @@ from pipeline.train.checkpointing.store import CheckpointStore
 from pipeline.train.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.stateful import States, kind_of
+from pipeline.train.user_optimizer import check_same_optimizer, without_optimizer
 
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
@@ -116,6 +117,10 @@ class CheckpointManager:
         from pipeline.train.checkpointing import dcp
 
         values, shapes = migrate_checkpoint_values(dcp.read_values(resume.folder)), dcp.read_shapes(resume.folder)
+        if self._settings.evaluate:  # only the weights have to fit
+            values["states"] = without_optimizer(values["states"])
+        else:
+            check_same_optimizer(values["states"], self._task.optimizer, folder=resume.folder)
         targets = self._states.load_targets(shapes)
         dcp.load(resume.folder, targets)
         self._states.load(targets, values["states"])
