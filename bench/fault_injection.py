@@ -214,6 +214,17 @@ class FaultyJob:
         """The processes of this job that run a module."""
         return [pid for pid, command in self.processes().items() if f"-m {module} " in command]
 
+    def ranks(self) -> dict[int, int]:
+        """The process of each worker by rank, also in jobs that keep no event log."""
+        found: dict[int, int] = {}
+        for pid, command in sorted(self.processes().items()):  # a worker comes before its loader's processes
+            with suppress(OSError):
+                words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+                ranks = [int(word[5:]) for word in words if word.startswith(b"RANK=")]
+                if ranks and "--placement" in command and "-m heturun" not in command:
+                    found.setdefault(ranks[0], pid)
+        return found
+
     def processes(self) -> dict[int, str]:
         """The living processes of this job that have its folder in their command line or environment."""
         found = {}

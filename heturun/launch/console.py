@@ -139,6 +139,12 @@ class Console:
         with self._lock:
             return list(self._tails[rank])
 
+    def forget_tails(self) -> None:
+        """Drop the kept lines of all ranks, which are about to be restarted."""
+        with self._lock:
+            for tail in self._tails.values():
+                tail.clear()
+
     def progress(self, event: ProgressUpdate) -> None:
         """Update a rank's progress bar or, without a terminal, print an occasional progress line."""
         self.bar = event

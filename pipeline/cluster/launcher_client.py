@@ -29,6 +29,16 @@ CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
 SERVER_LOST = "server lost"  # key: a parameter server whose shards other servers took over
 SERVER_RETURNED = "server returned"  # key: a parameter server that has recovered its shards
+COORDINATOR = "coordinator"  # key: the address of the newest coordinator
+COORDINATOR_SILENT = "coordinator silent"  # key: the number of a coordinator that a worker no longer hears
+COORDINATOR_ALIVE = "coordinator alive"  # key: the answer to the launcher's probe
+COORDINATOR_SERVING = "coordinator serving"  # key: a replacement has taken over the workers
+JOURNAL_VARIABLE = "HETURUN_JOURNAL"  # the directory of the coordinator's journal
+
+
+def successor_key(number: int) -> str:
+    """Return the key of the successor of coordinator `number`: its "number address", or "" if there will be none."""
+    return f"coordinator after {number}"
 
 
 class LauncherClient:

@@ -39,6 +39,7 @@ from pipeline.cluster.rendezvous import (
     pipeline_store,
     read_value,
 )
+from pipeline.cluster.restart_round import agree_on_round
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
@@ -302,8 +303,11 @@ class World:
         rendezvous = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]))
         self._rendezvous = rendezvous  # the reference keeps the store alive
         self.address, self.job_key = rendezvous.address, rendezvous.key
-        restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        self.store = PrefixStore(f"heturun/{restarts}", rendezvous.store)
+        attempt = "0"
+        if self.identity.external_store:  # torchrun's store outlives a restart
+            rounds = PrefixStore("heturun/rounds", rendezvous.store)
+            attempt = agree_on_round(rounds, self.rank, self.size, timeout_s=self.timeout_s, name=self._name)
+        self.store = PrefixStore(f"heturun/{attempt}", rendezvous.store)
         return self.store
 
     def _peer_info(self) -> PeerInfo:

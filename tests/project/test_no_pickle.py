@@ -15,6 +15,7 @@ COLLECTIVES = (
 )  # fmt: skip
 LOADERS = ("pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "joblib")
 ELSEWHERE = {
+    "pipeline/coordination/state/snapshot.py",
     "pipeline/datasets/vision/cifar.py",
     "pipeline/train/checkpointing/dcp.py",
     "pipeline/train/checkpointing/dcp_metadata.py",

@@ -5,6 +5,7 @@ a failure before the job is elastic      ends the job; `root_cause` picks the fa
 a rank of an elastic job fails           NotifyHelpers, at once
   once the cause is known                AbandonPipeline; the job ends if too few pipelines remain
   once all its ranks are closed          CleanUpPipeline; RestartPipeline, if allowed and a replica is left
+the coordinator fails                    RestartHelper, until three replacements in a row have failed
 a helper fails and may not restart       the workers get its role's `grace_s` to exit by themselves
   unless: a fully replicated server      DropServer; once evicted it restarts as often as a pipeline may,
                                          and recovers its shards from their replicas
@@ -22,7 +23,7 @@ from typing import NamedTuple
 from heturun.launch.events import Elastic, HostUnresponsive, JobEvent, Lost, Published, Signalled
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
-from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED
+from pipeline.cluster.launcher_client import COORDINATOR_SERVING, SERVER_LOST, SERVER_RETURNED, STOPPED
 from pipeline.core.server_ring import ServerRing
 
 HOST_UNREACHABLE = "its host is down or unreachable"
@@ -34,7 +35,7 @@ class FaultPolicy(NamedTuple):
 
     Attributes:
         min_replicas: fewer pipelines end the job; None uses the value that the processes report.
-        max_restarts: restarts allowed per pipeline.
+        max_restarts: restarts allowed per pipeline or, if the job is not elastic, of the whole job.
         start_s: time for the processes of a (re)started pipeline to start.
     """
 
@@ -172,6 +173,7 @@ class HelperState:
         ready: it has published its address.
         dropped: it is a parameter server that the job continues without.
         evicted: the coordinator has announced that to all workers.
+        attempts: the replacements that were started since one last took over.
     """
 
     helper: Helper
@@ -180,6 +182,7 @@ class HelperState:
     ready: bool = False
     dropped: bool = False
     evicted: bool = False
+    attempts: int = 0
 
     def after(self, event: JobEvent, now: float) -> HelperState:
         """Return the state after `event`; events of other incarnations are ignored."""
@@ -187,6 +190,8 @@ class HelperState:
             if event.key in (SERVER_LOST, SERVER_RETURNED) and event.value == self.helper.name:
                 lost = event.key == SERVER_LOST
                 return replace(self, dropped=lost, evicted=lost)
+            if event.key == COORDINATOR_SERVING and event.rank == self.helper.rank:
+                return replace(self, attempts=0)
             return replace(self, ready=self.ready or event.key == self.helper.name)
         if getattr(event, "incarnation", self.incarnation) != self.incarnation:
             return self
@@ -197,8 +202,15 @@ class HelperState:
         """The time of its fatal failure; inf if it has not failed, may restart or is not needed."""
         if self.dropped:
             return inf
-        final = self.incarnation >= self.helper.role.restarts or self.outcome.user_error is not None
+        role = self.helper.role
+        may_restart = self.incarnation < role.restarts or (self.was_ready and self.attempts < role.replacements)
+        final = not may_restart or self.outcome.user_error is not None
         return self.outcome.failures[0].time if self.outcome.failures and final else inf
+
+    @property
+    def was_ready(self) -> bool:
+        """Whether workers depend on it: it, or a helper that it replaces, has published its address."""
+        return self.ready or self.attempts > 0
 
     def again(self, now: float, max_restarts: int) -> tuple[HelperState, list[RestartHelper]]:
         """Return the new state and the restart action, if one is due. `max_restarts` applies to evicted servers."""
@@ -206,8 +218,9 @@ class HelperState:
         verdict = self.outcome.verdict(now) if may and self.outcome.over else None
         if verdict is None:
             return self, []
-        known = {"dropped": self.dropped, "evicted": self.evicted}
-        state = HelperState(self.helper, RankStates(self.outcome.ranks), self.incarnation + 1, **known)
+        attempts = self.attempts + 1 if self.helper.role.replacements else 0
+        outcome = RankStates(self.outcome.ranks)
+        state = replace(self, outcome=outcome, incarnation=self.incarnation + 1, ready=False, attempts=attempts)
         return state, [RestartHelper(self.helper.rank, state.incarnation, verdict)]
 
 
@@ -433,7 +446,7 @@ class SupervisorState:
 
     def _fatal_at(self, failed: HelperState) -> float:
         """Return when a helper's failure ends the job: after its grace period if it was ready and workers still run."""
-        waits = failed.ready and not self.closed
+        waits = failed.was_ready and not self.closed
         return failed.failed_at + (failed.helper.role.grace_s if waits else 0.0)
 
     def next_deadline(self, now: float) -> float | None:

@@ -7,7 +7,7 @@
                               ping every heartbeat_timeout / 4 ──►  ◄── pong
 
 `Session` holds the protocol logic; this module adds the thread, the connection and the futures. A coordinator whose
-port refuses connections is lost at once; a silent one after `max_silence_s`.
+port refuses connections is lost at once, unless heturun may replace it; a silent one after `max_silence_s`.
 """
 
 from __future__ import annotations
@@ -70,6 +70,8 @@ class Client(ClientApi):
         reflects the change. `on_lost` also reports this worker's pipeline. They must not block.
         on_server: called likewise with the number of a parameter server that is lost or back.
         max_silence_s: silence after which the coordinator is lost; by default 5 heartbeat timeouts, at least 10 s.
+        on_silent: given if the coordinator may be replaced (`replace_coordinator`). It is called with the coordinator's
+            number, repeatedly, once that has been silent for a heartbeat timeout.
     """
 
     def __init__(
@@ -87,10 +89,11 @@ class Client(ClientApi):
         on_joined: Callable[[int, int], None] = _ignore,
         on_server: Callable[[int], None] = lambda number: None,
         max_silence_s: float | None = None,
+        on_silent: Callable[[int], None] | None = None,
     ) -> None:
         self.stage, self.pipeline, self.incarnation = stage, pipeline, incarnation
         hello = Hello(stage, pipeline, incarnation, mesh_address, timeout_s, rules)
-        self._address, self._name = address, f"the coordinator at {address}"
+        self._name = f"the coordinator at {address}"
         self._session = Session(hello, self._name, max_silence_s=max_silence_s)
         self._on_lost, self._on_joined, self._on_server = on_lost, on_joined, on_server
         # The coordinator replies within `timeout_s`, once the thread has reached it or given up on it.
@@ -100,6 +103,10 @@ class Client(ClientApi):
         self._futures: dict[int, Future[Any]] = {}  # of unresolved requests
         self._woken = False  # whether the thread has been woken to send
         self._closed = False
+        self._on_silent = on_silent
+        self._number = 0  # of the coordinator that the thread is connected to
+        self._newest = (0, address)  # number and address of the newest coordinator
+        self._no_successor = ""  # why the coordinator is lost for good
         self._wake_end, self._wake = os.pipe()
         os.set_blocking(self._wake, False)
         self._context = zmq.Context()
@@ -146,6 +153,24 @@ class Client(ClientApi):
             self._dispose()
         else:
             self._thread.join(GRACE_S)
+
+    def replace_coordinator(self, number: int, address: str) -> None:
+        """Continue with coordinator `number`, unless a newer one is known. Pending requests are sent to it."""
+        with self._lock:
+            if number > self._newest[0]:
+                self._newest = (number, address)
+                self._woken = True
+                self._wake_thread()
+
+    def expect_no_successor(self) -> None:
+        """From now on, the coordinator is lost as soon as its port refuses connections."""
+        self._on_silent = None
+
+    def give_up_coordinator(self, why: str) -> None:
+        """Fail all requests with `CoordinatorLost`, because no coordinator will come."""
+        with self._lock:
+            self._no_successor, self._woken = why, True
+            self._wake_thread()
 
     def ask(self, request: Message) -> Future[Any]:
         future: Future[Any] = DeadlineFuture(self._longest_s, f"the coordinator's reply ({name_of(type(request))})")
@@ -196,15 +221,18 @@ class Client(ClientApi):
             self._dispose()
 
     def _connect_and_serve(self) -> None:
-        """Connect, and serve the connection until the session ends."""
-        try:
-            connection = Connection(self._context, self._address, self._session.identity, self._server_key, self._keys)
-        except (zmq.ZMQError, OSError, ValueError) as error:  # no such address, or no file descriptors are left
-            raise CoordinatorLost(f"no connection to {self._name} can be made: {error}") from error
-        try:
-            self._serve(connection)
-        finally:
-            connection.close()
+        """Connect to each coordinator in turn, and serve the connection until the session ends."""
+        while not self._session.ended:
+            self._number, address = self._newest
+            self._name = self._session.coordinator = f"the coordinator at {address}"
+            try:
+                connection = Connection(self._context, address, self._session.identity, self._server_key, self._keys)
+            except (zmq.ZMQError, OSError, ValueError) as error:  # no such address, or no file descriptors are left
+                raise CoordinatorLost(f"no connection to {self._name} can be made: {error}") from error
+            try:
+                self._serve(connection)
+            finally:
+                connection.close()
 
     def _dispose(self) -> None:
         self._context.destroy(linger=0)  # `term` would hang on a socket left half-made when descriptors ran out
@@ -214,16 +242,22 @@ class Client(ClientApi):
         os.close(self._wake_end)
 
     def _serve(self, connection: Connection) -> None:
+        """Serve one connection until the session ends or its coordinator is replaced."""
         expected = time.monotonic()
-        self._connected()
-        while True:
+        with self._lock:
+            self._session.replaced(expected)
+        while self._number == self._newest[0]:
             silent = self._is_silent(connection, late_s=time.monotonic() - expected)
             if self._session.ended:
                 return
             if silent:
                 connection.renew()
                 self._connected()
+                if (on_silent := self._on_silent) is not None and self._session.overdue(time.monotonic()):
+                    on_silent(self._number)
             self._flush(connection)
+            if self._no_successor or self._number != self._newest[0]:  # `_flush` may have taken that wake-up
+                continue
             pause_s = max(0.0, self._session.next_wake - time.monotonic())
             expected = time.monotonic() + pause_s
             payloads = connection.wait(self._wake_end, pause_s)
@@ -241,7 +275,9 @@ class Client(ClientApi):
 
     def _is_silent(self, connection: Connection, *, late_s: float) -> bool:
         """Check that the coordinator is alive and run due timers; return whether to reconnect."""
-        if connection.broke() and connection.refused():
+        if self._no_successor:
+            raise CoordinatorLost(f"{self._name} has ended, and {self._no_successor}")
+        if self._on_silent is None and connection.broke() and connection.refused():
             raise CoordinatorLost(f"{self._name} has ended")
         if connection.key_rejected:
             raise CoordinatorLost(f"{self._name} does not know this job's key")

@@ -136,7 +136,7 @@ class Session:
         self.ended = False
         self.state_source = -1  # the pipeline last named as the source of state
         self.max_silence_s = max_silence_s or max(MIN_SILENCE_S, 5 * hello.rules.heartbeat_timeout_s)
-        self._coordinator = coordinator
+        self.coordinator = coordinator
         self._ping_s = hello.rules.heartbeat_timeout_s / 4
         self._asked = self._sent = 0  # the last request made, and the last sent on this connection
         self._waiting: dict[int, PendingRequest] = {}
@@ -248,6 +248,15 @@ class Session:
         self._sent, self._stale = 0, True
         self._pings = [self._ping(anew=True)]
 
+    def replaced(self, now: float) -> None:
+        """Handle a connection to a new coordinator, which has its predecessor's state but has not been silent yet."""
+        self.connected(now)
+        self._last_seen = self._renewed = now
+
+    def overdue(self, now: float) -> bool:
+        """Return whether the coordinator has been silent for a heartbeat timeout."""
+        return self._last_seen is not None and now - self._last_seen >= self.hello.rules.heartbeat_timeout_s
+
     def paused(self, seconds: float, now: float) -> None:
         """Discount a period in which this process was frozen from the coordinator's silence."""
         if self._last_seen is not None:
@@ -259,7 +268,7 @@ class Session:
             return False
         silence_s = now - self._last_seen
         if silence_s >= self.max_silence_s:
-            text = f"{self._coordinator} has been silent for {silence_s:.3g} s"
+            text = f"{self.coordinator} has been silent for {silence_s:.3g} s"
             self.end(lambda: CoordinatorLost(text))
             return False
         if now >= self.next_wake:
@@ -305,7 +314,7 @@ class Session:
         if isinstance(reply, Refusal):
             self._on_refusal(number, waiting, reply)
         elif isinstance(reply, MalformedReply):
-            text = f"{self._coordinator} answered {name_of(type(waiting.request))} with {reply.text}"
+            text = f"{self.coordinator} answered {name_of(type(waiting.request))} with {reply.text}"
             self._resolve(number, error=CoordinatorLost(text))
         else:
             self._resolve(number, self._result_of(waiting, reply))

@@ -100,7 +100,7 @@ def refreshed(job: JobState, requester: Requester, request: StateCopied, now: fl
     if pipeline.phase == "live":
         return job.welcome(member)
     member.refreshed = True
-    job.replies.wait(requester, StateCopied, now, lambda: job.membership.missing_of(pipeline))
+    job.replies.wait(requester, StateCopied, now)
     job.admit(now)
     return None
 
@@ -191,17 +191,13 @@ def gather(job: JobState, requester: Requester, request: GatherValue, now: float
         return Refusal("fenced", pipeline.why)
     place = {"stage": (member.stage,), "pipeline": (pipeline.index, pipeline.generation)}.get(scope, ())
     name = GatherKey(scope, place, key, fold)
-
-    def missing() -> str:
-        return f"{job.membership.named(job.gathers.missing(name))} to give {key!r}"
-
     members = (other.rank for other in job.membership.scope(member, scope))
     complete = job.gathers.ask(name, requester, member.rank, value, members)
-    job.replies.wait(requester, GatherValue, now, missing)
+    job.replies.wait(requester, GatherValue, now, name)
     if complete is not None:
         job.complete([complete])
     elif len(waiting := [number for number, ask in member.waiting.items() if ask.request is GatherValue]) > MAX_WAITING:
-        text = f"{MAX_WAITING} later requests wait as well for {member.waiting[waiting[0]].missing()}"
+        text = f"{MAX_WAITING} later requests wait as well for {job.missing(member, member.waiting[waiting[0]])}"
         job.reply(Requester(member, waiting[0]), Refusal("timeout", text))
     return None
 

@@ -18,6 +18,7 @@ from pipeline.coordination.rpc.messages import (
     BeginSegment,
     ClockTime,
     Gathered,
+    GatherValue,
     GroupFormed,
     Hello,
     JobRules,
@@ -40,7 +41,7 @@ from pipeline.coordination.rpc.messages import (
 )
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
 from pipeline.coordination.state.gather import FirstValues, GatherResult, Gathers
-from pipeline.coordination.state.membership import FailureDomain, Member, Membership, Requester, listed
+from pipeline.coordination.state.membership import FailureDomain, Member, Membership, Requester, WaitingRequest, listed
 from pipeline.coordination.state.reply_cache import NEVER, ReplyCache
 from pipeline.coordination.state.wave_clock import WaveClock
 from pipeline.coordination.state.work_queue import WorkQueue
@@ -149,8 +150,21 @@ class JobState:
             self._check_heartbeats(now)
         if now >= self.replies.expire_at:
             for requester, ask in self.replies.expired(self.membership.asking(), now):
-                text = f"waited {requester.member.timeout_s:g} s ({name_of(ask.request)}) for {ask.missing()}"
+                missing = self.missing(requester.member, ask)
+                text = f"waited {requester.member.timeout_s:g} s ({name_of(ask.request)}) for {missing}"
                 self.reply(requester, Refusal("timeout", text))
+
+    def missing(self, member: Member, ask: WaitingRequest) -> str:
+        """Name the workers that a deferred request waits for."""
+        if ask.request is Hello:
+            return self.membership.missing_at_start()
+        if ask.request is StateCopied:
+            return self.membership.missing_of(self.membership.pipeline_of(member))
+        if ask.request is AwaitClock:
+            return f"{listed(self.clock.behind(ask.awaited))} to push wave {ask.awaited}"
+        if ask.request is GatherValue:
+            return f"{self.membership.named(self.gathers.missing(ask.awaited))} to give {ask.awaited.key!r}"
+        return self._missing_in_round(member.stage)
 
     def lost(self, index: int, reason: str, now: float, incarnation: int | None) -> None:
         """Handle the launcher's notice that a pipeline's process has exited."""
@@ -204,7 +218,7 @@ class JobState:
             self._renew(pipeline, hello.incarnation, now)
         requester = Requester(self.membership.enter(member_id, hello, now), number)
         self._check_heartbeats_at = min(self._check_heartbeats_at, now + self.rules.heartbeat_timeout_s)
-        self.replies.wait(requester, Hello, now, self.membership.missing_at_start)
+        self.replies.wait(requester, Hello, now)
         if self.stopped is not None:
             self.reply(requester, Refusal("too few", self.stopped))
         elif self._scheduler is not None:
@@ -429,9 +443,7 @@ class JobState:
     def await_clock(self, requester: Requester, at_least: int, now: float) -> None:
         """Defer a request until the wave clock reaches `at_least`."""
         self._timers[requester] = at_least
-        self.replies.wait(
-            requester, AwaitClock, now, lambda: f"{listed(self.clock.behind(at_least))} to push wave {at_least}"
-        )
+        self.replies.wait(requester, AwaitClock, now, at_least)
 
     def drained(self, member: Member) -> None:
         """Record that a worker has no more work in this segment."""
@@ -458,7 +470,7 @@ class JobState:
         self._rounds[place] = requester
         self._steps[place] = event.step if isinstance(event, Ready) and not event.scope else 0
         request = JoinGroup if isinstance(event, Ready) else JoinFinal
-        self.replies.wait(requester, request, now, lambda: self._missing_in_round(event.stage))
+        self.replies.wait(requester, request, now)
         try:
             self.schedule(event, now)
         except ValueError as error:  # an unknown scope

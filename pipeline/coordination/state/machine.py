@@ -12,6 +12,8 @@
 `rpc/messages.py` defines the messages, `handlers.py` computes the replies, and `job.py` applies the consequences for
 other workers. Every numbered request gets exactly one reply (`reply_cache.py`). `pipeline.coordination.server` is the
 I/O loop.
+
+The state must stay plain data, and a function of the inputs alone: `journal.py` saves and replays it.
 """
 
 from __future__ import annotations

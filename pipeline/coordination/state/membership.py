@@ -13,9 +13,9 @@ when all its stages have copied a live replica. Each loss increments its generat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.messages import DeclaredLost, Hello, JobRules, MembershipSnapshot, Refusal, WelcomeReply
@@ -64,7 +64,7 @@ class WaitingRequest(NamedTuple):
 
     request: type[Message]
     deadline: float
-    missing: Callable[[], str]  # names the workers that it waits for
+    awaited: Any = None  # the gather or the wave that it waits for
 
 
 @dataclass(eq=False, slots=True)

@@ -7,7 +7,7 @@ worker ──{"n": 7, ...}──► wait ────────► deferred, w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Container, Iterable
 
 from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.messages import MAX_IN_FLIGHT, Pong, Refusal
@@ -61,10 +61,10 @@ class ReplyCache:
             return True
         return number in member.waiting
 
-    def wait(self, requester: Requester, request: type[Message], now: float, missing: Callable[[], str]) -> None:
+    def wait(self, requester: Requester, request: type[Message], now: float, awaited: object = None) -> None:
         """Defer a request, for at most its worker's timeout."""
         deadline = now + requester.member.timeout_s
-        requester.member.waiting[requester.number] = WaitingRequest(request, deadline, missing)
+        requester.member.waiting[requester.number] = WaitingRequest(request, deadline, awaited)
         if deadline < self.expire_at:
             self.expire_at = deadline
 

@@ -26,12 +26,12 @@ from pipeline.data.epochs import Segments, StepSchedule
 from pipeline.data.sampler import TrainSampler
 from pipeline.placement import Place
 from pipeline.simulation.events.checked_scheduler import CheckedScheduler
-from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
+from pipeline.simulation.events.coordinator import ReplaceableCoordinator, VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.nccl import VirtualNccl
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
 from pipeline.simulation.events.parameter_server import VirtualServers
-from pipeline.simulation.events.spec import Fault, VirtualJob
+from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker, Watched
 
@@ -93,7 +93,7 @@ class JobRun:
         )
         self.links = self._make_links()
         self.nccl = VirtualNccl(self.engine, self._delay_s, [])
-        self.coordinator = self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.serializer)
+        self.coordinator = self._make_coordinator()
         self.servers = VirtualServers(self.links, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}
         self._restarting = 0  # pipelines that will restart
@@ -103,6 +103,11 @@ class JobRun:
             self._start(pipeline, 0)
         for fault in job.faults:
             self.engine.at(fault.at, partial(self._inject, fault))
+
+    def _make_coordinator(self) -> VirtualCoordinator:
+        if any(fault.pipeline == COORDINATOR for fault in self.job.faults):
+            return ReplaceableCoordinator(self.engine, self._delay_s, self._make_scheduler)
+        return self.coordinator_class(self.engine, self._delay_s, self._make_scheduler, self.serializer)
 
     def _make_scheduler(self, *values: Any, **more: Any) -> GroupScheduler:
         self.scheduler = self._schedulers(*values, **more)
@@ -145,6 +150,10 @@ class JobRun:
         return [self.workers[pipeline, stage] for stage in range(self.job.stages)]
 
     def _inject(self, fault: Fault) -> None:
+        if fault.pipeline == COORDINATOR:
+            assert isinstance(self.coordinator, ReplaceableCoordinator)
+            self.coordinator.inject(fault.kind, fault.seconds)
+            return
         if is_server(fault.pipeline):
             if self._all_copies_count():
                 self.servers.inject(fault.pipeline - SERVERS, fault.kind, fault.seconds)

@@ -11,13 +11,16 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.sync.protocol import FullSynchroniser
 
+COORDINATOR = -1  # in place of a fault's pipeline
+
 
 class Fault(NamedTuple):
     """A fault of a pipeline that begins at time `at` and lasts `seconds`.
 
     "killed": its processes exit, and restart after `seconds` if that is finite. "frozen": they are suspended. "cut":
     one stage's connection to the coordinator breaks, losing everything in flight. `pipeline` may also be a parameter
-    server (`pipeline.core.peers`), which is spared while it holds the only copy of a shard.
+    server (`pipeline.core.peers`), which is spared while it holds the only copy of a shard, or `COORDINATOR`,
+    which is replaced `seconds` after it was killed, or once it has been frozen for too long.
     """
 
     at: float

@@ -10,6 +10,7 @@ The invariants:
 - Replicas are equal after a final average, and their mean equals the mean of all updates.
 - Replicas that share gradients do not drift apart.
 - Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
+- Killing or freezing the coordinator costs no pipeline and no batch, and round numbers never repeat.
 - A job is deterministic.
 
 A third of the jobs have blocking sends, and most of those mix over NCCL, whose rules are checked too
@@ -35,7 +36,7 @@ from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.parameter_server.shard_store import LedgerEntry
 from pipeline.simulation.events.job import JobRun
-from pipeline.simulation.events.spec import Fault, VirtualJob
+from pipeline.simulation.events.spec import COORDINATOR, Fault, VirtualJob
 from pipeline.simulation.events.tracing import record_job
 from pipeline.simulation.events.worker import VirtualWorker
 from pipeline.sync.compression.cast import Uncompressed
@@ -156,6 +157,20 @@ class Case:
 
 def random_case(seed: int) -> Case:
     """Return the random job of this seed, with far more faults than a real job meets."""
+    case = _random_job(seed)
+    count = (0, 0, 1, 1, 2, 4)[draw(seed, 7) % 6]
+    return case.but(faults=(*case.job.faults, *(_coordinator_fault(case.job, number) for number in range(count))))
+
+
+def _coordinator_fault(job: VirtualJob, number: int) -> Fault:
+    at, span, kind, lasts = (draw(job.seed, 8, number, what) for what in range(4))
+    kinds: tuple[Literal["killed", "frozen"], ...] = ("killed", "killed", "frozen")
+    within_s = (0.02, 0.1, 0.4, 2.0)[span % 4] + 20 * job.delay_s  # jobs last from hundredths of a second to seconds
+    return Fault(at % 1000 / 1000 * within_s, kinds[kind % 3], COORDINATOR, 0, (0.0, 0.01, 0.1, 0.6, 1.2)[lasts % 5])
+
+
+def _random_job(seed: int) -> Case:
+    """Return a random job with faults of its pipelines and servers."""
     rng = iter(range(10_000))
 
     def pick(*choices: Any) -> Any:
@@ -239,9 +254,11 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
         yield f"stuck: {'; '.join(run.unfinished())}"
         return
     workers = run.workers.values()
-    losses = any(worker.elastic_group.lost for worker in workers) or any(
-        fault.kind != "cut" for fault in case.job.faults
-    )
+    faults = [fault for fault in case.job.faults if fault.pipeline != COORDINATOR]
+    lost = any(worker.elastic_group.lost for worker in workers)
+    losses = lost or any(fault.kind != "cut" for fault in faults)
+    if lost and not faults:
+        yield "a pipeline was declared lost, although none had a fault"
     if run.coordinator.state_machine.stopped:
         return  # all pipelines were lost at once, so there is no state to copy
     for worker in workers:

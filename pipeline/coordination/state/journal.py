@@ -1,0 +1,192 @@
+"""The coordinator's write-ahead log, from which a replacement recovers the exact state of its predecessor.
+
+    input ──► state machine ──► append (input, time, checksum of the output) ──► only then send the output
+
+    journal:  | snapshot | message | message | tick | lost | message | ...     a new snapshot starts it afresh
+
+The state machine is deterministic, so replaying the inputs on the snapshot rebuilds the membership, generations, round
+numbers, batch assignments and cached replies. No worker can have seen an output whose input is missing. To the workers,
+a replacement therefore looks like a broken connection: they resend their open requests, and each is executed once.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import IntEnum
+from typing import NamedTuple, Protocol
+
+from pipeline.coordination.groups.scheduler import GroupScheduler
+from pipeline.coordination.rpc.codec import Malformed
+from pipeline.coordination.rpc.serializer import Payload
+from pipeline.coordination.state.machine import CoordinatorStateMachine
+from pipeline.coordination.state.reply_cache import Outgoing
+from pipeline.coordination.state.snapshot import dump_state, load_state
+
+SNAPSHOT_EVERY = 5000  # records; replaying them takes a fraction of a second
+SNAPSHOT_BYTES_PER_RECORD = 50  # a larger state is saved less often, which bounds the cost per record
+MAX_LOG_BYTES = 32 << 20  # of the records after a snapshot
+
+_HEADER = struct.Struct("!BdIHI")  # kind, time, checksum, length of the sender, length of the body
+
+
+class JournalStorage(Protocol):
+    """Where the journal is kept. What a call has written must outlive the process."""
+
+    def read(self) -> bytes: ...
+    def append(self, data: bytes) -> None: ...
+    def replace(self, data: bytes) -> None:
+        """Replace the whole content, atomically."""
+
+
+class Kind(IntEnum):
+    SNAPSHOT = 0
+    MESSAGE = 1
+    TICK = 2
+    LOST = 3
+    PAUSED = 4
+
+
+class Record(NamedTuple):
+    """One input of the state machine, with the checksum of its output; or a snapshot."""
+
+    kind: int
+    now: float
+    checksum: int
+    sender: bytes
+    body: bytes
+
+    def encode(self) -> bytes:
+        kind, now, checksum, sender, body = self
+        return _HEADER.pack(kind, now, checksum, len(sender), len(body)) + sender + body
+
+
+def read_records(data: bytes) -> Iterator[Record]:
+    """Yield the complete records. The last one may be cut short, and then its output was never sent."""
+    at = 0
+    while at + _HEADER.size <= len(data):
+        kind, now, checksum, sender_bytes, body_bytes = _HEADER.unpack_from(data, at)
+        sender = at + _HEADER.size
+        body = sender + sender_bytes
+        at = body + body_bytes
+        if at <= len(data):
+            yield Record(kind, now, checksum, data[sender:body], data[body:at])
+
+
+def _checksum(outgoing: Outgoing) -> int:
+    total = 0
+    for receiver, payload in outgoing:
+        total = zlib.crc32(payload, zlib.crc32(receiver, total))
+    return total
+
+
+class JournalledStateMachine(CoordinatorStateMachine):
+    """A `CoordinatorStateMachine` that logs each input before it returns the output.
+
+    Args:
+        now: on a clock that the predecessor used too.
+        recover: continue from the journal in `storage`, instead of starting a new one.
+
+    Raises:
+        ValueError: the journal is missing or damaged, or its replay differs from what the predecessor sent.
+    """
+
+    def __init__(
+        self,
+        now: float,
+        storage: JournalStorage,
+        make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
+        *,
+        recover: bool = False,
+        snapshot_every: int = SNAPSHOT_EVERY,
+    ) -> None:
+        super().__init__(now, make_scheduler)
+        self._storage, self._snapshot_every = storage, snapshot_every
+        self._external = (self._make_scheduler, self._serializer)
+        self._records_left = self._bytes_left = 0  # until the next snapshot
+        if recover:
+            super().paused(now - self._replay(), now)  # the workers were not silent: nobody listened
+            self.take_notes()  # the predecessor has printed them
+        self._snapshot(now)
+
+    def handle(self, worker_id: bytes, payload: Payload, now: float) -> Outgoing:
+        try:
+            outgoing = super().handle(worker_id, payload, now)
+        except Malformed:  # it may still have counted as a heartbeat
+            self._log(Kind.MESSAGE, now, [], worker_id, payload)
+            raise
+        return self._log(Kind.MESSAGE, now, outgoing, worker_id, payload)
+
+    def tick(self, now: float) -> Outgoing:
+        wake = self.next_wake
+        return [] if wake is None or now < wake else self._log(Kind.TICK, now, super().tick(now))
+
+    def lost(self, pipeline: int, reason: str, now: float, *, incarnation: int | None = None) -> Outgoing:
+        outgoing = super().lost(pipeline, reason, now, incarnation=incarnation)
+        return self._log(Kind.LOST, now, outgoing, body=json.dumps([pipeline, reason, incarnation]).encode())
+
+    def paused(self, seconds: float, now: float) -> None:
+        super().paused(seconds, now)
+        self._log(Kind.PAUSED, now, [], body=json.dumps(seconds).encode())
+
+    def _log(self, kind: Kind, now: float, outgoing: Outgoing, sender: bytes = b"", body: bytes = b"") -> Outgoing:
+        self._storage.append(Record(kind, now, _checksum(outgoing), sender, body).encode())
+        self._records_left -= 1
+        self._bytes_left -= len(body)
+        if self._records_left <= 0 or self._bytes_left <= 0:
+            self._snapshot(now)
+        return outgoing
+
+    def _snapshot(self, now: float) -> None:
+        """Start the journal afresh, and continue from the loaded copy, whose sets iterate as a successor's will."""
+        self._records_left, self._bytes_left = self._snapshot_every, MAX_LOG_BYTES
+        try:
+            data = dump_state((self._began, self._early, self._job), self._external)
+        except RecursionError:  # a worker's value is nested too deeply; the log remains complete
+            return
+        self._storage.replace(Record(Kind.SNAPSHOT, now, zlib.crc32(data), b"", data).encode())
+        self._began, self._early, self._job = load_state(data, self._external)
+        self._records_left = max(self._snapshot_every, len(data) // SNAPSHOT_BYTES_PER_RECORD)
+
+    def _replay(self) -> float:
+        """Rebuild the state from the journal; return the time of its last record."""
+        records = list(read_records(self._storage.read()))
+        if not records or records[0].kind != Kind.SNAPSHOT or zlib.crc32(records[0].body) != records[0].checksum:
+            raise ValueError("the journal does not start with a snapshot")
+        self._began, self._early, self._job = load_state(records[0].body, self._external)
+        for number, record in enumerate(records[1:], 1):
+            if _checksum(self._apply(record)) != record.checksum:
+                raise ValueError(f"record {number} of the journal gives other replies than were sent")
+        return records[-1].now
+
+    def _apply(self, record: Record) -> Outgoing:
+        if record.kind == Kind.TICK:
+            return super().tick(record.now)
+        if record.kind == Kind.LOST:
+            pipeline, reason, incarnation = json.loads(record.body)
+            return super().lost(pipeline, reason, record.now, incarnation=incarnation)
+        if record.kind == Kind.PAUSED:
+            super().paused(json.loads(record.body), record.now)
+            return []
+        with suppress(Malformed):
+            return super().handle(record.sender, record.body, record.now)
+        return []
+
+
+class MemoryStorage:
+    """A `JournalStorage` in memory, for simulations."""
+
+    def __init__(self) -> None:
+        self.data = bytearray()
+
+    def read(self) -> bytes:
+        return bytes(self.data)
+
+    def append(self, data: bytes) -> None:
+        self.data += data
+
+    def replace(self, data: bytes) -> None:
+        self.data = bytearray(data)
