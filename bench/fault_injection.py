@@ -51,6 +51,8 @@ class FaultyJob:
         folder: an empty one, for all files of the job; its name is in the command line of every worker.
         command: of a worker, without --placement; by default train_resnet.py with `options`.
         launcher, restarts: heturun's --launcher and --max-restarts. environment: variables besides this process's.
+        hosts: one per pipeline, of a cluster file that `more` names; by default all run on this machine.
+        prefix: the command through which heturun is started, for example on one of those hosts.
     """
 
     def __init__(
@@ -65,14 +67,17 @@ class FaultyJob:
         restarts: int = 0,
         more: Sequence[str] = (),
         environment: Mapping[str, str] = MappingProxyType({}),
+        hosts: Sequence[str] = (),
+        prefix: Sequence[str] = (),
     ) -> None:
         self._environment = environment
         self.folder, self.stages, self.pipelines = folder, stages, pipelines
         self.output = folder / "output.txt"
-        layout = write_layout(folder / "layout.py", stages, pipelines)
+        layout = write_layout(folder / "layout.py", stages, pipelines, hosts)
+        workers = [] if hosts else ["-w", str(stages * pipelines)]
         train = [str(ROOT / "train_resnet.py"), *_files_in(folder), *options]
         self._argv = [
-            sys.executable, "-m", "heturun", "-w", str(stages * pipelines), "--launcher", launcher,
+            *prefix, sys.executable, "-m", "heturun", *workers, "--launcher", launcher,
             "--max-restarts", str(restarts), *more,
             sys.executable, *(train if command is None else command), "--placement", layout,
         ]  # fmt: skip
@@ -241,11 +246,13 @@ def _when(entry: Entry) -> float:
     return entry.time
 
 
-def write_layout(path: Path, stages: int, pipelines: int) -> str:
-    """A device list of processes on this machine's CPUs; FILE:NAME."""
+def write_layout(path: Path, stages: int, pipelines: int, hosts: Sequence[str] = ()) -> str:
+    """A device list of processes on CPUs: of this machine, or of one of `hosts` for each pipeline; FILE:NAME."""
     rows = [[f"cpu({pipeline * stages + stage})" for pipeline in range(pipelines)] for stage in range(stages)]
+    if hosts:
+        rows = [[f"rcpu({host!r}, {stage})" for host in hosts] for stage in range(stages)]
     text = ",\n    ".join(f"[{', '.join(row)}]" for row in rows)
-    path.write_text(f"from pipeline.placement import cpu\n\ngrid = [\n    {text},\n]\n")
+    path.write_text(f"from pipeline.placement import cpu, rcpu\n\ngrid = [\n    {text},\n]\n")
     return f"{path}:grid"
 
 

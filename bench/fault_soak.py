@@ -1,32 +1,32 @@
-"""Faults by the hundred, over all synchronisers and both launchers: nothing may hang, stay behind or lie about its end.
+"""Soak test: seeded real faults of all kinds; no job may hang, leave anything behind or end with a wrong status.
 
-    python bench/fault_soak.py                          100 faults: about 15 minutes
-    python bench/fault_soak.py --faults 20 --seed 7     fewer, others
+    python bench/fault_soak.py                          60 faults
+    python bench/fault_soak.py --faults 20 --seed 7     fewer, and others
     python bench/fault_soak.py --only mpi:local-sgd     one launcher and synchroniser
 
-Every job is a real one under heturun: emulated stages, the real schedule, transport, coordinator and synchroniser.
-Seeded faults come from outside while it runs: kill -9 of a worker, a worker frozen for a while (shorter or longer than
-the heartbeat timeout), and in some jobs, as the last fault, kill -9 of heturun itself.
+Every job runs under heturun, with emulated stages and the real schedule, transport, coordinator and synchroniser.
+Workers, the coordinator and parameter servers are killed (SIGKILL) or frozen (SIGSTOP) for a while. Jobs of the ssh
+launcher span two network namespaces, whose link goes one-way or flaps; this needs root. The next fault is always of the
+kind that has been rarest so far. In some jobs the last fault is to kill heturun itself.
 
-hang        the job had not ended PATIENCE_S after its last batch should have been done, or after its end was certain
+hang        the job had not ended PATIENCE_S after its last fault
 orphan      a process of the job lives GONE_S after heturun has ended
-status      an elastic job must end with 0; all-reduce with 137 when a worker was killed, else with 0
-files       anything left in the job's own temporary folder or in /dev/shm
+status      a job must end with 0; all-reduce without --max-restarts with 137 when a worker was killed
+file        anything left in the job's temporary directory, in /dev/shm, or of the coordinator's journal
 """
 
 from __future__ import annotations
 
 import argparse
 import getpass
-import itertools
 import os
 import signal
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -34,43 +34,64 @@ from random import Random
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from bench.fault_injection import FaultyJob
+from tests.helpers.netns import NAMES, TwoHosts, two_hosts, why_not
 
+SERVERS = 3  # each holds all shards, so a job survives the loss of two
+REPLICATED = ["--server-replicas", str(SERVERS)]
 SYNCHRONISERS = {
     "all-reduce": [],
+    "all-reduce-restarted": ["--checkpoint", "checkpoints", "--checkpoint-every", "50"],
     "preduce": ["--preduce"],
     "preduce-overlapped": ["--preduce", "--overlap-sync"],
     "adpsgd": ["--adpsgd"],
     "local-sgd": ["--local-sgd", "--local-steps", "2"],
+    "dist-async": ["--kvstore", "dist_async", *REPLICATED],
+    "dist-sync": ["--kvstore", "dist_sync", *REPLICATED],
 }
-LAUNCHERS = ("local", "mpi")
+LAUNCHERS = ("local", "mpi", "ssh")
 SHAPES = ((1, 3), (2, 2), (2, 3))  # stages, pipelines
-STEP_MS, HEARTBEAT_S = 40.0, 1.0
-STEPS = 300  # of a job: 12 s on an idle machine
+STEP_MS, HEARTBEAT_S = 40.0, 2.0
+STEPS = 750  # of an elastic job: 30 s on an idle machine
 FAULTS_PER_JOB = 6
 PATIENCE_S, GONE_S = 180.0, 20.0
-WELL_S = 2.0  # a pipeline all of whose stages made an update since then is well
-OF_TORCH = f"torchinductor_{getpass.getuser()}"  # a cache that torch makes in the temporary folder and keeps
+HEALTHY_S = 2.0  # a pipeline is healthy if all its stages have made an update within this time
+OF_TORCH = f"torchinductor_{getpass.getuser()}"  # a cache that torch makes in the temporary directory and keeps
+KINDS = (
+    "worker killed", "coordinator killed", "server killed", "one-way link",
+    "worker frozen", "coordinator frozen", "server frozen", "flapping link",
+)  # fmt: skip
+LAUNCHER_KILLED = "heturun killed"
 
 
 @dataclass(frozen=True)
 class Case:
-    """One job: what it runs under, and how many faults at most hit it."""
+    """One job, and the seed of its faults."""
 
     launcher: str
     sync: str
-    stages: int
-    pipelines: int
-    seed: int
-    kills_launcher: bool
+    stages: int = 1
+    pipelines: int = 2
+    seed: int = 0
+    kills_launcher: bool = False
 
     @property
     def elastic(self) -> bool:
-        return self.sync != "all-reduce"
+        return not self.sync.startswith("all-reduce")
+
+    @property
+    def has_servers(self) -> bool:
+        return self.sync.startswith("dist-")
+
+    def kinds(self) -> list[str]:
+        """Return the kinds of fault that can hit this job."""
+        links = self.elastic and self.launcher == "ssh"
+        has = {"worker": True, "coordinator": self.elastic, "server": self.has_servers}
+        return [kind for kind in KINDS if has.get(kind.split()[0], links)]
 
     def options(self) -> list[str]:
         return [
             "--emulate", f"{STEP_MS / 2:g},{STEP_MS / 2:g},1", "--batch-size", "1", "--epochs", "1", "--max-steps",
-            str(STEPS * (self.pipelines if self.elastic else 1)), "--pipeline",
+            str(STEPS if self.elastic else STEPS // 3), "--pipeline",
             "pipedream" if self.stages > 1 else "dp", "--disp-batches", "20", "--heartbeat-timeout",
             f"{HEARTBEAT_S:g}", *SYNCHRONISERS[self.sync],
         ]  # fmt: skip
@@ -78,126 +99,171 @@ class Case:
 
 @dataclass
 class Outcome:
-    """What was done to a job, and what was found wrong in the end."""
+    """The faults that hit a job, and what was wrong in the end."""
 
-    kills: int = 0
-    freezes: int = 0
+    faults: Counter[str] = field(default_factory=Counter)
     wrong: list[str] = field(default_factory=list)
 
-    @property
-    def faults(self) -> int:
-        return self.kills + self.freezes
 
-
-def cases(seed: int, only: str | None) -> Iterator[Case]:
-    """Launchers and synchronisers in turn, for ever; shapes and fates drawn."""
-    pairs = [(launcher, sync) for sync in SYNCHRONISERS for launcher in LAUNCHERS]
-    wanted = [pair for pair in pairs if only is None or only in f"{pair[0]}:{pair[1]}"]
+def possible_cases(only: str | None) -> list[Case]:
+    """Return each launcher with each synchroniser, as far as `only` and this machine allow."""
+    if (reason := why_not()) is not None:
+        print(f"no link faults: {reason}", file=sys.stderr)
+    found = [
+        Case(launcher, sync) for sync in SYNCHRONISERS for launcher in LAUNCHERS if launcher != "ssh" or not reason
+    ]
+    wanted = [case for case in found if only is None or only in f"{case.launcher}:{case.sync}"]
     if not wanted:
-        raise SystemExit(f"--only {only} is in none of {', '.join(':'.join(pair) for pair in pairs)}")
-    random = Random(seed)
-    for number, (launcher, sync) in enumerate(itertools.cycle(wanted)):
-        stages, pipelines = random.choice(SHAPES)
-        yield Case(launcher, sync, stages, pipelines, seed=seed * 1000 + number, kills_launcher=random.random() < 0.15)
-
-
-def endure(case: Case, most_faults: int) -> Outcome:
-    """Runs one job under faults and says what was wrong."""
-    outcome = Outcome()
-    shared = shared_memory_names()
-    with tempfile.TemporaryDirectory(prefix="survival-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        temporary = folder / "tmp"
-        temporary.mkdir()
-        job = FaultyJob(
-            folder,
-            stages=case.stages,
-            pipelines=case.pipelines,
-            options=case.options(),
-            launcher=case.launcher,
-            restarts=99 if case.elastic else 0,
-            environment={"TMPDIR": str(temporary)},
+        raise SystemExit(
+            f"--only {only}: expected part of LAUNCHER:SYNCHRONISER, of {LAUNCHERS} and {[*SYNCHRONISERS]}"
         )
-        with job:
+    return wanted
+
+
+def next_case(possible: Sequence[Case], results: Sequence[tuple[Case, Outcome]], random: Random) -> Case:
+    """Draw a job that the rarest kind of fault can hit, preferring the least used synchroniser and launcher."""
+    done = sum((outcome.faults for _, outcome in results), Counter[str]())
+    used = Counter(name for case, _ in results for name in (case.sync, case.launcher))
+    rarest = min((kind for kind in KINDS if any(kind in case.kinds() for case in possible)), key=done.__getitem__)
+    suitable = [case for case in possible if rarest in case.kinds()]
+    case = min(suitable, key=lambda case: (used[case.sync], used[case.launcher], random.random()))
+    stages, pipelines = random.choice(SHAPES)
+    pipelines = len(NAMES) if case.launcher == "ssh" else pipelines
+    return Case(case.launcher, case.sync, stages, pipelines, random.getrandbits(32), random.random() < 0.15)
+
+
+def make_job(case: Case, folder: Path, net: TwoHosts | None) -> FaultyJob:
+    more = ["-s", str(SERVERS)] if case.has_servers else []
+    if net is not None:  # the coordinator runs on the host with the servers
+        servers = {NAMES[case.seed % 2]: SERVERS}
+        nodes = [f"{{host: {host}, workers: {case.stages}, servers: {servers.get(host, 0)}}}" for host in NAMES]
+        (folder / "hosts.yml").write_text(f"nodes: [{', '.join(nodes)}]")
+        more = ["-c", "hosts.yml", "-i", str(net.key), "--env", "HETURUN_DIARY", "--env", "TMPDIR"]
+    return FaultyJob(
+        folder,
+        stages=case.stages,
+        pipelines=case.pipelines,
+        options=case.options(),
+        launcher=case.launcher,
+        restarts=0 if case.sync == "all-reduce" else 99,
+        more=more,
+        environment={"TMPDIR": str(folder / "tmp")},
+        hosts=() if net is None else NAMES,
+        prefix=() if net is None else net.command(NAMES[0], []),
+    )
+
+
+def run_case(case: Case, most_faults: int, earlier: Counter[str]) -> Outcome:
+    """Run one job under faults; `earlier` counts those of the jobs before it."""
+    outcome, shared, journals = Outcome(), shared_memory_names(), remote_journals()
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-", ignore_cleanup_errors=True)))
+        (folder / "tmp").mkdir()
+        net = stack.enter_context(two_hosts()) if case.launcher == "ssh" else None
+        with make_job(case, folder, net) as job:
             try:
                 if case.elastic:
                     job.wait_for_updates(5, within_s=PATIENCE_S)
                 else:
                     job.wait_until(lambda: "Speed:" in job.text(), within_s=PATIENCE_S, what="its first updates")
-                harm(job, case, outcome, most_faults)
+                Injector(job, case, net).run(most_faults, earlier, outcome.faults)
                 status = job.finish(within_s=PATIENCE_S)
-                outcome.wrong += [*wrong_status(case, outcome, status), *left_processes(job)]
             except AssertionError as error:
                 outcome.wrong.append(f"hang: {error}")
-            if outcome.wrong:
-                outcome.wrong.append(job.tail(15))
-        if not any(line.startswith("hang") for line in outcome.wrong):  # what was killed by force cannot tidy up
-            outcome.wrong += [f"file {path.relative_to(folder)}" for path in left_files(temporary)]
+                return outcome  # what is killed by force cannot clean up
+            outcome.wrong += [*wrong_status(case, outcome, status), *left_processes(job)]
+            if net is not None:
+                outcome.wrong += [f"orphan {left}" for left in net.wait_until_empty(within_s=GONE_S).items()]
+            outcome.wrong += [f"file {path}" for path in (*left_files(folder / "tmp"), *remote_journals() - journals)]
             outcome.wrong += [f"file /dev/shm/{left}" for left in left_in_shared_memory(shared)]
+            if outcome.wrong:
+                outcome.wrong.append(job.tail(25))
     return outcome
 
 
-def harm(job: FaultyJob, case: Case, outcome: Outcome, most_faults: int) -> None:
-    """Faults at seeded times; an elastic job always keeps one pipeline that is well."""
-    random = Random(case.seed)
-    wanted = min(most_faults, FAULTS_PER_JOB if case.elastic else 1)
-    over: dict[int, float] = {}  # when the last fault of a pipeline was over
-    while outcome.faults < wanted and wait(job, random.uniform(0.3, 1.5)):
-        victim, stage = random.randrange(case.pipelines), random.randrange(case.stages)
-        well = [pipeline for pipeline in range(case.pipelines) if is_well(job, pipeline, over)]
-        if case.elastic and (victim not in well or len(well) < 2):
-            continue
-        if outcome.faults == wanted - 1 and case.kills_launcher:
-            job.process.kill()
-            outcome.kills += 1
-            return
-        try:
-            pid = job.pid(victim, stage) if case.elastic else workers(job)[random.randrange(job.stages * job.pipelines)]
-            if random.random() < 0.6:
-                os.kill(pid, signal.SIGKILL)
-                over[victim] = time.time()
-                outcome.kills += 1
+class Injector:
+    """Injects the faults of one job. An elastic job always keeps a healthy pipeline and a server."""
+
+    def __init__(self, job: FaultyJob, case: Case, net: TwoHosts | None) -> None:
+        self._job, self._case, self._net, self._random = job, case, net, Random(case.seed)
+        self._quiet_since = 0.0  # when the last fault was over
+        self._servers = sorted(job.running("pipeline.replicas.parameter_server.main"))  # those not hit yet
+        self._targets: Mapping[str, Callable[[], int]] = {
+            "worker": self._worker,
+            "coordinator": lambda: job.running("pipeline.coordination.server")[0],
+            "server": lambda: self._servers.pop(self._random.randrange(len(self._servers))),
+        }
+
+    def run(self, most_faults: int, earlier: Counter[str], done: Counter[str]) -> None:
+        """Inject faults at seeded times until the job ends, and count them in `done`."""
+        wanted = min(most_faults, FAULTS_PER_JOB if self._case.elastic else 1)
+        deadline = time.monotonic() + PATIENCE_S
+        while done.total() < wanted and self._wait(0.3, 1.5) and time.monotonic() < deadline:
+            if self._case.elastic and not self._healthy():
                 continue
-            os.kill(pid, signal.SIGSTOP)
-            outcome.freezes += 1
-            wait(job, random.uniform(0.2, 3 * HEARTBEAT_S))
-            over[victim] = time.time()
-            os.kill(pid, signal.SIGCONT)
-        except (ProcessLookupError, KeyError):
-            return  # it has just ended by itself
+            kinds = [kind for kind in self._case.kinds() if len(self._servers) > 1 or not kind.startswith("server")]
+            kind = min(kinds, key=lambda kind: earlier[kind] + done[kind])
+            if self._case.kills_launcher and done.total() == wanted - 1:
+                kind = LAUNCHER_KILLED
+            try:
+                self._inject(kind)
+            except (ProcessLookupError, LookupError):
+                continue  # the process has just ended
+            done[kind] += 1
+            self._quiet_since = time.time() + 1.0  # batches that were granted in advance are done by then
 
+    def _inject(self, kind: str) -> None:
+        what, how = kind.split()
+        if kind == LAUNCHER_KILLED:
+            self._job.process.kill()
+        elif how == "link":
+            self._break_link(what)
+        elif how == "killed":
+            os.kill(self._targets[what](), signal.SIGKILL)
+        else:
+            os.kill(pid := self._targets[what](), signal.SIGSTOP)
+            self._wait(0.2, 3 * HEARTBEAT_S)
+            with suppress(ProcessLookupError):  # heturun has replaced it
+                os.kill(pid, signal.SIGCONT)
 
-def workers(job: FaultyJob) -> dict[int, int]:
-    """The process of each rank, as long as all are there."""
-    found = {}
-    for pid, line in job.processes().items():
-        words = environment_of(Path("/proc", str(pid))).split(b"\0")
-        ranks = [int(word[5:]) for word in words if word.startswith(b"RANK=")]
-        if ranks and "train_resnet.py" in line and "heturun" not in line:
-            found[ranks[0]] = pid
-    return found
+    def _break_link(self, how: str) -> None:
+        assert self._net is not None
+        source, to = self._random.sample(NAMES, 2)
+        if how == "one-way":
+            with self._net.one_way(source, to):
+                self._wait(0.2, 3 * HEARTBEAT_S)
+            return
+        for _ in range(self._random.randint(2, 5)):
+            self._net.unplug(source)
+            self._wait(0.1, HEARTBEAT_S)
+            self._net.plug(source)
+            self._wait(0.1, HEARTBEAT_S / 2)
 
+    def _worker(self) -> int:
+        return self._job.ranks()[self._random.randrange(self._case.stages * self._case.pipelines)]
 
-def wait(job: FaultyJob, seconds: float) -> bool:
-    """Whether the job still ran after that time."""
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline and job.process.poll() is None:
-        time.sleep(0.02)
-    return job.process.poll() is None
+    def _healthy(self) -> bool:
+        """Return whether all stages of two pipelines have made an update lately, and since the last fault."""
+        updates = self._job.entries("update", after=max(time.time() - HEALTHY_S, self._quiet_since))
+        stages = Counter(pipeline for pipeline, _ in {(entry.pipeline, entry.stage) for entry in updates})
+        return sum(count == self._case.stages for count in stages.values()) >= 2
 
-
-def is_well(job: FaultyJob, pipeline: int, over: Mapping[int, float]) -> bool:
-    """Whether all its stages have made an update lately, and since its last fault."""
-    since = max(time.time() - WELL_S, over.get(pipeline, 0.0))
-    updates = job.entries("update", pipeline=pipeline, after=since)
-    return {entry.stage for entry in updates} == set(range(job.stages))
+    def _wait(self, least_s: float, most_s: float) -> bool:
+        """Wait for a random time; return whether the job still runs."""
+        deadline = time.monotonic() + self._random.uniform(least_s, most_s)
+        while time.monotonic() < deadline and self._job.process.poll() is None:
+            time.sleep(0.02)
+        return self._job.process.poll() is None
 
 
 def wrong_status(case: Case, outcome: Outcome, status: int) -> list[str]:
-    if case.kills_launcher and status == -9:
-        return []
-    expected = 0 if case.elastic or not outcome.kills else 137
+    expected = 137 if case.sync == "all-reduce" and outcome.faults["worker killed"] else 0
+    expected = -signal.SIGKILL if outcome.faults[LAUNCHER_KILLED] else expected
     return [] if status == expected else [f"status {status}, expected {expected}"]
+
+
+def remote_journals() -> set[Path]:
+    return set(Path("/tmp").glob("heturun-*.coordinator"))
 
 
 def left_processes(job: FaultyJob) -> list[str]:
@@ -233,39 +299,38 @@ def shared_memory_names() -> set[str]:
 
 
 def table(results: Sequence[tuple[Case, Outcome]]) -> list[str]:
-    """A row per launcher and synchroniser."""
-    lines = ["| launcher | synchroniser | jobs | kills | freezes | wrong |", "|---|---|---|---|---|---|"]
-    for launcher, sync in dict.fromkeys((case.launcher, case.sync) for case, _ in results):
-        of = [outcome for case, outcome in results if (case.launcher, case.sync) == (launcher, sync)]
-        counts = [len(of), sum(o.kills for o in of), sum(o.freezes for o in of), sum(bool(o.wrong) for o in of)]
-        lines.append(f"| {launcher} | {sync} | {' | '.join(map(str, counts))} |")
+    """Return a row per kind of fault."""
+    lines = ["| fault | times | jobs | jobs that went wrong |", "|---|---|---|---|"]
+    for kind in (*KINDS, LAUNCHER_KILLED):
+        hit = [outcome for _, outcome in results if outcome.faults[kind]]
+        times, wrong = sum(outcome.faults[kind] for outcome in hit), sum(bool(outcome.wrong) for outcome in hit)
+        lines.append(f"| {kind} | {times} | {len(hit)} | {wrong} |")
     return lines
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--faults", type=int, default=100, help="in all jobs together")
+    parser.add_argument("--faults", type=int, default=60, help="in all jobs together (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--only", help="part of LAUNCHER:SYNCHRONISER")
     options = parser.parse_args()
+    possible, random = possible_cases(options.only), Random(options.seed)
     results: list[tuple[Case, Outcome]] = []
-    started, done = time.monotonic(), 0
-    for case in cases(options.seed, options.only):
-        outcome = endure(case, options.faults - done)
+    started, done = time.monotonic(), Counter[str]()
+    while done.total() < options.faults:
+        case = next_case(possible, results, random)
+        outcome = run_case(case, options.faults - done.total(), done)
         results.append((case, outcome))
         done += outcome.faults
-        print(f"{done} faults, {time.monotonic() - started:.0f} s: {case}", *outcome.wrong, sep="\n  ", file=sys.stderr)
-        if done >= options.faults:
-            break
-    kinds = Counter(line.split()[0].rstrip(":") for _, o in results for line in o.wrong[:1])
-    print(
-        f"`python bench/fault_soak.py {' '.join(sys.argv[1:])}`: "
-        f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n"
-    )
-    print(*table(results), sep="\n")
-    print(
-        f"\n{done} faults in {len(results)} jobs, {time.monotonic() - started:.0f} s; wrong: {dict(kinds) or 'nothing'}"
-    )
+        progress = f"{done.total()} faults, {time.monotonic() - started:.0f} s: {case} {dict(outcome.faults)}"
+        print(progress, *outcome.wrong, sep="\n  ", file=sys.stderr, flush=True)
+        if outcome.wrong and not outcome.faults:
+            break  # jobs fail without any fault
+    kinds = Counter(line.split()[0].rstrip(":") for _, outcome in results for line in outcome.wrong[:1])
+    command = f"python bench/fault_soak.py {' '.join(sys.argv[1:])}"
+    print(f"`{command}`: {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n", *table(results), sep="\n")
+    seconds = time.monotonic() - started
+    print(f"\n{done.total()} faults in {len(results)} jobs, {seconds:.0f} s; wrong: {dict(kinds) or 'nothing'}")
     sys.exit(1 if kinds else 0)
 
 

@@ -123,6 +123,17 @@ class TwoHosts:
         shell("ip", "-n", self.namespace(host), "link", "set", "e0", "up")
         shell("ip", "-n", self.namespace(host), "addr", "replace", f"{self.addresses6[host]}/64", "dev", "e0", "nodad")
 
+    @contextlib.contextmanager
+    def one_way(self, source: str, to: str) -> Iterator[None]:
+        """Silently drop what `source` sends to `to`, by misaddressing its frames; the other direction still works."""
+        entry = [self.addresses[to], "dev", "e0"]
+        neighbours = ["ip", "-n", self.namespace(source), "neigh"]
+        shell(*neighbours, "replace", *entry, "lladdr", "02:00:00:00:00:01", "nud", "permanent")
+        try:
+            yield
+        finally:
+            shell(*neighbours, "del", *entry)
+
     def switch_off(self, host: str) -> None:
         """Remove a host abruptly, without its peers seeing any connection close."""
         self.unplug(host)
