@@ -19,7 +19,9 @@ from pipeline.errors import UserError
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Profile, read_profile_file
 from pipeline.models.profiler import tied_size
+from pipeline.models.registry import find_model
 from pipeline.placement import AvailableDevice, Placement
+from pipeline.planning.batch_sizes import proposals_with_batch_sizes
 from pipeline.planning.device_types import kinds_of
 from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
 from pipeline.planning.problem import Problem, Proposal, Strategy
@@ -46,12 +48,16 @@ def propose(
 ) -> tuple[str, list[str]]:
     """Write the best layouts to `out`, and return the report and the script options of the fastest plan.
 
-    A schedule or synchroniser given in `argv` is kept; the rest is searched.
+    A schedule or synchroniser given in `argv` is kept; the rest is searched. --batch-size is that of the fastest
+    pipeline: under all-reduce, slower ones may get smaller batches.
 
     Raises:
         UserError: there is no profile, the options conflict, or the model does not fit.
     """
     settings = settings_of(script, without(argv, ["--placement", "--partition"]))
+    if settings.batch_sizes:
+        settings = replace(settings, batch_sizes=None)
+        argv = [*without(argv, ["--batch-size"]), "--batch-size", str(settings.batch_size)]
     paths = list(profiles) or ([Path(settings.profile)] if settings.profile else [])
     if not paths:
         raise UserError("the device speeds are unknown; give --profile FILE, which heturun profile measures")
@@ -64,6 +70,9 @@ def propose(
         raise UserError(
             "the model does not fit into these devices' memory, with any partition; give a smaller --batch-size"
         )
+    if settings.partition_data == "random" and not _reads_in_order(settings):
+        found += proposals_with_batch_sizes(problem, settings.batch_size)
+        found.sort(key=lambda proposal: -proposal.batches_per_s)
     plans = rank_proposals(
         partial(simulate_proposal, settings, problem, pace), found, clock=perf_counter, on_progress=_progress
     )[:SHOWN]
@@ -73,13 +82,19 @@ def propose(
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror}; give another --out") from error
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
-    kept = without(argv, REPLACED)
+    kept = without(argv, [*REPLACED, "--batch-size"] if plans[0].proposal.batch_sizes else REPLACED)
     memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
     sections = [table(plans), reason(problem, plans), left_out(problem, plans[0]), memory, f"layouts: {out}"]
     return "\n".join(filter(None, sections)), [
         *(argument for argument in kept if argument not in _switches(settings)),
         *chosen,
     ]
+
+
+def _reads_in_order(settings: Settings) -> bool:
+    """Whether the model carries its state from batch to batch, so that all pipelines need one batch size."""
+    model = find_model(settings.model)
+    return model is not None and model.is_stateful
 
 
 def _switches(settings: ReplicaConfig) -> tuple[str, ...]:
@@ -195,6 +210,7 @@ def simulate_proposal(
     """Simulate one proposal with the real schedule, synchroniser and coordinator, and each device's own speed."""
     strategy, assignment = proposal.strategy, proposal.assignment
     settings = replace(_with_strategy(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
+    settings = replace(settings, batch_sizes=proposal.batch_sizes or None)
     placement = Placement("plan", tuple(tuple(problem.devices[number][0] for number in row) for row in assignment))
     kinds = {problem.devices[number][0].host: problem.kind_of(number) for row in assignment for number in row}
     costs = StageCosts(

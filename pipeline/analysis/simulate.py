@@ -73,6 +73,8 @@ def simulate(
         UserError: the settings, layout and profile conflict, or there is no profile.
     """
     settings = settings_of(script, argv)
+    if plot is not None and settings.batch_sizes:
+        raise UserError(f"--plot varies the number of pipelines; give one --batch-size, not {settings.batch_size_text}")
     if plot is not None:
         return _draw(settings, placement, plot, lambda *given: predict(*given, servers=servers, profile=profile))
     found = predict(settings, placement, servers=servers, profile=profile, trace=settings.trace)
@@ -173,6 +175,7 @@ def build_job(
 ) -> TimedJob:
     """Describe the run as a simulated job: one epoch of --max-steps updates (default 100), without validation."""
     pipelines, workers = placement.num_pipelines, placement.num_stages
+    settings.global_batch_size(pipelines)  # one size per pipeline
     with muted():
         settings = with_macrobatch(settings, pipelines=pipelines)
     if settings.pipeline == "dp" and workers > 1:
@@ -197,6 +200,7 @@ def build_job(
         microbatches=settings.num_microbatches,
         samples=settings.batch_size * pipelines * settings.accumulate * (settings.max_steps or STEPS),
         batch_size=settings.batch_size,
+        batch_shares=tuple(size / settings.batch_size for size in settings.batch_sizes or ()),
         epochs=1,
         accumulate=settings.accumulate,
         hetero=hetero,

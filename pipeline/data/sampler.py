@@ -8,6 +8,8 @@ Slice k of P * b samples is the global batch k, so P pipelines with batch b see 
 The last slice may be short, but is equally short on all pipelines, so all make the same number of updates. At most P -
 1 samples of an epoch are dropped, different ones each time (P * M - 1 if the rest is too short for M micro-batches, P *
 2 M - 1 if each needs two samples).
+
+With a batch size per pipeline, slice k has their sum, and the last slice is divided in proportion to them.
 """
 
 from __future__ import annotations
@@ -61,6 +63,19 @@ def _count_batches(size: int, global_batch: int, pipelines: int, least: int) -> 
     return full + (1 if least and rest // pipelines >= least else 0)
 
 
+def _apportion(samples: int, sizes: tuple[int, ...], least: int) -> list[int]:
+    """Divide at most `sum(sizes)` samples: `least` for each pipeline, and the rest in proportion to what it has left.
+
+    >>> _apportion(39, (64, 64, 16), 4)
+    [17, 16, 6]
+    """
+    rest, room = samples - least * len(sizes), sum(sizes) - least * len(sizes)
+    shares = [divmod(rest * (size - least), room) for size in sizes]
+    by_remainder = sorted(range(len(sizes)), key=lambda pipeline: -shares[pipeline][1])
+    longer = by_remainder[: rest - sum(whole for whole, _ in shares)]
+    return [least + whole + (pipeline in longer) for pipeline, (whole, _) in enumerate(shares)]
+
+
 def _slice(order: Tensor, batch: int, batch_size: int, pipelines: int, pipeline: int) -> Tensor:
     start = batch * batch_size * pipelines
     length = min(batch_size, (len(order) - start) // pipelines)
@@ -73,6 +88,7 @@ class TrainSampler:
 
     Attributes:
         batch_size: per pipeline.
+        batch_sizes: that of each pipeline, if they differ; `batch_size` is then the largest.
         microbatches, least: every batch is split into exactly M = `microbatches` parts of at least `least` samples,
             whose sizes differ by at most one. Micro-batch n is part n % M of batch n // M.
         begun: where a resumed run starts, perhaps with another number of pipelines. The rest of that epoch is split
@@ -93,21 +109,32 @@ class TrainSampler:
     drop_last: bool = False
     begun: DataPosition = START_OF_DATA
     order: EpochOrder | None = None
+    batch_sizes: tuple[int, ...] | None = None
 
     def __post_init__(self) -> None:
         _check_positive(batch_size=self.batch_size, microbatches=self.microbatches)
         _check_pipeline(self.pipeline, self.pipelines)
-        if self.batch_size < self.microbatches * self.least:
-            raise UserError(self._too_small())
-        if self.size < self.pipelines * self.batch_size:
+        smallest = min(self.batch_sizes or (self.batch_size,))
+        if smallest < self.microbatches * self.least:
+            raise UserError(self._too_small(smallest))
+        if self.batch_sizes and self.size < self._global_batch:
+            raise UserError(
+                f"{self.size} training samples are fewer than the {self._global_batch} of one batch for each pipeline; "
+                "give more data, or a smaller --batch-size"
+            )
+        if self.size < self._global_batch:
             raise UserError(
                 f"{self.size} training samples are fewer than one batch of {self.batch_size} for each of "
                 f"{self.pipelines} pipelines; give more data, or a smaller --batch-size or fewer pipelines"
             )
 
-    def _too_small(self) -> str:
-        enough, fewer = self.microbatches * self.least, self.batch_size // self.least
-        cut = f"a batch of {self.batch_size} cannot be split into {self.microbatches} micro-batches"
+    @property
+    def _global_batch(self) -> int:
+        return sum(self.batch_sizes) if self.batch_sizes else self.pipelines * self.batch_size
+
+    def _too_small(self, batch_size: int) -> str:
+        enough, fewer = self.microbatches * self.least, batch_size // self.least
+        cut = f"a batch of {batch_size} cannot be split into {self.microbatches} micro-batches"
         if self.least > 1:
             cut += f" of {self.least} samples or more, without which BatchNorm has no variance"
         remedy = f"give --batch-size {enough} or more"
@@ -116,17 +143,19 @@ class TrainSampler:
     @property
     def shortest(self) -> int:
         """The size of the smallest micro-batch."""
-        last = self.batches_per_epoch - 1
-        return min(self.batch_size, self.samples_per_epoch - last * self.batch_size) // self.microbatches
+        return min(self._lengths((self.batches_per_epoch - 1) * self._global_batch)) // self.microbatches
 
     @property
     def left_out(self) -> str:
         """A note on the samples dropped from each epoch because their micro-batch would be too small, or ""."""
-        count = self.size // self.pipelines - self.samples_per_epoch
+        if self.batch_sizes:
+            count = max(0, self.size - self.batches_per_epoch * self._global_batch)
+        else:
+            count = (self.size // self.pipelines - self.samples_per_epoch) * self.pipelines
         if self.drop_last or self.least == 1 or not count:
             return ""
         return (
-            f"{count * self.pipelines} of {self.size} samples are left out of every epoch, different ones each time: "
+            f"{count} of {self.size} samples are left out of every epoch, different ones each time: "
             f"they would make a micro-batch of fewer than {self.least}, without which BatchNorm has no variance"
         )
 
@@ -137,13 +166,13 @@ class TrainSampler:
     def _batches(self, samples: int) -> int:
         """Return the number of batches that `samples` samples fill."""
         least = 0 if self.drop_last else self.microbatches * self.least
-        return _count_batches(samples, self.pipelines * self.batch_size, self.pipelines, least)
+        return _count_batches(samples, self._global_batch, self.pipelines, least)
 
     @property
     def samples_per_epoch(self) -> int:
-        """The number of samples that each pipeline reads in an epoch."""
+        """The number of samples that this pipeline reads in an epoch."""
         last = self.batches_per_epoch - 1
-        return last * self.batch_size + self._length(last * self.batch_size * self.pipelines)
+        return last * self._length(0) + self._length(last * self._global_batch)
 
     @property
     def count(self) -> None:
@@ -166,7 +195,7 @@ class TrainSampler:
         begun = 0
         if epoch == self.begun.epoch and self.begun.samples:
             begun, within = self.begun.samples, batch - self.first_batch
-        return begun + within * self.batch_size * self.pipelines
+        return begun + within * self._global_batch
 
     def epoch(self, batch: int) -> int:
         return batch // self.batches_per_epoch
@@ -175,8 +204,24 @@ class TrainSampler:
         """Return the size of this pipeline's batch, which may be smaller at the end of an epoch."""
         return self._length(self._before(batch))
 
+    def joint_length(self, batch: int) -> int:
+        """Return the samples of all pipelines that have a batch of this number."""
+        return sum(self._lengths(self._before(batch)))
+
     def _length(self, before: int) -> int:
+        if self.batch_sizes:
+            return self._lengths(before)[self.pipeline]
         return min(self.batch_size, (self.size - before) // self.pipelines)
+
+    def _lengths(self, before: int) -> list[int]:
+        """Return the size of each pipeline's batch, after `before` samples of the epoch."""
+        if not self.batch_sizes:
+            return [self._length(before)] * self.pipelines
+        return _apportion(min(self._global_batch, self.size - before), self.batch_sizes, self.microbatches * self.least)
+
+    def _unequal_span(self, before: int, pipeline: int) -> tuple[int, int]:
+        lengths = self._lengths(before)
+        return before + sum(lengths[:pipeline]), lengths[pipeline]
 
     def indices(self, batch: int) -> list[int]:
         """Return the indices of this pipeline's samples in `batch`."""
@@ -189,6 +234,8 @@ class TrainSampler:
 
     def _span(self, batch: int) -> tuple[int, int]:
         """Return the start in the epoch's order and the number of this pipeline's samples in `batch`."""
+        if self.batch_sizes:
+            return self._unequal_span(self._before(batch), self.pipeline)
         length = self.batch_length(batch)
         return self._before(batch) + self.pipeline * length, length
 
@@ -262,6 +309,8 @@ class InterleavedSampler(TrainSampler):
 
     def _span(self, batch: int) -> tuple[int, int]:
         before, reader = self._before(batch), batch % self._teams * self.team + self.pipeline
+        if self.batch_sizes:
+            return self._unequal_span(before, reader)
         length, longer = divmod(min(self.batch_size * self.pipelines, self.size - before), self.pipelines)
         longer = longer if self.keep_tail else 0
         return before + reader * length + min(reader, longer), length + (reader < longer)

@@ -96,7 +96,7 @@ def stack_samples(samples: Sequence[Any], indices: Sequence[int], where: str = "
         return None
     if isinstance(first, Mapping):
         return {key: stack_samples([each[key] for each in samples], indices, f"{where}[{key!r}]") for key in first}
-    if isinstance(first, tuple | list) and not _is_numbers(first):
+    if isinstance(first, tuple | list) and not is_numbers(first):
         parts = [stack_samples([each[n] for each in samples], indices, f"{where}[{n}]") for n in range(len(first))]
         return _sequence_like(first, parts)
     tensors = [_as_tensor(sample, f"sample {index}{where}") for index, sample in zip(indices, samples, strict=True)]
@@ -107,15 +107,15 @@ def stack_samples(samples: Sequence[Any], indices: Sequence[int], where: str = "
 def _outline(value: Any) -> str:
     if isinstance(value, Mapping):
         return f"a dict of {', '.join(sorted(map(str, value)))}"
-    if isinstance(value, tuple | list) and not _is_numbers(value):
+    if isinstance(value, tuple | list) and not is_numbers(value):
         return f"a sequence of {len(value)}"
     return "None" if value is None else "a value"
 
 
-def _is_numbers(value: Any) -> bool:
+def is_numbers(value: Any) -> bool:
     """Whether this is a list of numbers, or of such lists, as Hugging Face's data sets return a tensor."""
     return isinstance(value, list) and all(
-        isinstance(each, Number) or _is_numbers(each) for each in value[:1] + value[-1:]
+        isinstance(each, Number) or is_numbers(each) for each in value[:1] + value[-1:]
     )
 
 

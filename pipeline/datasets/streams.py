@@ -60,6 +60,9 @@ class StreamReader:
     def __len__(self) -> int:
         return self._size
 
+    def __getitem__(self, index: int) -> Any:
+        return self.read(0, index)
+
     def read(self, epoch: int, index: int) -> Any:
         """Return a sample.
 
@@ -69,7 +72,7 @@ class StreamReader:
         position = epoch * self._size + index
         with generator_lock():
             behind = self._epoch * self._size + self._next - position
-            if behind > len(self._recent):
+            if behind > len(self._recent) and position:  # the start is read again after the first checks
                 self._most_bytes *= 2
             if self._iterator is None or behind > len(self._recent) or epoch > self._epoch + 1:
                 self._recent.clear()

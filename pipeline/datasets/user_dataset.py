@@ -4,7 +4,8 @@
         return TensorDataset(x, y), TensorDataset(u, v)       one to train on and, optionally, one to validate on
 
 The function and every `__getitem__` run with seeded global generators (pipeline/datasets/seeding.py), so all ranks
-get the same split and the same samples. Labels keep their dtype and shape. A function may also return `Splits`, whose
+get the same split and the same samples. Labels keep their dtype and shape. A sample may also be a dict of one input
+and a `label`, and a data set may be iterable (streams.py). A function may also return `Splits`, whose
 inputs and labels are read separately: the last stage then need not decode images.
 """
 
@@ -24,7 +25,9 @@ from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
 from pipeline.core.plugins import load_plugin
 from pipeline.data.loader import Batch, Key
+from pipeline.data.sampler import ENDLESS
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index
+from pipeline.datasets.collate import is_numbers
 from pipeline.datasets.seeding import (
     TRAIN,
     VALIDATION,
@@ -33,10 +36,13 @@ from pipeline.datasets.seeding import (
     seeded_for_loading,
     seeded_for_sample,
 )
+from pipeline.datasets.streams import StreamReader, is_stream, validation_samples
 from pipeline.errors import UserError
 
 VALIDATION_KEYS = ("val", "validation", "valid", "test")  # of a dict of data sets, in the order of preference
 REPEATED_SAMPLES = 16  # are read twice at the start, to see that their labels are repeatable
+LABEL_KEYS = ("label", "labels", "target")  # of a sample that is a dict
+STREAM_LABELS = 10_000  # are read to count the classes of a stream without a length
 KEPT_BYTES = 32 << 20  # of inputs and labels that wait for their other half
 _ENTRY_BYTES = 1024  # what a kept half costs besides its values
 
@@ -64,6 +70,8 @@ def load_user_dataset(given: str, options: Options) -> Splits:
     train, held_out = _train_and_validation(given, made, options.warn)
     first, second = _split(given, train, options.seed, TRAIN), None
     if held_out is not None and options.validation:
+        if is_stream(held_out):
+            held_out = validation_samples(held_out, options.seed)
         if _is_dataset(held_out) and not isinstance(held_out, Split) and len(held_out) == 0:
             options.warn(f"--dataset {given}: the validation set is empty; training goes on without validation")
         else:
@@ -99,31 +107,51 @@ def _is_dataset(value: Any) -> bool:
     """Whether this is a data set, and not a sample or a part of one."""
     if isinstance(value, tuple | list):  # a list of samples, unless it is one sample
         is_sample = len(value) == 2 and all(isinstance(part, Tensor) for part in _several(value[0]))
-        return not is_sample and all(isinstance(item, tuple | list) for item in value)
+        return not is_sample and all(isinstance(item, tuple | list | Mapping) for item in value)
     if isinstance(value, str | bytes | Tensor | np.ndarray | Mapping):
         return False
-    return isinstance(value, Split) or (hasattr(value, "__getitem__") and hasattr(value, "__len__"))
+    return isinstance(value, Split) or is_stream(value) or (hasattr(value, "__getitem__") and hasattr(value, "__len__"))
 
 
 def _split(given: str, data: Any, seed: int, split: int) -> Split:
     if isinstance(data, Split):
         inputs, targets = SeededSamples(data.inputs, seed, split), SeededSamples(data.targets, seed, split)
         return dataclasses.replace(data, inputs=inputs, targets=targets)
+    declared, stream = _declared_classes(data), is_stream(data)
+    data = StreamReader(data, seed) if stream else data
     with seeded_for_sample(seed, split, 0):
         _check_first_sample(given, data)
     reader = PairReader(data, seed, split)
-    _check_labels_repeat(given, reader)
+    if not stream:
+        _check_labels_repeat(given, reader)
     with seeded_for_loading(seed):
-        num_classes = _declared_classes(data) or _counted_classes(data, at_most=_classes_behind(data))
+        num_classes = declared or _counted_classes(data, at_most=_classes_behind(data))
     return Split(
-        inputs=PairComponent(reader, 0), targets=PairComponent(reader, 1), size=len(data), num_classes=num_classes
+        inputs=PairComponent(reader, 0),
+        targets=PairComponent(reader, 1),
+        size=len(data),
+        num_classes=num_classes,
+        stream=stream,
     )
 
 
+def _as_pair(sample: Any) -> Any:
+    """Return (input, label) of a dict of these two, with lists of numbers as tensors; other samples as they are."""
+    if not isinstance(sample, Mapping):
+        return sample
+    label = next((key for key in LABEL_KEYS if key in sample), None)
+    if label is None or len(sample) != 2:
+        raise ValueError(f"a dict of {', '.join(map(str, sample))}, not of one input and a `label`")
+    pair = next(value for key, value in sample.items() if key != label), sample[label]
+    return tuple(torch.as_tensor(part) if isinstance(part, np.ndarray) or is_numbers(part) else part for part in pair)
+
+
 def _check_first_sample(given: str, data: Any) -> None:
-    expected = "give a data set, or two, whose samples are (input, label) with tensors as inputs, or Splits"
+    expected = (
+        "give a data set, or two, whose samples are (input, label) or a dict of both, with tensors as inputs, or Splits"
+    )
     try:
-        _, (inputs, labels) = len(data), data[0]
+        _, (inputs, labels) = len(data), _as_pair(data[0])
     except (TypeError, ValueError, IndexError, KeyError, NotImplementedError) as error:
         cause = f"{type(error).__name__}: {error}"
         raise UserError(f"--dataset {given} gives {data!r:.60}; {expected} (sample 0: {cause:.200})") from error
@@ -173,7 +201,9 @@ class PairReader:
     def read(self, key: Key) -> tuple[Batch, Batch]:
         """Return the inputs and the labels of one call of the data set's `__getitem__`."""
         with seeded_for_sample(self._seed, self._split, key):
-            sample = self._pairs[epoch_and_index(key)[1]]
+            epoch, index = epoch_and_index(key)
+            pairs = self._pairs
+            sample = _as_pair(pairs.read(epoch, index) if isinstance(pairs, StreamReader) else pairs[index])
             return _tensors(sample[0]), _tensors(sample[1])
 
     def half(self, key: Key, which: int) -> Batch:
@@ -260,12 +290,13 @@ def _counted_classes(data: Pairs, *, at_most: int | None) -> int | None:
 
     Reading stops at the first label of class `at_most - 1`, which spares decoding all images of a large subset.
     """
-    first, *others = _tensors(data[0][1])
+    first, *others = _tensors(_as_pair(data[0])[1])
     if others:
         return None
     if first.numel() != 1:
         return len(first) if first.dim() == 1 and first.is_floating_point() else None
-    labels = (float(_tensors(data[index][1])[0]) for index in range(len(data)))
+    size = STREAM_LABELS if len(data) == ENDLESS else len(data)
+    labels = (float(_tensors(_as_pair(data[index])[1])[0]) for index in range(size))
     largest = 0
     for label in filter(math.isfinite, labels):
         largest = max(largest, int(label))

@@ -31,6 +31,7 @@ def options_of(proposal: Proposal, *, placement: str) -> list[str]:
     strategy = proposal.strategy
     argv = ["--placement", placement, "--pipeline", strategy.schedule, "--sync", strategy.synchroniser]
     argv += ["--microbatches", str(strategy.parts)] if strategy.parts else []
+    argv += ["--batch-size", ",".join(map(str, proposal.batch_sizes))] if proposal.batch_sizes else []
     return argv + (["--partition", ",".join(map(str, proposal.counts))] if proposal.num_stages > 1 else [])
 
 
@@ -58,9 +59,10 @@ def table(plans: Sequence[SimulatedPlan]) -> str:
         split = f" of {strategy.microbatches} micro-batches" if strategy.microbatches > 1 else ""
         memory = human_bytes(max(plan.memory_bytes), binary=True)
         what = f"{proposal.num_stages} x {proposal.num_pipelines}, {','.join(map(str, proposal.counts))}"
+        sizes = f", batch sizes {','.join(map(str, proposal.batch_sizes))}" if proposal.batch_sizes else ""
         lines.append(
             f"{number:>2} {plan.samples_per_s:>10.4g} {plan.busy:>5.0%} {memory:>9}  "
-            f"{what}, {strategy.schedule}{split}, {strategy.synchroniser}"
+            f"{what}, {strategy.schedule}{split}, {strategy.synchroniser}{sizes}"
         )
     return "\n".join(lines)
 

@@ -106,12 +106,17 @@ Assignment = tuple[tuple[int, ...], ...]  # [stage][pipeline] -> device index
 
 @dataclass(frozen=True)
 class Proposal:
-    """A plan: strategy, devices, blocks per stage (`counts`), and its estimated throughput."""
+    """A plan: strategy, devices, blocks per stage (`counts`), and its estimated throughput.
+
+    Attributes:
+        batch_sizes: one per pipeline, if they differ; `batches_per_s` then counts batches of the largest.
+    """
 
     strategy: Strategy
     assignment: Assignment
     counts: tuple[int, ...]
     batches_per_s: float
+    batch_sizes: tuple[int, ...] = ()
 
     @property
     def num_stages(self) -> int:

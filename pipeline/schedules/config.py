@@ -44,9 +44,9 @@ class ScheduleConfig(TrainingConfig):
                 f"--microbatches {self.microbatches} with --pipeline {self.pipeline}, which does not split "
                 "batches; choose gpipe or 1f1b, or a smaller --batch-size"
             )
-        if self.num_microbatches > self.batch_size:
+        if self.num_microbatches > self.smallest_batch_size:
             raise UserError(
-                f"--microbatches {self.microbatches} from --batch-size {self.batch_size}: "
+                f"--microbatches {self.microbatches} from --batch-size {self.batch_size_text}: "
                 "a micro-batch needs a sample; give fewer micro-batches"
             )
         if self.num_stages_per_worker > 1 and self.pipeline != "interleaved":
@@ -65,7 +65,7 @@ class ScheduleConfig(TrainingConfig):
         """Micro-batches per batch: as given; else 4 (at most the batch size) if the schedule splits batches, or 1."""
         if self.microbatches is not None:
             return self.microbatches
-        return min(DEFAULT_MICROBATCHES, self.batch_size) if self.pipeline in SPLITTING else 1
+        return min(DEFAULT_MICROBATCHES, self.smallest_batch_size) if self.pipeline in SPLITTING else 1
 
     @property
     def num_stages_per_worker(self) -> int:

@@ -87,6 +87,11 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         super().__post_init__()
         self._check_single_choice()
         sync, ignored = self.synchroniser, self.ignored_options()
+        if self.unequal_batches and sync != "allreduce":
+            raise UserError(
+                f"--batch-size {self.batch_size_text} with --sync {sync}: only all-reduce weights pipelines by their "
+                "samples; give one batch size, or --sync allreduce"
+            )
         for each in flags_of(type(self)):
             given = each.requires_sync and getattr(self, each.field) != each.default and each.field not in ignored
             if given and sync not in each.requires_sync and not is_plugin(sync):

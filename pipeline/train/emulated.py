@@ -61,7 +61,7 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Dea
     emulation = parse_emulate(settings.emulate or "")
     _warm_up(emulation)
     accumulate = batches_per_update(settings, pipelines=pipelines)
-    size = settings.batch_size * pipelines * accumulate * (settings.max_steps or STEPS)
+    size = settings.global_batch_size(pipelines) * accumulate * (settings.max_steps or STEPS)
     rows = samples(size, draw(settings.seed)).numpy()
     seconds = {Op.FORWARD: emulation.forward_ms / 1e3, Op.BACKWARD: emulation.backward_ms / 1e3}
     return Task(

@@ -155,6 +155,7 @@ def plan_run(
         DeadlockError: the programs would wait for each other for ever.
     """
     position = START_OF_DATA if resume is None else resume.position
+    _check_batch_sizes(settings, task, pipelines=pipelines)
     if not settings.evaluate:
         _check_stream(settings, task.train)
         stored = {} if resume is None else resume.settings
@@ -197,6 +198,16 @@ def plan_run(
         least=least,
         resume=resume,
     )
+
+
+def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> None:
+    settings.global_batch_size(pipelines)
+    own_data = settings.partition_data != "random" or task.order is not None or getattr(task.train, "places", 0)
+    if settings.unequal_batches and own_data:
+        raise UserError(
+            f"--batch-size {settings.batch_size_text}: every pipeline has an equal part of the data to itself here "
+            "(--partition-data, or a text read in order); give one batch size"
+        )
 
 
 def _check_stream(settings: Settings, train: Split) -> None:
@@ -299,6 +310,8 @@ def microbatch_size(settings: ScheduleConfig) -> int:
 
 def min_microbatch_size(settings: ScheduleConfig, task: Task, position: DataPosition, *, pipelines: int) -> int:
     """Return the smallest allowed micro-batch; the model is only probed if a single sample could occur."""
+    if settings.unequal_batches:  # the last batch of an epoch gives a small pipeline few samples
+        return task.least_samples
     if position.samples:  # the rest of that epoch is batched again, and may end in a smaller batch
         return task.least_samples
     plans = [make_sampler(settings, task.train.size, pipelines=n, pipeline=0) for n in (pipelines, 1)]
@@ -350,4 +363,5 @@ def make_sampler(
         seed=settings.seed,
         begun=begun,
         order=order,
+        batch_sizes=settings.batch_sizes if settings.unequal_batches else None,
     )

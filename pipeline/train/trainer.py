@@ -175,7 +175,10 @@ class Trainer:
         val, world = self.task.val, self.world
         assert val is not None
         sampler = ValidationSampler(
-            size=val.size, batch_size=self.settings.batch_size, pipelines=pipelines, pipeline=pipeline
+            size=val.size,
+            batch_size=self.settings.batch_size_of(world.pipeline),
+            pipelines=pipelines,
+            pipeline=pipeline,
         )
         hooks = validation_hooks(
             self._feed(val.inputs, sampler, 0, None, self._workers()) if world.stage == 0 else None,
@@ -206,7 +209,7 @@ class Trainer:
             warns = self.world.rank in input_ranks(self.world)[:1]  # one rank per host
             self.hooks.inputs = InputSupply(self._loading.watch(iter(feed)) if warns else iter(feed))
         if self.world.is_last_stage:
-            may_differ = self.task.criterion.uneven or self.collectives.is_elastic
+            may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.settings.unequal_batches
             self.hooks.targets = TargetSupply(
                 iter(self._feed(train.targets, *span, 0)),
                 self.task.criterion,
@@ -384,7 +387,10 @@ class Trainer:
 
     def _make_executor(self, slowdowns: Slowdowns) -> Executor:
         timing = self.task.pace
-        device = None if timing is None else EmulatedDevice(timing.seconds, timing.clock)
+        share = self.settings.batch_size_of(self.world.pipeline) / self.settings.batch_size  # times are the largest's
+        device = None
+        if timing is not None:
+            device = EmulatedDevice({op: each * share for op, each in timing.seconds.items()}, timing.clock)
         straggler = make_straggler(
             slowdowns,
             self.world.row[self.world.stage],
@@ -412,14 +418,13 @@ class Trainer:
 
     def _make_log(self) -> TrainingLog:
         collectives, in_step = self.collectives, SynchronousExchange(self.collectives.sum_over_pipelines)
-        batches_per_index = 1 if collectives.is_elastic else self.world.num_pipelines
         return TrainingLog(
             self.settings,
             self.step_schedule,
             self.task.criterion,
             is_logging_rank=collectives.is_logging_rank,
             listeners=collectives.metrics_channel() if self.step_schedule.syncs_at_epoch_end else in_step,
-            length=lambda batch_index: batches_per_index * self.sampler.batch_length(batch_index),
+            length=self.sampler.batch_length if collectives.is_elastic else self.sampler.joint_length,
             rate=self.lr_scheduler.logged,
             progress=self.progress,
             busy_s=lambda: self.executor.busy_s,

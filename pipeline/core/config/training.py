@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import NAMES, flag
-from pipeline.core.options.value_parsers import parse_bandwidth
+from pipeline.core.options.value_parsers import parse_bandwidth, parse_batch_size
 from pipeline.errors import UserError
 
 
@@ -42,10 +42,20 @@ class DataConfig(Config):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingConfig(Config):
-    """Batch size, length of the run, validation and seed."""
+    """Batch size, length of the run, validation and seed.
+
+    `batch_size` may be given as one size per pipeline. It then holds the largest, and `batch_sizes` holds all.
+    """
 
     epochs: int = flag(100, "number of epochs", group="training", ge=1)
-    batch_size: int = flag(128, "batch size per pipeline", ge=1, task_defaults={"bert": 64})
+    batch_size: int = flag(
+        128,
+        "batch size per pipeline; under all-reduce also one for each, as in 64,64,16",
+        convert=parse_batch_size,
+        ge=1,
+        task_defaults={"bert": 64},
+    )
+    batch_sizes: tuple[int, ...] | None = None
     accumulate: int = flag(1, "gradient accumulation: batches per optimiser step", metavar="K", ge=1)
     max_steps: int | None = flag(None, "stop after this many optimiser steps", ge=1)
     top_k: int | None = flag(None, "also report top-K accuracy", metavar="K", ge=2, tasks=("resnet",))
@@ -55,6 +65,49 @@ class TrainingConfig(Config):
     nan: str = flag(
         "stop", "what to do after three consecutive NaN or infinite losses", choices=("stop", "warn", "off")
     )
+
+    def __post_init__(self) -> None:
+        given: object = self.batch_size
+        if isinstance(given, tuple | list):
+            object.__setattr__(self, "batch_sizes", tuple(given))
+            object.__setattr__(self, "batch_size", max(given, default=0))
+        super().__post_init__()
+        if self.batch_sizes is not None and min(self.batch_sizes, default=0) < 1:
+            raise UserError(f"--batch-size {self.batch_size_text}: expected 1 or more for each pipeline")
+        if self.batch_sizes is not None and max(self.batch_sizes) != self.batch_size:
+            raise UserError(f"batch_size {self.batch_size} is not the largest of batch_sizes {self.batch_size_text}")
+
+    @property
+    def batch_size_text(self) -> str:
+        """The value of --batch-size, as it is typed."""
+        return ",".join(map(str, self.batch_sizes or (self.batch_size,)))
+
+    @property
+    def smallest_batch_size(self) -> int:
+        return min(self.batch_sizes or (self.batch_size,))
+
+    @property
+    def unequal_batches(self) -> bool:
+        """Whether pipelines have different batch sizes."""
+        return self.smallest_batch_size < self.batch_size
+
+    def batch_size_of(self, pipeline: int) -> int:
+        return self.batch_size if self.batch_sizes is None else self.batch_sizes[pipeline]
+
+    def global_batch_size(self, pipelines: int) -> int:
+        """Return the samples in one batch of every pipeline.
+
+        Raises:
+            UserError: --batch-size lists the sizes of another number of pipelines.
+        """
+        if self.batch_sizes is None:
+            return self.batch_size * pipelines
+        if len(self.batch_sizes) != pipelines:
+            raise UserError(
+                f"--batch-size {self.batch_size_text} has {len(self.batch_sizes)} sizes, but the layout has "
+                f"{pipelines} pipeline(s); give one size for all, or one for each"
+            )
+        return sum(self.batch_sizes)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -43,6 +43,16 @@ def parse_interval(text: str) -> int | str:
         ) from None
 
 
+def parse_batch_size(text: str) -> int | tuple[int, ...]:
+    """Parse one batch size, or one per pipeline such as '64,64,16'."""
+    try:
+        sizes = tuple(int(word) for word in text.split(","))
+    except ValueError:
+        expected = "whole numbers, one per pipeline, as in 64,64,16" if "," in text else "a whole number"
+        raise UserError(f"--batch-size {text}: {text!r} is not {expected}") from None
+    return sizes if len(sizes) > 1 else sizes[0]
+
+
 def parse_milestones(text: str) -> tuple[int, ...]:
     """Parse epochs such as '30,60,90'."""
     try:

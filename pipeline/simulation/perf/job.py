@@ -27,6 +27,8 @@ class TimedJob(VirtualJob):
         activation_bytes: of each stage's output for one micro-batch.
         weight_bytes: of each worker's weights.
         link_bytes: of the tied parameters that one worker sends to another.
+        batch_shares: each pipeline's batch size as a fraction of `batch_size`, which scales its forwards, backwards
+            and samples; empty if all have `batch_size`.
         vectors: how many weight-sized vectors are mixed at once.
         hosts: [stage][pipeline].
         server_hosts: the hosts of the parameter servers and of the coordinator.
@@ -46,6 +48,7 @@ class TimedJob(VirtualJob):
     seconds_by_worker: Mapping[tuple[int, int], Sequence[Mapping[Op, float | Sequence[float]]]] = field(
         default_factory=dict
     )
+    batch_shares: tuple[float, ...] = ()
     vectors: int = 1
     server_hosts: tuple[str, ...] = ()
     pace: Callable[[str, str], LinkSpeed] = lambda source, to: AT_ONCE

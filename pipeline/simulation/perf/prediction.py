@@ -102,7 +102,7 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
         for worker in workers
     )
     return Prediction(
-        samples_per_s=run.job.samples / seconds,
+        samples_per_s=run.job.samples * mean(run.job.batch_shares or (1,)) / seconds,
         seconds=seconds,
         updates=run.segments.step_schedule.total_updates,
         makespan_bubble=1 - mean(worker.busy_s for worker in workers) / makespan,

@@ -254,6 +254,9 @@ class TimedWorker(VirtualWorker):
         found = {op: [_in_turn(stage[op]) for stage in stages] for op in SLOWED}
         for again in recomputed_stages(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
             found[Op.BACKWARD][again] = _together([stages[again][Op.FORWARD], stages[again][Op.BACKWARD]])
+        if job.batch_shares:
+            share = job.batch_shares[self.place.pipeline]
+            found = {op: [(share * each for each in stage) for stage in seconds] for op, seconds in found.items()}
         updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
         cores = job.cores.get(self.place.host)
         if cores is not None:

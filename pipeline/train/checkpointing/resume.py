@@ -94,11 +94,14 @@ def starts_afresh(settings: Settings) -> bool:
     return bare and settings.checkpoint is not None and find_latest(settings.checkpoint) is None
 
 
-def find_resume_state(directory: str, settings: Settings, *, samples: int | None) -> ResumeState:
+def find_resume_state(
+    directory: str, settings: Settings, *, samples: int | None, pipelines: int | None = None
+) -> ResumeState:
     """Return the newest checkpoint in `directory`, if this run may resume it.
 
     Args:
         samples: the size of the training set; None for an evaluation, where only the weights have to fit.
+        pipelines: this run's, if they are known.
 
     Raises:
         UserError: there is no checkpoint, or it is of another model, optimiser or data set.
@@ -107,7 +110,7 @@ def find_resume_state(directory: str, settings: Settings, *, samples: int | None
 
     folder = dcp.latest(directory)
     values = migrate_checkpoint_values(dcp.read_values(folder))
-    check_same(values, settings, samples=samples, folder=str(folder))
+    check_same(values, settings, samples=samples, folder=str(folder), pipelines=pipelines)
     return ResumeState(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
 
 
@@ -130,9 +133,15 @@ def resume_invariants(settings: Settings) -> dict[str, Any]:
     return values
 
 
-def check_same(values: Mapping[str, Any], settings: Settings, *, samples: int | None, folder: str) -> None:
+def check_same(
+    values: Mapping[str, Any], settings: Settings, *, samples: int | None, folder: str, pipelines: int | None = None
+) -> None:
     """Raise `UserError` unless a run with these settings and `samples` may resume a checkpoint with these `values`."""
     was, now = values["same"], resume_invariants(settings)
+    if settings.batch_sizes or values.get("settings", {}).get("batch_sizes"):
+        now["batch_size"] = was["batch_size"]  # only the sum must match
+        if samples is not None:
+            _check_same_global_batch(values, settings, folder=folder, pipelines=pipelines)
     for name, meaning in MUST_MATCH.items():
         matters = samples is not None or meaning == WEIGHTS
         if matters and name in was and was[name] != now[name]:
@@ -145,6 +154,19 @@ def check_same(values: Mapping[str, Any], settings: Settings, *, samples: int | 
         raise UserError(
             f"{folder} was written over {values['samples']} training samples, this run has {samples}; "
             "give the same data, or --init to load the weights only"
+        )
+
+
+def _check_same_global_batch(
+    values: Mapping[str, Any], settings: Settings, *, folder: str, pipelines: int | None
+) -> None:
+    stored = values["settings"]
+    sizes = stored["batch_sizes"] or [stored["batch_size"]] * values.get("data", values)["pipelines"]
+    pipelines = len(settings.batch_sizes) if settings.batch_sizes else pipelines
+    if pipelines is not None and (total := settings.global_batch_size(pipelines)) != sum(sizes):
+        raise UserError(
+            f"{folder} was written with --batch-size {','.join(map(str, sizes))}, {sum(sizes)} samples in all, this "
+            f"run has {total}; give sizes with the same sum, or --init to load the weights only"
         )
 
 

@@ -58,14 +58,14 @@ def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
     """Return the batches per pipeline and update: enough for --macrobatch-size samples in all, else --accumulate."""
     if not settings.macrobatch_size:
         return settings.accumulate
-    return -(-settings.macrobatch_size // (settings.batch_size * pipelines))
+    return -(-settings.macrobatch_size // settings.global_batch_size(pipelines))
 
 
 def with_macrobatch(settings: Settings, *, pipelines: int) -> Settings:
     """Return the settings with --macrobatch-size converted to --accumulate."""
     if not settings.macrobatch_size:
         return settings
-    global_batch = settings.batch_size * pipelines
+    global_batch = settings.global_batch_size(pipelines)
     if settings.macrobatch_size < global_batch:
         logger.warning(
             f"--macrobatch-size {settings.macrobatch_size} is raised to {global_batch}, a batch of every pipeline",

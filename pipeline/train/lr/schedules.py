@@ -57,7 +57,7 @@ def make_optimizer_factory(settings: SyncConfig) -> OptimizerFactory:
     )
 
 
-SCALES: Mapping[str, Callable[[int], float]] = MappingProxyType(
+SCALES: Mapping[str, Callable[[float], float]] = MappingProxyType(
     {"none": lambda batches: 1.0, "linear": float, "sqrt": math.sqrt}
 )
 
@@ -66,9 +66,12 @@ def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
     """Return the settings with the learning rate multiplied as --scale-lr says.
 
     One round is an update of K P batches: directly under all-reduce, and under the other synchronisers as the mean of P
-    replicas that each trained K batches (Goyal et al. 2017, section 2.1).
+    replicas that each trained K batches (Goyal et al. 2017, section 2.1). Unequal batches count as fractions of the
+    largest.
     """
-    factor = SCALES[settings.scale_lr](settings.accumulate * pipelines)
+    factor = SCALES[settings.scale_lr](
+        settings.accumulate * settings.global_batch_size(pipelines) / settings.batch_size
+    )
     return dataclasses.replace(settings, learning_rate=settings.learning_rate * factor)
 
 

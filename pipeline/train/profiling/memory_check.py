@@ -77,7 +77,9 @@ def log_memory_estimate(
 
 def check_memory(plan: RunPlan, task: Task, world: World, *, profile: ProfileCache) -> None:
     """Raise `UserError` if the run is known not to fit in memory; warn if that is only likely."""
-    costs = attempt(lambda: _measured(profile))
+    costs, own_size = attempt(lambda: _measured(profile)), plan.settings.batch_size_of(world.pipeline)
+    if own_size < plan.settings.batch_size:  # the profile is of the largest batch
+        costs, plan = None, replace(plan, settings=replace(plan.settings, batch_size=own_size, batch_sizes=None))
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
         if costs is None or isinstance(costs, UserError):  # a mismatched profile is reported elsewhere
             found = _check_unmeasured(plan, task, world)

@@ -1,0 +1,55 @@
+"""Propose a batch size per pipeline, so that under all-reduce no pipeline waits for a slower one.
+
+    speed         2    2    0.5
+    batch size    64   64   16       the fastest keep --batch-size, which is known to fit into memory
+
+The speeds of such pipelines add up, as they do under an asynchronous synchroniser, so the same search finds layouts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pipeline.models.partition import stage_ranges
+from pipeline.planning.problem import Problem, Proposal
+from pipeline.planning.search import search
+
+KEPT = 4  # proposals
+LEAST_SAMPLES = 2  # of a micro-batch, as BatchNorm needs
+
+
+def proposals_with_batch_sizes(problem: Problem, batch_size: int) -> list[Proposal]:
+    """Return the best all-reduce plans whose pipelines have different batch sizes."""
+    strategies = tuple(replace(each, shared=False) for each in problem.strategies if each.synchroniser == "allreduce")
+    if not strategies or len(problem.kinds) == 1:
+        return []
+    found = search(replace(problem, strategies=strategies), kept=KEPT)
+    return [sized for each in found if (sized := _with_batch_sizes(problem, each, batch_size)) is not None]
+
+
+def _with_batch_sizes(problem: Problem, proposal: Proposal, batch_size: int) -> Proposal | None:
+    """Size the batches by speed, without pipelines that are too slow for the smallest; None if the sizes are equal."""
+    parts = proposal.strategy.microbatches
+    seconds = [_slowest_stage_s(problem, proposal, pipeline) for pipeline in range(proposal.num_pipelines)]
+    if not min(seconds):
+        return None
+    ideal = [round(batch_size * min(seconds) / each, 6) for each in seconds]
+    sizes = [batch_size if each == batch_size else int(each // parts) * parts for each in ideal]
+    kept = [pipeline for pipeline, size in enumerate(sizes) if size >= parts * LEAST_SAMPLES]
+    if len({sizes[pipeline] for pipeline in kept}) < 2:
+        return None
+    return replace(
+        proposal,
+        strategy=replace(proposal.strategy, shared=True),
+        assignment=tuple(tuple(row[pipeline] for pipeline in kept) for row in proposal.assignment),
+        batches_per_s=proposal.batches_per_s * sum(sizes[pipeline] for pipeline in kept) / sum(ideal),
+        batch_sizes=tuple(sizes[pipeline] for pipeline in kept),
+    )
+
+
+def _slowest_stage_s(problem: Problem, proposal: Proposal, pipeline: int) -> float:
+    costs = [problem.kind_of(row[pipeline]).costs[proposal.strategy.microbatches] for row in proposal.assignment]
+    return max(
+        sum(block.forward_s + block.backward_s for block in blocks[first:end])
+        for blocks, (first, end) in zip(costs, stage_ranges(proposal.counts), strict=True)
+    )
