@@ -97,8 +97,10 @@ def fit(
 def describe_batch(model: nn.Module | LayeredModel, settings: Settings, world: World) -> str:
     """Return the first line of a run, which states the global batch."""
     name = model.name if isinstance(model, LayeredModel) else type(model).__name__
-    total = settings.batch_size * world.num_pipelines * settings.accumulate
+    total = settings.global_batch_size(world.num_pipelines) * settings.accumulate
     parts = f"{settings.batch_size} per pipeline x {world.num_pipelines} pipeline(s)"
+    if settings.unequal_batches:
+        parts = f"{settings.batch_size_text} on {world.num_pipelines} pipelines"
     accumulated = f" x {settings.accumulate} accumulated" if settings.accumulate > 1 else ""
     return f"{name}: global batch {total} ({parts}{accumulated})"
 

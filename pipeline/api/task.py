@@ -53,6 +53,7 @@ def make_task(
             raise UserError("loss= was given with a model that is cut already; give it to heturun.cut")
         loss = None if model.recipe.loss is default_loss else model.recipe.loss
     module = model.recipe.template if isinstance(model, CutModel) else model
+    parts = settings.num_microbatches if val is None else 1  # validation does not split its batches
     prepared = prepare_data(
         module,
         data,
@@ -61,7 +62,7 @@ def make_task(
         count=count,
         collate=collate,
         seed=settings.seed,
-        microbatch_size=-(-settings.batch_size // settings.num_microbatches),
+        microbatch_size=-(-settings.batch_size // parts),
     )
     if isinstance(model, CutModel):
         model.recipe.batches.flatten(prepared.example)  # raises if the data are unlike the example of the cut

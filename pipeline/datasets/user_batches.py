@@ -185,7 +185,8 @@ def prepare_data(
     samples = EXAMPLE_SAMPLES
     if collate is None:
         try:
-            train.batch(train.probed_keys())
+            for source in filter(None, (train, held_out)):
+                source.batch(source.probed_keys())
         except UserError:
             if microbatch_size > 1:
                 raise
