@@ -1,4 +1,4 @@
-"""Launch COMMAND once per worker, on this machine or on the hosts of a cluster file."""
+"""Launch COMMAND once per worker, on this machine, on the hosts of a cluster file or in a Slurm allocation."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
+from pipeline.cluster.slurm_env import in_job, step_tasks
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
+    from heturun.launch.allocation import Allocation
     from heturun.launch.cluster_config import Cluster
     from heturun.launch.process_plan import ProcessPlan
     from pipeline.placement import Placement
@@ -29,6 +31,7 @@ EPILOG = """examples:
   heturun -w 4 python3 train.py                        four processes on this machine
   heturun -c config/w0_w1.yml python3 train_resnet.py --placement pipe_4_4 --dataset imagenet --data DIR
   heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --dataset synthetic
+  heturun python3 train_resnet.py --dataset digits     in a Slurm job: on its nodes and GPUs
 
 The layout, which assigns each stage of each pipeline to a device, comes from COMMAND's --placement or else from the
 device_list.py next to its script. Without a layout, every host runs one process per worker.
@@ -41,7 +44,7 @@ def parser() -> Parser:
     """Return the parser for `heturun run`."""
     result = Parser(
         prog="heturun",
-        usage="heturun (-c FILE.yml | -w N) [options] COMMAND...",
+        usage="heturun [-c FILE.yml | -w N] [options] COMMAND...",
         description=__doc__,
         epilog=EPILOG + "\n".join(f"  {name:15} {entry.help}" for name, entry in COMMANDS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -63,15 +66,16 @@ def parser() -> Parser:
     add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")
 
     add = result.add_argument_group("advanced").add_argument
-    add("-s", "--servers", type=int, metavar="N", help="with -w: N parameter servers, if the synchroniser uses them")
+    add("-s", "--servers", type=int, metavar="N", help="without -c: N parameter servers, if the synchroniser uses them")
     add(
         "--launcher",
-        choices=("auto", "mpi", "local", "ssh", "threads"),
+        choices=("auto", "mpi", "local", "ssh", "slurm", "threads"),
         default="auto",
         help="mpi: mpirun, one MPI world per pipeline; local: processes on this machine; ssh: also on remote hosts; "
-        "threads: all workers in one process; auto (default): mpi if Open MPI is installed, else local or ssh",
+        "slurm: steps of the Slurm job that heturun runs in; threads: all workers in one process; auto (default): in "
+        "a Slurm job slurm, or local with -w; elsewhere mpi if Open MPI is installed, else local or ssh",
     )
-    add("--print", choices=("k8s",), help="print a Kubernetes manifest with one pod per host; start nothing")
+    add("--print", choices=("k8s", "slurm"), help="print a Kubernetes manifest or a Slurm batch script; start nothing")
     return result
 
 
@@ -85,6 +89,13 @@ def main(argv: Sequence[str]) -> int:
         env = {**plan.cluster.env, **_given_environment(options.env, os.environ)}
         env |= {"HETURUN_TIMEOUT": f"{options.timeout:g}"} if options.timeout else {}
         print(manifest(plan, env=env, key=secrets.token_hex(32)), end="", flush=True)
+        return 0
+    if options.print == "slurm":
+        from heturun.launch.backends.slurm_script import batch_script
+
+        print(
+            batch_script(plan, options=_options_in_allocation(options, plan), grace_s=options.grace), end="", flush=True
+        )
         return 0
     if options.dry_run:
         from heturun.launch.dryrun import memory, table
@@ -111,7 +122,13 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     if options.grace is not None:
         options.env = [*options.env, f"HETURUN_GRACE={options.grace:g}"]
     command = [word for i, word in enumerate(options.command) if i or word != "--"]
+    allocation = _allocation(options)
     if "--placement=auto" in command or ("--placement", "auto") in pairwise(command):
+        if options.print == "slurm":
+            raise UserError(
+                "--print slurm: --placement auto would plan again after every requeue; run heturun plan, and pass its "
+                "layout file to --placement"
+            )
         if options.print:
             raise UserError(
                 f"--print {options.print}: --placement auto writes a file that the pods cannot read; run heturun plan, "
@@ -119,19 +136,24 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
             )
         from heturun.commands.plan import planned_command
 
-        report, command = planned_command(_cluster(options), command)
+        report, command = planned_command(_cluster(options, command, allocation), command)
         print(report, flush=True)
-    return options, _plan(options, command)
+    return options, _plan(options, command, allocation)
 
 
-def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
+def _plan(options: argparse.Namespace, command: list[str], allocation: Allocation | None) -> ProcessPlan:
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
+    from heturun.launch.backends.slurm import with_job_steps
     from heturun.launch.devices import with_predicted_devices
 
-    cluster, directory = _cluster(options), working_directory()
-    here = local_hosts(cluster)
-    layout, notes = resolve_layout(cluster, command, here=here, directory=Path(directory))
+    cluster, directory = _cluster(options, command, allocation), working_directory()
+    if allocation is None:
+        here = local_hosts(cluster)
+        layout, notes = resolve_layout(cluster, command, here=here, directory=Path(directory))
+    else:
+        here = []  # Slurm knows the GPUs of all nodes, and heturun itself may run on a login node
+        cluster, layout, notes = plan.layout_in_allocation(allocation, cluster, command, directory=Path(directory))
     env = plan.common_environment(
         os.environ,
         cluster=cluster,
@@ -145,11 +167,13 @@ def _plan(options: argparse.Namespace, command: list[str]) -> ProcessPlan:
         command,
         directory=directory,
         env=env,
-        launching_host=next(iter(here), hosts.LOCAL),
+        launching_host=next(iter(here), hosts.LOCAL if allocation is None else cluster.chief.host),
     )
     process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
     process_plan = with_predicted_devices(process_plan, local_hosts=() if options.print else here)
     _check_pipelines(options, len(process_plan.pipelines()))
+    if not options.print and options.workers is None:
+        process_plan = with_job_steps(process_plan, options.launcher, os.environ, allocation)
     return _as_threads(process_plan) if options.launcher == "threads" else process_plan
 
 
@@ -199,11 +223,38 @@ def working_directory() -> str:
         raise UserError("the working directory was deleted; cd to one that exists on every host") from None
 
 
-def _cluster(options: argparse.Namespace) -> Cluster:
+def _allocation(options: argparse.Namespace) -> Allocation | None:
+    """Return the Slurm allocation if it is what gives the hosts."""
+    from heturun.launch.allocation import read_allocation
+
+    if options.config is not None or options.workers is not None or options.print:
+        return None
+    if (tasks := step_tasks(os.environ)) > 1 and "SLURM_PTY_PORT" not in os.environ:  # srun --pty gives one shell
+        raise UserError(f"srun started heturun {tasks} times; run it without srun: it starts the job's steps itself")
+    return read_allocation(os.environ)
+
+
+def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> list[str]:
+    """Return the options for the heturun of a batch script, which takes its hosts from Slurm."""
+    variables = [*(f"{name}={value}" for name, value in plan.cluster.env.items()), *options.env]
+    words = [word for each in variables if not each.startswith("HETURUN_GRACE=") for word in ("--env", each)]
+    words += ["--servers", str(plan.cluster.servers)] if plan.cluster.servers else []
+    for name in ("launcher", "identity", "log_dir", "max_restarts", "min_replicas", "grace", "timeout"):
+        if (value := getattr(options, name)) != parser().get_default(name):
+            words += [f"--{name.replace('_', '-')}", f"{value:g}" if isinstance(value, float) else str(value)]
+    return words
+
+
+def _cluster(options: argparse.Namespace, command: Sequence[str], allocation: Allocation | None) -> Cluster:
     from heturun.launch.cluster_config import load_cluster, this_machine
+    from heturun.launch.process_plan import cluster_for, layout_of, value_of
 
     if options.config is not None:
         return load_cluster(options.config)
+    if allocation is not None:
+        return allocation.cluster(servers=options.servers or 0, use_gpus=value_of(command, "--device") != "cpu")
+    if options.workers is None:  # --print slurm asks for the hosts that the layout needs
+        return cluster_for(layout_of(command, directory=Path(working_directory())), servers=options.servers or 0)
     return this_machine(workers=options.workers, servers=options.servers or 0)
 
 
@@ -211,7 +262,12 @@ def _check(options: argparse.Namespace) -> None:
     """Raise `UserError` for conflicting or invalid options."""
     if options.config is not None and (options.workers is not None or options.servers is not None):
         raise UserError("-w and -s cannot be combined with -c; change `workers` and `servers` in that file")
-    if options.config is None and options.workers is None:
+    if options.launcher == "slurm" and not options.print and (options.workers is not None or not in_job(os.environ)):
+        raise UserError(
+            "--launcher slurm uses the nodes of a Slurm job; run heturun under sbatch or salloc, without -w"
+        )
+    slurm_gives_hosts = options.print == "slurm" or (in_job(os.environ) and not options.print)
+    if options.config is None and options.workers is None and not slurm_gives_hosts:
         near = did_you_mean(next(iter(options.command), ""), COMMANDS)
         raise UserError(f"no hosts given; use -c FILE.yml, or -w N for N workers on this machine{near}")
     if options.workers is not None and options.workers < 1:

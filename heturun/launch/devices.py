@@ -9,7 +9,7 @@ import os
 from collections.abc import Collection
 from dataclasses import replace
 
-from heturun.launch.process_plan import ProcessPlan, value_of
+from heturun.launch.process_plan import Process, ProcessPlan, value_of
 from pipeline.cluster import nvidia
 from pipeline.placement import shape_gpu_index
 
@@ -23,16 +23,19 @@ def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -
     option = value_of(plan.command, "--device")
     if plan.placement is None or not (option == "cpu" or (option in ("cuda", "auto") and plan.placement.is_shape)):
         return plan
-    host, workers = plan.processes[0].host, len(plan.processes)  # a shape is on one host
-    gpus = _local_gpus(plan, option) if host in local_hosts and option != "cpu" else plan.node(host).gpus
+    gpus_on = {
+        node.host: _local_gpus(plan, option) if node.host in local_hosts and option != "cpu" else node.gpus
+        for node in plan.nodes
+    }
 
-    def label(local_rank: int) -> str:
+    def label(process: Process) -> str:
+        local_rank, workers, gpus = process.local_rank, len(plan.on(process.host)), gpus_on[process.host]
         if gpus is None and option == "auto":
             return "auto"
         index = shape_gpu_index(option, local_rank, workers=workers, gpus=workers if gpus is None else gpus)
         return f"cpu{local_rank}" if index is None else f"gpu{index}"
 
-    return replace(plan, processes=tuple(replace(each, device=label(each.local_rank)) for each in plan.processes))
+    return replace(plan, processes=tuple(replace(each, device=label(each)) for each in plan.processes))
 
 
 def _local_gpus(plan: ProcessPlan, option: str) -> int:

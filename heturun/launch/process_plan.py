@@ -17,6 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from heturun.launch.allocation import Allocation, fits_exactly, on_allocation, with_room_for
 from heturun.launch.cluster_config import LOCAL, Cluster, Node
 from heturun.launch.roles import Helper, helpers_of
 from pipeline.cluster.channel import LOST_S, OUTAGE_S
@@ -89,6 +90,7 @@ class ProcessPlan:
     notes: tuple[str, ...]
     default_min_replicas: int | None  # the command's --min-replicas; None if the job is not elastic
     server_copies: int  # replication factor of the parameter servers' shards
+    allocation: Allocation | None = None  # the Slurm job, if the processes on its nodes run as job steps
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -225,9 +227,40 @@ def fallback_layout(command: Sequence[str], layout: Placement, cluster: Cluster,
     (node, *others), chosen = cluster.nodes, value_of(command, "--placement") is not None
     if chosen or others or layout.rows != _shipped_default_rows() or node.host in layout.hosts:
         return None
-    one_stage = node.workers % 2 or value_of(command, "--pipeline") == "dp"
-    stages = 1 if one_stage else 2
-    return grid(stages, node.workers // stages, gpu if gpus >= node.workers else cpu)
+    return _default_shape(command, node.workers, on_gpus=gpus >= node.workers)
+
+
+def _default_shape(command: Sequence[str], workers: int, *, on_gpus: bool = False) -> Placement:
+    stages = 1 if workers % 2 or value_of(command, "--pipeline") == "dp" else 2
+    return grid(stages, workers // stages, gpu if on_gpus else cpu)
+
+
+def layout_in_allocation(
+    allocation: Allocation, cluster: Cluster, command: Sequence[str], *, directory: Path
+) -> tuple[Cluster, Placement | None, list[str]]:
+    """Return the allocation's `cluster` with room for the command's layout, that layout on its nodes, and notes.
+
+    The shipped default layout gives way to a shape of all workers, unless it fits the allocation.
+    """
+    layout = layout_of(command, directory=directory)
+    nodes = (
+        f"Slurm job {allocation.job}: {len(cluster.nodes)} node(s), {sum(n.gpus or 0 for n in cluster.nodes)} GPU(s)"
+    )
+    if layout is None:
+        return cluster, None, [f"{nodes}, {cluster.workers} worker(s)"]
+    default = value_of(command, "--placement") is None and layout.rows == _shipped_default_rows()
+    if default and not (fits_exactly(layout, cluster) and all(node.gpus for node in cluster.nodes)):
+        layout = _default_shape(command, cluster.workers)
+    layout = on_allocation(layout, allocation, device=value_of(command, "--device"))
+    shape = f"{layout.num_stages} stage(s) x {layout.num_pipelines} pipeline(s)"
+    return with_room_for(layout, cluster), layout, [f"{nodes}; layout {layout.name} ({shape})"]
+
+
+def cluster_for(layout: Placement | None, *, servers: int) -> Cluster:
+    """Return the smallest cluster that holds a layout; without one, a single worker."""
+    workers = Counter([LOCAL] if layout is None else [worker.device.host for worker in layout.workers()])
+    nodes = [Node(host=host, workers=number) for host, number in workers.items()]
+    return Cluster((replace(nodes[0], chief=True, servers=servers), *nodes[1:]), from_file=False)
 
 
 def _shipped_default_rows() -> tuple[tuple[Device, ...], ...]:

@@ -1,4 +1,4 @@
-"""CPU and memory limits of this process (affinity and cgroups), and the thread count per worker that follows.
+"""CPU and memory limits of this process (affinity, cgroups and Slurm), and the thread count per worker that follows.
 
 8 cores, cgroup quota 4.0, 3 workers   ->   min(8, 4.0) / 3 = 1 thread each
 """
@@ -9,7 +9,10 @@ import math
 import os
 from pathlib import Path
 
+from pipeline.cluster import slurm_env
+
 CGROUPS = Path("/sys/fs/cgroup")
+MEMBERSHIP = Path("/proc/self/cgroup")
 
 
 def share(cores: int, quota: float, workers: int) -> int:
@@ -19,7 +22,11 @@ def share(cores: int, quota: float, workers: int) -> int:
 
 def threads_per_worker(workers: int) -> int:
     """Return the number of threads for each of `workers` processes on this host."""
-    return share(len(available_cores()), cgroup_cpu_quota(), workers)
+    own = len(available_cores())
+    # srun may bind each task to cores of its own; the job then has more on this host than this process sees
+    tasks = max(1, slurm_env.local_step_tasks(os.environ)) if own != os.cpu_count() else 1
+    cores = min(own * tasks, slurm_env.allocated_cpus(os.environ) or own * tasks)
+    return min(own, share(cores, cgroup_cpu_quota(), workers))
 
 
 def available_cores() -> tuple[int, ...]:
@@ -29,10 +36,12 @@ def available_cores() -> tuple[int, ...]:
     return tuple(range(os.cpu_count() or 1))
 
 
-def host_memory(root: Path = CGROUPS) -> int:
-    """Return the host's memory in bytes, or the container's limit if that is lower."""
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for file in (root / "memory.max", root / "memory" / "memory.limit_in_bytes"):
+def host_memory(root: Path = CGROUPS, membership: Path = MEMBERSHIP) -> int:
+    """Return the host's memory in bytes, or the limit of this process's cgroups or Slurm job if that is lower."""
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    limits = [physical, slurm_env.allocated_memory(os.environ) or physical]
+    groups = _groups("memory", root, membership)
+    for file in (group / name for group in groups for name in ("memory.max", "memory.limit_in_bytes")):
         try:
             limits.append(int(file.read_text()))
         except (OSError, ValueError):  # no such file, or "max"
@@ -40,8 +49,13 @@ def host_memory(root: Path = CGROUPS) -> int:
     return min(limits)
 
 
-def cgroup_cpu_quota(root: Path = CGROUPS, membership: Path = Path("/proc/self/cgroup")) -> float:
-    """Return the smallest CPU quota, in cores, of this process's cgroups; infinity if there is none.
+def cgroup_cpu_quota(root: Path = CGROUPS, membership: Path = MEMBERSHIP) -> float:
+    """Return the smallest CPU quota, in cores, of this process's cgroups; infinity if there is none."""
+    return min(map(_group_quota, _groups("cpu", root, membership)))
+
+
+def _groups(controller: str, root: Path, membership: Path) -> list[Path]:
+    """Return the directories, v2 and v1, of the cgroups whose `controller` limits this process.
 
     In a container the process's cgroup is mounted at `root`; elsewhere it and its ancestors are below `root`.
     """
@@ -49,16 +63,14 @@ def cgroup_cpu_quota(root: Path = CGROUPS, membership: Path = Path("/proc/self/c
         lines = membership.read_text().splitlines()
     except OSError:
         lines = []
-    quotas = [_group_quota(root), _group_quota(root / "cpu")]
+    groups = [root, root / controller]
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if controllers == "" or "cpu" in controllers.split(","):
-            mounted = root if controllers == "" else root / "cpu"
+        if controllers == "" or controller in controllers.split(","):
+            mounted = root if controllers == "" else root / controller
             group = mounted / path.strip("/")
-            quotas += [
-                _group_quota(folder) for folder in (group, *group.parents) if mounted in (folder, *folder.parents)
-            ]
-    return min(quotas)
+            groups += [folder for folder in (group, *group.parents) if mounted in (folder, *folder.parents)]
+    return groups
 
 
 def _group_quota(group: Path) -> float:

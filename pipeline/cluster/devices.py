@@ -7,7 +7,8 @@
     auto         GPUs if every worker gets its own, else CPUs  as written
 
 Each host decides for its own workers. GPUs that torch cannot use are an error, except that `auto` warns and takes CPUs.
-On a host without NVIDIA GPUs, workers that ask for one run on CPUs after a warning.
+On a host without NVIDIA GPUs, workers that ask for one run on CPUs after a warning. A worker to which srun has given
+a GPU of its own (--gpus-per-task) takes that one, whatever index the layout names.
 """
 
 from __future__ import annotations
@@ -94,6 +95,9 @@ def choose_device(option: str | None, placement: Placement, me: RankInfo) -> Dev
     """
     if option == "cpu":
         return _reported(me, info=f"--device cpu: {me.local_size} worker(s) on the CPUs of {me.host}")
+    on_gpu = placement.workers()[me.rank].device.kind == "gpu" or (option is not None and placement.is_shape)
+    if me.own_gpu and on_gpu and cuda_device_count():
+        return _choose_own_gpu(option, me)
     if option is not None and placement.is_shape:
         return _choose_for_shape(option, me)
     if placement.workers()[me.rank].device.kind == "gpu":
@@ -110,6 +114,15 @@ def _quiet_device_count() -> int:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         return torch.cuda.device_count()
+
+
+def _choose_own_gpu(option: str | None, me: RankInfo) -> DeviceChoice:
+    if problem := cuda_problem(range(1)):
+        if option == "auto":
+            return DeviceChoice(warning=f"warning: rank {me.rank} runs on CPUs: its GPU cannot be used: {problem}")
+        raise UserError(_unusable(me, problem))
+    line = f"--device {option}: {me.local_size} worker(s) of {me.host}, each on the GPU that Slurm gave it"
+    return DeviceChoice(torch.device("cuda", 0), info=line if option is not None and me.local_rank == 0 else "")
 
 
 def _choose_for_shape(option: str, me: RankInfo) -> DeviceChoice:

@@ -3,18 +3,24 @@
 heturun      RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, HETURUN_HOST, HETURUN_PLACEMENT
 torchrun     RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, MASTER_ADDR, MASTER_PORT
 mpirun       mpi4py's COMM_WORLD
-srun         SLURM_PROCID, SLURM_NTASKS, SLURM_LOCALID, SLURM_JOB_NODELIST, SLURM_JOB_ID
+srun         SLURM_STEP_ID, SLURM_PROCID, SLURM_NTASKS, SLURM_LOCALID, SLURM_JOB_NODELIST, SLURM_JOB_ID;
+             MASTER_ADDR and MASTER_PORT, if set
 none         a single process (`launcher` is "nobody")
 """
 
 from __future__ import annotations
 
 import json
-import re
+import os
+import shutil
+import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from pipeline.cluster import slurm_env
+from pipeline.cluster.slurm_env import first_host as first_host
+from pipeline.cluster.slurm_env import tasks_on_node as tasks_on_node
 from pipeline.errors import UserError
 from pipeline.placement import Placement
 
@@ -33,6 +39,7 @@ class RankInfo:
         external_store: the launcher runs that store, rather than rank 0.
         threads: this single process runs all workers as threads.
         servers: (name, host) of each parameter server.
+        own_gpu: the launcher gave this process a GPU of its own, which it sees as GPU 0.
     """
 
     launcher: str
@@ -47,6 +54,7 @@ class RankInfo:
     external_store: bool = False
     threads: bool = False
     servers: tuple[tuple[str, str], ...] = ()
+    own_gpu: bool = False
 
     @property
     def one_host(self) -> bool:
@@ -64,20 +72,26 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
         return _from_heturun(environment, hostname)
     if "RANK" in environment and "WORLD_SIZE" in environment and "MASTER_ADDR" in environment:
         return _from_torchrun(environment, hostname)
-    slurm = int(_first(environment, "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS", default="1"))
-    in_slurm = "SLURM_PROCID" in environment and slurm > 1
-    if under_mpi(environment):
+    tasks, own_gpu = slurm_env.step_tasks(environment), slurm_env.has_own_gpu(environment)
+    if under_mpi(environment) and not _open_mpi_under_pmi2(environment):
         found = _from_mpi(environment, hostname)
-        if found.size > 1 or not in_slurm:
-            return found
-    if in_slurm:
-        return _from_slurm(environment, hostname, slurm)
+        if found.size > 1 or tasks <= 1:
+            return replace(found, own_gpu=own_gpu and found.size == tasks)
+    if tasks > 1:
+        return replace(_from_slurm(environment, hostname, tasks), own_gpu=own_gpu)
     return RankInfo(launcher="nobody", rank=0, size=1, local_rank=0, local_size=1, host=hostname)
 
 
 def under_mpi(environment: Mapping[str, str]) -> bool:
     """Return whether an MPI launcher started this process; otherwise importing mpi4py would start a singleton MPI."""
     return any(sign in environment for sign in _MPI_VARIABLES)
+
+
+def _open_mpi_under_pmi2(environment: Mapping[str, str]) -> bool:
+    """Return whether `srun --mpi=pmi2` started this process for Open MPI, which needs PMIx instead."""
+    pmi2 = [name for name in _MPI_VARIABLES if name in environment] == ["PMI_RANK"] and "PMI_JOBID" in environment
+    path = os.pathsep.join([os.path.dirname(sys.executable), environment.get("PATH", "")])
+    return pmi2 and slurm_env.step_tasks(environment) > 0 and shutil.which("ompi_info", path=path) is not None
 
 
 def import_mpi() -> Any:
@@ -87,23 +101,6 @@ def import_mpi() -> Any:
     except (ImportError, RuntimeError):  # RuntimeError: mpi4py is there, but no MPI library
         return None
     return MPI
-
-
-def first_host(nodelist: str) -> str:
-    """Return the first host of a Slurm node list: "node[07-09,12],login1" gives "node07"."""
-    match = re.match(r"([^\[,]*)(?:\[([^\],-]+)[^\]]*\])?([^,\[]*)", nodelist)
-    if not match or not match.group(0):
-        raise UserError(f"SLURM_JOB_NODELIST={nodelist}: expected host names, as in node[01-04]")
-    return match.group(1) + (match.group(2) or "") + match.group(3)
-
-
-def tasks_on_node(counts: str, node: int) -> int:
-    """Return the task count of node number `node` from Slurm's notation, in which "4(x2),1" means 4, 4 and 1."""
-    tasks: list[int] = []
-    for word in counts.split(","):
-        number, _, times = word.rstrip(")").partition("(x")
-        tasks += [int(number)] * int(times or 1)
-    return tasks[node]
 
 
 def _from_heturun(environment: Mapping[str, str], hostname: str) -> RankInfo:
@@ -145,12 +142,10 @@ def _from_torchrun(environment: Mapping[str, str], hostname: str) -> RankInfo:
 
 
 def _from_slurm(environment: Mapping[str, str], hostname: str, size: int) -> RankInfo:
-    nodelist = _first(environment, "SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST", "SLURM_NODELIST", default=hostname)
-    tasks = _first(environment, "SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE", default="")
-    node = _number(environment, "SLURM_NODEID", default=0)
-    local_size = tasks_on_node(tasks, node) if tasks else (1 if re.search(r"[\[,]", nodelist) else size)
+    local_size = slurm_env.local_step_tasks(environment)
     job, step = (_number(environment, f"SLURM_{kind}_ID", default=0) for kind in ("JOB", "STEP"))
-    address = "127.0.0.1" if local_size == size else first_host(nodelist)
+    address = "127.0.0.1" if local_size == size else first_host(slurm_env.step_nodelist(environment) or hostname)
+    port = _number(environment, "MASTER_PORT", default=_SLURM_FIRST_PORT + (job + 101 * step) % _SLURM_PORTS)
     return _checked(
         RankInfo(
             launcher="srun",
@@ -159,7 +154,7 @@ def _from_slurm(environment: Mapping[str, str], hostname: str, size: int) -> Ran
             local_rank=_number(environment, "SLURM_LOCALID", default=0),
             local_size=local_size,
             host=hostname,
-            store_address=(address, _SLURM_FIRST_PORT + (job + 101 * step) % _SLURM_PORTS),
+            store_address=(environment.get("MASTER_ADDR") or address, port),
         )
     )
 
@@ -204,8 +199,3 @@ def _number(environment: Mapping[str, str], name: str, *, default: int | None = 
     except ValueError:
         given = "is not set" if text is None else f"is {text!r}"
         raise UserError(f"{name} {given}; expected a whole number from the launcher") from None
-
-
-def _first(environment: Mapping[str, str], *names: str, default: str) -> str:
-    """Return the value of the first variable that is set."""
-    return next((environment[name] for name in names if environment.get(name)), default)

@@ -77,7 +77,8 @@ PURE = names(
 WITHOUT_TORCH = names(
     """
     cli cluster.channel cluster.cipher cluster.cpu_limits cluster.launcher_client cluster.pending_connections
-    cluster.rank_info cluster.version_check coordination core errors hetero.emulator.spec hetero.parse hetero.slowdowns
+    cluster.rank_info cluster.slurm_env cluster.version_check coordination core errors hetero.emulator.spec
+    hetero.parse hetero.slowdowns
     models.profile_file models.registry placement planning report.divergence report.live_stats schedules.orders settings
     stage.memory_estimate sync.comm_ops sync.compression.registry sync.registry
     """

@@ -1,9 +1,9 @@
-"""Commands that start the agents for the mpi, local and ssh launchers, and handles for the started processes.
+"""Commands that start the agents for each launcher, and handles for the started processes.
 
-    mpi           one mpirun per MPI world, one agent per rank
-    local, ssh    one agent per host
+    mpi                  one mpirun per MPI world, one agent per rank
+    local, ssh, slurm    one agent per host
 
-Each helper gets its own agent, locally or over ssh, and so do the processes of a restarted pipeline.
+Each helper gets its own agent, without mpirun, and so do the processes of a restarted pipeline.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from heturun.agent.main import LOOPBACK, interface_address
 from heturun.launch import hosts
-from heturun.launch.backends import key_delivery, mpi, ssh
+from heturun.launch.backends import key_delivery, mpi, slurm, ssh
 from heturun.launch.process_plan import Process, ProcessPlan, is_outer_job_variable
 from heturun.launch.roles import Helper
 from pipeline.cluster import channel
@@ -40,7 +40,7 @@ REMOTE_TMP = Path("/tmp")  # parent of the job's directory on remote hosts
 
 @dataclass(frozen=True)
 class LaunchCommand:
-    """A local command (mpirun, ssh or an agent) that starts the agents of `ranks`.
+    """A local command (mpirun, ssh, srun or an agent) that starts the agents of `ranks`.
 
     `key_on_stdin`: it reads the job's key from stdin.
     """
@@ -58,12 +58,12 @@ class Routes:
 
     here: frozenset[str]
     launcher: Mapping[str, str]  # host -> address without port
-    ssh_config: Path | None  # None when every host is this machine
+    ssh_config: Path | None  # None when no host is reached over ssh
     subnet: str | None
 
     @property
     def local_only(self) -> bool:
-        return self.ssh_config is None
+        return self.here.issuperset(self.launcher)
 
 
 def choose(launcher: str, plan: ProcessPlan) -> mpi.Mpirun | None:
@@ -78,26 +78,32 @@ def choose(launcher: str, plan: ProcessPlan) -> mpi.Mpirun | None:
         remote = [node.host for node in plan.all_nodes if not hosts.is_here(node.host, node.address)]
         if remote:
             raise UserError(f"--launcher local: {remote[0]} is another machine; use --launcher ssh, mpi or auto")
-    return mpi.find_mpirun() if launcher == "auto" else None
+    return mpi.find_mpirun() if launcher == "auto" and not slurm.avoids_mpirun(plan, os.environ) else None
 
 
 def find_routes(plan: ProcessPlan, *, folder: Path, identity: Path | None) -> Routes:
-    """Resolve every host of the job, and write the ssh configuration if any is remote.
+    """Resolve every host of the job, and write the ssh configuration if any is reached over ssh.
 
     Raises:
         UserError: a host does not resolve or has no route.
     """
-    here = frozenset(node.host for node in plan.all_nodes if hosts.is_here(node.host, node.address))
+    steps = {
+        node.host: node.address or allocated.address
+        for node in plan.all_nodes
+        if (allocated := slurm.allocated_node(plan, node.host)) is not None
+    }
+    here = frozenset(n.host for n in plan.all_nodes if hosts.is_here(n.host, steps.get(n.host, n.address)))
     remote = [node for node in plan.all_nodes if node.host not in here]
     if not remote:
         return Routes(here, dict.fromkeys(here, LOOPBACK), None, None)
-    config = folder / "ssh_config"
-    ssh.write_config(config, remote, identity=identity, lost_s=plan.lost_s)
-    reached = {node.host: node.address or ssh.real_name(config, node) for node in remote}
+    config, over_ssh = folder / "ssh_config", [node for node in remote if node.host not in steps]
+    if over_ssh:
+        ssh.write_config(config, over_ssh, identity=identity, lost_s=plan.lost_s)
+    reached = {node.host: steps.get(node.host) or node.address or ssh.real_name(config, node) for node in remote}
     towards = {host: _launcher_address(plan, here, name) for host, name in reached.items()}
     own = next(iter(towards.values()))
     subnet = hosts.common_subnet(own, reached.values())
-    return Routes(here, {**dict.fromkeys(here, own), **towards}, config, subnet)
+    return Routes(here, {**dict.fromkeys(here, own), **towards}, config if over_ssh else None, subnet)
 
 
 @dataclass(frozen=True)
@@ -141,6 +147,9 @@ class LaunchCommands:
 
     def _plain(self, host: str, processes: Sequence[Process | Helper], incarnation: int) -> LaunchCommand:
         ranks, agent = tuple(process.rank for process in processes), self._agent(processes, incarnation)
+        if self.plan.allocation is not None and (node := slurm.allocated_node(self.plan, host)) is not None:
+            step = (*slurm.step_prefix(self.plan.allocation, node, os.environ), *agent, "--key-on-stdin")
+            return LaunchCommand(f"srun on {host}", step, ranks, key_on_stdin=True, incarnation=incarnation)
         if host in self.routes.here or self.routes.ssh_config is None:
             return LaunchCommand(f"agent on {host}", tuple(agent), ranks, incarnation=incarnation)
         remote = shlex.join(["exec", *agent, "--key-on-stdin"])

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from heturun.launch.process_plan import Process
 from pipeline.cluster.channel import LOST_S, PROBE_AFTER_S
+from pipeline.cluster.slurm_env import in_job
 from pipeline.errors import UserError
 
 VERSION_S = 20.0
@@ -104,6 +105,8 @@ def _options(mpirun: Mpirun, network: Network, folder: Path) -> list[str]:
     for name, value in (("time", PROBE_AFTER_S), ("intvl", 1), ("probes", network.lost_s - PROBE_AFTER_S)):
         options += [mca, f"oob_tcp_keepalive_{name}", str(value)]
     if network.ssh_config is not None:
+        if in_job(os.environ):  # the steps of mpirun's Slurm starter do not overlap, so a second world would wait
+            options += [mca, "plm", "ssh" if new else "rsh", mca, "ras", "^slurm"]
         component = "plm_ssh" if new else "plm_rsh"
         options += [mca, f"{component}_agent", "ssh", mca, f"{component}_args", f"-F {network.ssh_config}"]
         options += [mca, f"{component}_no_tree_spawn", "1"]

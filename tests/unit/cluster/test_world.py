@@ -146,7 +146,7 @@ def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
 @pytest.mark.integration
 def test_slurms_variables_are_enough(tmp_path: Path) -> None:
     job = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": free_port(), "SLURM_JOB_NODELIST": "here", "SLURM_TASKS_PER_NODE": "2"}
-    place = [{**job, "SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank)} for rank in range(2)]
+    place = [{**job, "SLURM_STEP_ID": "0", "SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank)} for rank in range(2)]
     jobs = [start(tmp_path, TALK, LAYOUT="local_2x1", **each) for each in place]
     assert [finish(job) for job in jobs] == [(0, "")] * 2
     assert [each["last"] for each in said(tmp_path, 2)] == [["of", 1]] * 2
@@ -404,7 +404,8 @@ def test_cores_are_those_that_the_ranks_of_a_host_may_use_together() -> None:
 
 def test_torchrun_comes_before_slurm_and_slurm_before_a_lone_process() -> None:
     slurm = {"SLURM_PROCID": "3", "SLURM_NTASKS": "8", "SLURM_LOCALID": "1", "SLURM_NODEID": "1", "SLURM_JOB_ID": "42",
-             "SLURM_JOB_NODELIST": "node[07-09,12],x", "SLURM_TASKS_PER_NODE": "2(x4)"}  # fmt: skip
+             "SLURM_JOB_NODELIST": "node[07-09,12],x", "SLURM_TASKS_PER_NODE": "2(x4)",
+             "SLURM_STEP_ID": "0"}  # fmt: skip
     found = identify(slurm, hostname="node08")
     assert (found.rank, found.size, found.local_rank, found.local_size) == (3, 8, 1, 2)
     assert found.store_address == ("node07", 20042)

@@ -1,0 +1,107 @@
+"""The batch script of `--print slurm`: it asks for the plan's nodes and GPUs, and runs heturun in the allocation.
+
+pre-emption, node failure     Slurm requeues the job, which resumes from its checkpoint
+time limit                    Slurm warns the script with SIGUSR1; heturun saves, and the script requeues the job
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from heturun.launch.process_plan import ProcessPlan, value_of
+from pipeline.core.config.output import DEFAULT_GRACE_S
+from pipeline.errors import UserError
+
+CPUS_PER_GPU = 4  # for a worker and its data loader
+WARNING_MARGIN_S = 5  # the warning comes at least this much earlier than the grace period needs
+MAX_WARNING_S = 65535  # sbatch's limit
+JOB_CHECKPOINTS = "checkpoints/slurm-$SLURM_JOB_ID"  # a requeued job keeps its id
+BODY = """\
+# Add or change options above, or give them to sbatch: --partition, --time, --mem, --cpus-per-task, --gpus-per-node.
+
+cd {directory} || exit
+{remember}
+# On a signal, heturun saves a checkpoint and exits with 128 + the signal's number.
+{heturun} &
+pid=$!
+trap 'kill -USR1 $pid' USR1
+trap 'kill -TERM $pid' TERM
+while kill -0 $pid 2>/dev/null; do wait $pid; done  # a signal interrupts wait
+wait $pid
+status=$?
+
+# After the warning signal, continue in a new allocation{proviso}.
+if [ $status = $((128 + $(kill -l USR1))) ]{progress}; then
+    scontrol requeue "$SLURM_JOB_ID"
+fi
+exit $status
+"""
+
+
+def batch_script(plan: ProcessPlan, *, options: Sequence[str], grace_s: float | None) -> str:
+    """Return the script. `options` are heturun's own, without those that choose hosts.
+
+    Raises:
+        UserError: a requeued job would not continue from its own checkpoints.
+    """
+    command, checkpoints = _resumable(plan)
+    latest = f"$(cat {checkpoints}/latest 2>/dev/null)"
+    body = BODY.format(
+        directory=shlex.quote(plan.directory),
+        remember=f"started_from={latest}\n" if checkpoints else "",
+        heturun=f"{shlex.join([sys.executable, '-m', 'heturun', *options])} {command}",
+        proviso=", unless this one saved nothing" if checkpoints else "",
+        progress=f' && [ "{latest}" != "$started_from" ]' if checkpoints else "",
+    )
+    warning = f"--signal=B:USR1@{_warning_s(plan, grace_s)}"
+    directives = ["--job-name=heturun", *_resources(plan), "--requeue", "--open-mode=append", warning]
+    return "#!/bin/bash\n" + "".join(f"#SBATCH {each}\n" for each in directives) + body
+
+
+def _warning_s(plan: ProcessPlan, grace_s: float | None) -> int:
+    """Return how long before the time limit Slurm is to warn, from heturun's --grace and the command's."""
+    given = value_of(plan.command, "--grace") or ""
+    graces = [DEFAULT_GRACE_S if grace_s is None else grace_s, float(given) if re.fullmatch(r"\d+\.?\d*", given) else 0]
+    return min(math.ceil(max(graces)) + WARNING_MARGIN_S, MAX_WARNING_S)
+
+
+def _resources(plan: ProcessPlan) -> list[str]:
+    """Return sbatch's options for the plan's hosts. Every node gets what the fullest one needs."""
+    workers = [len(plan.on(node.host)) for node in plan.nodes]
+    gpus = [int(each.device.removeprefix("gpu")) + 1 for each in plan.processes if each.device.startswith("gpu")]
+    if plan.placement is None and not gpus and value_of(plan.command, "--device") == "cuda":
+        gpus = workers
+    uneven = plan.placement is None and len(set(workers)) > 1  # the number of tasks is then the number of replicas
+    if uneven and gpus:
+        raise UserError(
+            f"--print slurm: the hosts have {min(workers)} to {max(workers)} GPU workers, but Slurm gives all nodes "
+            "the same number of GPUs; make them equal, or give --placement"
+        )
+    options = [f"--nodes={len(workers)}", f"--ntasks={sum(workers)}" if uneven else f"--ntasks-per-node={max(workers)}"]
+    return [*options, f"--gpus-per-node={max(gpus)}", f"--cpus-per-task={CPUS_PER_GPU}"] if gpus else options
+
+
+def _resumable(plan: ProcessPlan) -> tuple[str, str | None]:
+    """Return the command with the options that a requeue needs, and its checkpoint directory, both as shell text.
+
+    Another program than a training script keeps its options, unless it has --checkpoint; its directory is unknown.
+    """
+    command, directory = shlex.join(plan.command), value_of(plan.command, "--checkpoint")
+    source = value_of(plan.command, "--resume")
+    source = None if source is None or source.startswith("-") else source
+    if source is not None and (directory is None or Path(source) != Path(directory)):
+        raise UserError(
+            f"--print slurm: with --resume {source}, every requeue would go back to that checkpoint; give "
+            "--checkpoint DIR --resume, with the checkpoint to start from in DIR"
+        )
+    resume = "" if source is not None or "--resume" in plan.command else " --resume"
+    if directory is not None:
+        return command + resume, shlex.quote(directory)
+    if plan.training_script is not None:
+        return f"{command} --checkpoint {JOB_CHECKPOINTS}{resume}", JOB_CHECKPOINTS
+    return command, None

@@ -1,0 +1,151 @@
+"""Planning a job in a Slurm allocation, and the batch script of `--print slurm`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from heturun.__main__ import main
+from heturun.commands.run import planned
+from heturun.launch import allocation as allocation_module
+from heturun.launch.allocation import AllocatedNode, Allocation, read_allocation
+from heturun.launch.backends import slurm
+from heturun.launch.backends.launchers import LaunchCommands, choose, find_routes
+from heturun.launch.process_plan import ProcessPlan
+from pipeline.errors import UserError
+from tests.helpers.heturun_jobs import ROOT
+
+TRAIN = ("python3", str(ROOT / "train_resnet.py"))
+
+
+def plan_in(
+    monkeypatch: pytest.MonkeyPatch, *words: str, nodes: int = 2, tasks: int = 2, gpus: int | None = None
+) -> ProcessPlan:
+    """Plan heturun's command line `words` in an allocation of the nodes n0, n1, ..."""
+    members = [
+        AllocatedNode(name=f"n{i}", hostname=f"host{i}", address=f"198.51.100.{i + 1}", tasks=tasks, gpus=gpus)
+        for i in range(nodes)
+    ]
+    for module in (allocation_module, slurm):
+        monkeypatch.setattr(module, "read_allocation", lambda _: Allocation("7", tuple(members)))
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "n[0-1]")
+    return planned(words)[1]
+
+
+def places(plan: ProcessPlan) -> str:
+    return " ".join(f"{process.host}:{process.device}" for process in plan.processes)
+
+
+def test_scontrols_records_give_each_nodes_address_tasks_and_gpus() -> None:
+    answers = {
+        "--details show job 7": "JobId=7\n   JobState=RUNNING\n   NumNodes=3\n   JOB_GRES=gpu:a100:5\n"
+        "     Nodes=n[1-2] CPU_IDs=0-3 Mem=0 GRES=gpu:a100:2(IDX:0,3)\n     Nodes=n3 CPU_IDs=0 Mem=0 GRES=\n"
+        "   TresPerJob=gres:gpu:4\n",
+        "--oneliner show node n[1-3]": "NodeName=n1 Gres=gpu:a100:4(S:0-1) NodeAddr=10.0.0.1 NodeHostName=a\n"
+        "NodeName=n2 Gres=gpu:a100:4 NodeAddr=n2 NodeHostName=n2\n"
+        "NodeName=n3 Gres=(null) NodeAddr=n3 NodeHostName=n3\n",
+        "show hostnames n[1-2]": "n1\nn2\n",
+        "show hostnames n[1-3]": "n1\nn2\nn3\n",
+    }
+    job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_TASKS_PER_NODE": "4(x2),3"}
+    found = read_allocation({**job, "SLURM_NTASKS": "11"}, lambda *words: answers[" ".join(words)])
+    assert [(node.host, node.address, node.workers, node.gpus) for node in found.cluster().nodes] == [
+        ("n1", "10.0.0.1", 2, 2), ("n2", None, 2, 2), ("n3", None, 3, None),
+    ]  # fmt: skip
+    assert not found.gpus_by_node
+    assert [node.servers for node in found.cluster(servers=4).nodes] == [2, 1, 1]
+    unasked = read_allocation(job, lambda *words: answers[" ".join(words)])
+    assert [node.tasks for node in unasked.nodes] == [1, 1, 1], "without --ntasks, Slurm counts every CPU as a task"
+    with pytest.raises(UserError, match=r"Slurm job 7 \(SLURM_JOB_ID\) is not running"):
+        read_allocation(job, lambda *_: "JobId=7 JobState=COMPLETED")
+
+
+@pytest.mark.parametrize(
+    ("flags", "gpus", "expected"),
+    [
+        ("", None, "n0:cpu0 n0:cpu1 n1:cpu0 n1:cpu1"),
+        ("", 3, "n0:gpu0 n0:gpu1 n0:gpu2 n1:gpu0 n1:gpu1 n1:gpu2"),
+        ("--device cpu", 3, "n0:cpu0 n0:cpu1 n1:cpu0 n1:cpu1"),
+        ("--placement 2x1", 2, "n0:gpu0 n0:gpu1"),
+        ("--placement 2x2 --device cuda", 1, "n0:gpu0 n0:gpu0 n1:gpu0 n1:gpu0"),
+        ("--placement 2x3", 0, "n0:cpu0 n0:cpu1 n0:cpu2 n1:cpu0 n1:cpu1 n1:cpu2"),
+        ("--placement local_2x2", 2, "n0:cpu0 n0:cpu1 n1:cpu0 n1:cpu1"),
+        ("--placement two_hosts_2x2", 0, "n0:cpu0 n1:cpu0 n0:cpu1 n1:cpu1"),
+        ("--placement pipe_2_4", 4, " ".join(f"n{node}:gpu{index}" for node in (0, 1) for index in range(4))),
+    ],
+)
+def test_a_layout_moves_onto_the_allocation(
+    flags: str, gpus: int | None, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert places(plan_in(monkeypatch, *TRAIN, *flags.split(), gpus=gpus)) == expected
+
+
+def test_the_default_layout_stays_where_it_fits(monkeypatch: pytest.MonkeyPatch) -> None:
+    layouts = [plan_in(monkeypatch, *TRAIN, nodes=nodes, gpus=8).placement for nodes in (1, 2, 3)]
+    assert [layout and layout.name for layout in layouts] == ["2x4", "pipe_4_4", "2x12"]
+
+
+@pytest.mark.parametrize(
+    ("layout", "complaint"),
+    [
+        ("pipe_4_4", r"needs 8 GPU\(s\) on n0, but Slurm job 7 has 2 there; ask for --gpus-per-node=8"),
+        ("pipe_8_4", "needs 4 hosts, but Slurm job 7 has 2; ask for --nodes=4"),
+    ],
+)
+def test_a_layout_larger_than_the_allocation_is_refused(
+    layout: str, complaint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(UserError, match=complaint):
+        plan_in(monkeypatch, *TRAIN, "--placement", layout, gpus=2)
+
+
+def test_options_keep_their_meaning_in_an_allocation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    local = plan_in(monkeypatch, "-w", "3", "true")
+    assert places(local) == "localhost:- localhost:- localhost:-" and local.allocation is None
+    assert choose("auto", local) is None, "mpirun would kill the ranks before they have saved"
+
+    file = tmp_path / "c.yml"
+    file.write_text("nodes: [{host: localhost, workers: 1, chief: true}, {host: 198.51.100.2, workers: 2}]")
+    monkeypatch.setattr("heturun.launch.hosts.address_towards", lambda _: "198.51.100.1")
+    plan = plan_in(monkeypatch, "-c", str(file), "true")
+    routes = find_routes(plan, folder=tmp_path, identity=None)
+    here, there = LaunchCommands(plan, routes, None, 1234, tmp_path).first()
+    assert (here.name, there.name, there.ranks) == ("agent on localhost", "srun on 198.51.100.2", (1, 2))
+    assert "--nodelist=n1" in there.argv and routes.ssh_config is None and not routes.local_only
+
+    over_ssh = plan_in(monkeypatch, "-c", str(file), "--launcher", "ssh", "true")
+    assert over_ssh.allocation is None and "ssh starts processes outside Slurm" in over_ssh.notes[-1]
+    with pytest.raises(UserError, match=r"198\.51\.100\.2 is not a node of this Slurm job"):
+        plan_in(monkeypatch, "-c", str(file), "--launcher", "slurm", "true", nodes=1)
+
+
+def printed(capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    assert main(["--print", "slurm", *words]) == 0
+    return capsys.readouterr().out
+
+
+def test_the_batch_script_asks_for_the_plans_nodes_and_can_be_requeued(capsys: pytest.CaptureFixture[str]) -> None:
+    text = printed(capsys, "-c", str(ROOT / "config/w0_w1.yml"), "--grace", "40", *TRAIN, "--checkpoint", "a b")
+    directives = {line.removeprefix("#SBATCH ") for line in text.splitlines() if line.startswith("#SBATCH")}
+    assert {"--nodes=2", "--gpus-per-node=8", "--requeue", "--open-mode=append", "--signal=B:USR1@45"} <= directives
+    assert "--grace 40 python3" in text and "--checkpoint 'a b' --resume &" in text and "w0_w1" not in text
+    text = printed(capsys, *TRAIN, "--placement", "2x3")
+    assert "--nodes=1\n#SBATCH --ntasks-per-node=6\n#SBATCH --requeue" in text
+    assert "--checkpoint checkpoints/slurm-$SLURM_JOB_ID --resume &" in text
+
+
+@pytest.mark.parametrize(
+    ("words", "complaint"),
+    [
+        (("--print", "slurm", *TRAIN, "--checkpoint", "new", "--resume", "old"), "every requeue would go back"),
+        (("--print", "slurm", *TRAIN, "--placement", "auto"), "would plan again after every requeue"),
+        (("--launcher", "slurm", "-w", "2", "true"), "run heturun under sbatch or salloc"),
+    ],
+)
+def test_what_cannot_work_under_slurm_is_refused(
+    words: tuple[str, ...], complaint: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(words) == 2
+    assert complaint in capsys.readouterr().err
