@@ -117,7 +117,7 @@ class Swarm:
 
     def _send(self, number: int, count: int, request: Message) -> None:
         header = RequestHeader(name_of(type(request)), count, generation=0)
-        self._report_events(number, JSON_SERIALIZER.asked(header, JSON_SERIALIZER.request(request)))
+        self._report_events(number, JSON_SERIALIZER.add_header(header, JSON_SERIALIZER.encode_request(request)))
 
     def _report_events(self, number: int, text: bytes) -> None:
         sock = self._sockets[number]

@@ -189,7 +189,7 @@ def steady(words: Sequence[str]) -> float:
     """Samples per second of a real run by its median update."""
     with tempfile.TemporaryDirectory() as name, command_of(words, folder := Path(name)) as command:
         carry_out(command, folder)
-        spans = recorded_spans(read_run(folder / TRACE).past)
+        spans = recorded_spans(read_run(folder / TRACE).history)
     return int(words[words.index("--batch-size") + 1]) * placement_of(words).num_pipelines / step_s(spans)
 
 

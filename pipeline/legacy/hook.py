@@ -71,7 +71,8 @@ class _MovedModuleLoader:
 
     def get_code(self, fullname: str) -> CodeType:
         """Return the code that `python -m OLD.PATH` runs."""
-        return compile(f"import runpy; runpy.run_module({self._current[0]!r}, run_name='__main__')", fullname, "exec")
+        source = f"import runpy; runpy.run_module({self._current[0]!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, fullname, "exec")
 
 
 class _OldNamesLoader(SourceFileLoader):
