@@ -21,10 +21,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from heturun.__main__ import main as heturun
+from heturun.launch.allocation import Allocation, read_allocation
 from heturun.launch.backends import ssh
 from heturun.launch.cluster_config import Node, parse_cluster
 from heturun.launch.hosts import is_here, num_gpus
+from heturun.launch.process_plan import MIRRORED
 from pipeline.cli import OneLineParser
+from pipeline.cluster.slurm_env import in_job
 from pipeline.compat.mxnet.batch_schedulers import BATCH_SCHEDULERS, script, submission
 from pipeline.compat.mxnet.hostfile import cluster_file, cluster_of, count_requested_gpus, read_hosts
 from pipeline.core.io.text_files import UnreadableFile, read_text
@@ -59,7 +62,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add(
         "--sync-dst-dir", type=Path, metavar="DIR", help="copy the working directory to DIR on all hosts, and run there"
     )
-    add("--launcher", choices=("local", "ssh", "mpi", *BATCH_SCHEDULERS), default="ssh", help="default: ssh")
+    add("--launcher", choices=("local", "ssh", "mpi", *BATCH_SCHEDULERS), help="default: ssh, or a Slurm job's steps")
     add("-i", "--identity", type=Path, metavar="KEYFILE", help="not in MXNet: ssh key for the other hosts")
     add(
         "--queue-options",
@@ -75,7 +78,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 def check(args: argparse.Namespace) -> None:
     """Raise `UserError` for invalid or conflicting flags."""
-    launcher, files = args.launcher, args.hostfile is not None
+    launcher, files = args.launcher or "ssh", args.hostfile is not None
     if args.num_workers < 1 or args.num_servers < 0:
         raise UserError(
             f"-n {args.num_workers} -s {args.num_servers}: expected at least 1 worker and at least 0 servers"
@@ -117,9 +120,21 @@ def start_on_hosts(args: argparse.Namespace) -> int:
         ssh.write_config(config, remote, identity=args.identity)
         if args.sync_dst_dir is not None:
             sync_directory(args.sync_dst_dir.absolute(), remote, config)
-        processes = processes_per_worker(count_requested_gpus(args.command), nodes, remote, config)
+        named, allocation = count_requested_gpus(args.command), None if args.launcher else allocation_of(nodes)
+        if allocation is None:
+            launcher, processes = args.launcher or "ssh", processes_per_worker(named, nodes, remote, config)
+        else:
+            gpus = {node.host: found.gpus for node in nodes if (found := allocation.find(node.host))}
+            counts = {host: num_gpus(os.environ) if number is None else number for host, number in gpus.items()}
+            launcher, processes = "slurm", {host: max(1, min(named, number)) for host, number in counts.items()}
         file.write_text(cluster_file(cluster_of(turns, processes=processes, **jobs)), encoding="utf-8")
-        return heturun(["-c", str(file), "--launcher", args.launcher, *identity, *args.command])
+        return heturun(["-c", str(file), "--launcher", launcher, *identity, *args.command])
+
+
+def allocation_of(nodes: Sequence[Node]) -> Allocation | None:
+    """Return the Slurm job that this process runs in, if all of `nodes` belong to it."""
+    allocation = read_allocation(os.environ) if in_job(os.environ) else None
+    return allocation if allocation and all(allocation.find(node.host) for node in nodes) else None
 
 
 def processes_per_worker(named: int, nodes: Sequence[Node], remote: Sequence[Node], config: Path) -> dict[str, int]:
@@ -186,7 +201,9 @@ def submit(args: argparse.Namespace) -> int:
     flags += [] if args.identity is None else ["-i", str(args.identity.absolute())]
     flags += [] if args.sync_dst_dir is None else ["--sync-dst-dir", str(args.sync_dst_dir.absolute())]
     launcher = [sys.executable, str(Path(__file__).resolve()), *flags]
-    text = script(scheduler, args.command, launcher=launcher, hosts=args.num_workers, folder=os.getcwd())
+    env = {name: os.environ.get(name) for name in (*MIRRORED, "LD_LIBRARY_PATH")}
+    env["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), env["PATH"] or os.defpath])
+    text = script(scheduler, args.command, launcher=launcher, hosts=args.num_workers, folder=os.getcwd(), env=env)
     file.write_text(text, encoding="utf-8")
     if shutil.which(scheduler.program) is None:
         raise UserError(

@@ -18,7 +18,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 
@@ -28,6 +28,7 @@ from pipeline.cluster.authenticated_store import authenticated, job_key
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.io.stderr_filter import without_stderr_lines
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 STORE_KEY = "store"
@@ -333,21 +334,33 @@ def _serve(address: str, timeout_s: float, *, port: int = 0) -> tuple[Store, tup
             raise UserError(f"port {port} is in use on this host; set MASTER_PORT to a free one") from error
         raise UserError(f"cannot listen at {address}: {error}; correct `address` in the cluster file") from error
     port = listener.getsockname()[1]
-    store = TCPStore(
-        address,
-        port,
-        is_master=True,
-        timeout=timedelta(seconds=timeout_s),
-        wait_for_workers=False,
-        master_listen_fd=listener.detach(),
-    )
+    with _without_dns_warning():
+        store = TCPStore(
+            address,
+            port,
+            is_master=True,
+            timeout=timedelta(seconds=timeout_s),
+            wait_for_workers=False,
+            master_listen_fd=listener.detach(),
+        )
     return store, (address, port)
+
+
+def _without_dns_warning() -> AbstractContextManager[None]:
+    """Hide c10d's warning about an address without reverse DNS, unless TORCH_CPP_LOG_LEVEL decides what is shown.
+
+    torch reads that variable when it is imported, which is before this package can set it.
+    """
+    if "TORCH_CPP_LOG_LEVEL" in os.environ:
+        return nullcontext()
+    return without_stderr_lines(b"The hostname of the client socket cannot be retrieved")
 
 
 def _connect(place: tuple[str, int], *, timeout_s: float, rank_zero: str) -> Store:
     timeout = timedelta(seconds=timeout_s)
     try:
-        return TCPStore(place[0], place[1], is_master=False, timeout=timeout, wait_for_workers=False)
+        with _without_dns_warning():
+            return TCPStore(place[0], place[1], is_master=False, timeout=timeout, wait_for_workers=False)
     except RuntimeError as error:
         raise PeerLost(f"waited {timeout_s:g} s for {rank_zero} at {place[0]}, port {place[1]}") from error
 

@@ -40,6 +40,7 @@ from pipeline.cluster.rendezvous import (
     read_value,
 )
 from pipeline.cluster.restart_round import agree_on_round
+from pipeline.cluster.slurm_env import unused_tasks
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
@@ -67,8 +68,12 @@ def join_world(
     """
     me = identify(os.environ, hostname=socket.gethostname())
     placement = me.placement or _load_layout(me, placement_spec, directory)
+    tasks = unused_tasks(os.environ) if me.launcher == "nobody" else 0
     if placement.size != me.size:
-        raise UserError(_wrong_size(me, placement))
+        remedy = "; in a Slurm job, put heturun or srun before the command" if tasks else ""
+        raise UserError(_wrong_size(me, placement) + remedy)
+    if tasks:
+        logger.warning(f"warning: one process runs, although the Slurm job has {tasks} tasks; heturun or srun uses all")
     channel = control if control is not None else control_channel()
     return World(me, placement, timeout_s=timeout_s, control=channel)
 

@@ -15,7 +15,7 @@ from pipeline.compat.mxnet.hostfile import HostLine, cluster_of, count_requested
 from pipeline.errors import UserError
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
-from tests.helpers.netns import find, two_hosts
+from tests.helpers.netns import find, two_hosts, why_not
 
 LAUNCH = (sys.executable, str(ROOT / "examples" / "mxnet" / "launch.py"))
 
@@ -95,10 +95,9 @@ def test_a_mistake_is_one_line(
 
 # ---------------------------------------------------------------- queues
 
-GIVEN = {  # what a queue tells the script of a job on hosts a and b
+GIVEN = {  # what a queue tells the script of a job on hosts a and b; tests/integration/test_slurm.py covers Slurm
     "pbs": ("PBS_NODEFILE", "a\nb\n"),
     "sge": ("PE_HOSTFILE", "a 1 all.q@a UNDEFINED\nb 1 all.q@b UNDEFINED\n"),
-    "slurm": ("SLURM_JOB_NODELIST", "[ab]"),
 }
 
 
@@ -107,12 +106,9 @@ GIVEN = {  # what a queue tells the script of a job on hosts a and b
 def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: str, tmp_path: Path) -> None:
     variable, told = GIVEN[name]
     (tmp_path / "hosts").write_text(told)
-    (tmp_path / "scontrol").write_text('#!/bin/sh\n[ "$*" = "show hostnames [ab]" ] && printf "a\\nb\\n"\n')
-    (tmp_path / "scontrol").chmod(0o755)
     shows = ["bash", "-c", 'cat "$2"; shift 2; echo "# $PWD: $*"', "launch.py"]  # in the place of launch.py
     text = script(BATCH_SCHEDULERS[name], ["train", "it's", "$HOME"], launcher=shows, hosts=2, folder=str(tmp_path))
-    env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    env[variable] = told if name == "slurm" else str(tmp_path / "hosts")
+    env = {**os.environ, variable: str(tmp_path / "hosts")}
     done = subprocess.run(["bash", "-s"], input=text, env=env, capture_output=True, text=True, timeout=60)
     assert [line.host for line in read_hosts(done.stdout)] == ["a", "b"], done.stderr
     assert done.stdout.endswith(f"# {tmp_path}: train it's $HOME\n")
@@ -148,7 +144,7 @@ exit 3
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("name", BATCH_SCHEDULERS)
+@pytest.mark.parametrize("name", ["pbs", "yarn"])
 def test_a_queue_is_handed_the_script_with_the_users_options(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +168,29 @@ def test_a_queue_is_handed_the_script_with_the_users_options(
     )
     assert told[-1] == file and (CLIENT in told) == (name == "yarn")
     assert "python3 train.py -n 9\n" in Path(file).read_text()
+    assert (f"export PATH={os.path.dirname(sys.executable)}:" in Path(file).read_text()) == (name == "yarn")
+
+
+def test_yarn_is_asked_for_time_and_memory_unless_the_user_does() -> None:
+    words = submission(BATCH_SCHEDULERS["yarn"], options=["--container_memory", "9000"], file="job.sh", hosts=2)
+    assert words[words.index("-timeout") + 1] == "2147483647", "Hadoop's client reads a 32-bit number of milliseconds"
+    assert "-container_memory" not in words, "Hadoop's client takes the first of two values"
+
+
+@pytest.mark.integration
+@thorough
+def test_a_real_grid_engine_runs_the_workers_in_whichever_parallel_environment_it_has(tmp_path: Path) -> None:
+    root = Path(os.environ.get("HETURUN_TEST_GRID_ENGINE", "/"))
+    if not (root / "usr/lib/gridengine/sge_qmaster").exists() or why_not():
+        pytest.skip(why_not() or "no Grid Engine; tests/helpers/grid_engine.sh says how to get one")
+    line = ["-n", "2", "--launcher", "sge", "--queue-options=-sync y", "bash", "-c", "echo $RANK of $WORLD_SIZE"]
+    done = subprocess.run(
+        ["bash", str(ROOT / "tests/helpers/grid_engine.sh"), str(root), *LAUNCH, *line],
+        cwd=tmp_path, env=clean_environment(), capture_output=True, text=True, timeout=200,
+    )  # fmt: skip
+    output = "".join(path.read_text() for path in tmp_path.glob("heturun.o*"))
+    assert done.returncode == 0, done.stdout + done.stderr + output
+    assert "] 0 of 2" in output and "] 1 of 2" in output
 
 
 # ---------------------------------------------------------------- jobs

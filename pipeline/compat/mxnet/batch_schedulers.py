@@ -1,6 +1,7 @@
 """Job scripts that run launch.py's command under a batch scheduler. To add one, extend `BATCH_SCHEDULERS`.
 
-pbs, sge, slurm   the script runs on the first allocated host and calls launch.py with the list of all hosts
+pbs, sge, slurm   the script runs on the first allocated host and calls launch.py with the list of all hosts, which it
+                  reaches over ssh; under Slurm, with job steps
 yarn              has no host list: the script runs once per worker, with a rendezvous file in the working directory
 """
 
@@ -13,6 +14,9 @@ from types import MappingProxyType
 
 NAME = "heturun"
 RENDEZVOUS_TIMEOUT_S = 600
+# Hadoop's client kills the application after -timeout milliseconds, by default ten minutes. This is its largest value
+# (24 days); 0 means no limit only in later releases. A container gets 10 MB by default, or the cluster's minimum.
+YARN_DEFAULTS = (("-timeout", str(2**31 - 1)), ("-container_memory", "4096"))
 CLIENT = "org.apache.hadoop.yarn.applications.distributedshell.Client"
 
 
@@ -23,6 +27,7 @@ class BatchScheduler:
     Attributes:
         program: the submission command.
         arguments: its arguments, which precede the user's options and the script.
+        defaults: further options and their values, unless the user gives them.
         directives: the scheduler's header lines in the script.
         hosts: a shell expression for the hostfile; None if the scheduler provides none.
 
@@ -31,6 +36,7 @@ class BatchScheduler:
 
     program: str
     arguments: tuple[str, ...] = ()
+    defaults: tuple[tuple[str, str], ...] = ()
     directives: tuple[str, ...] = ()
     hosts: str | None = None
 
@@ -44,7 +50,8 @@ BATCH_SCHEDULERS: Mapping[str, BatchScheduler] = MappingProxyType(
         ),
         "sge": BatchScheduler(
             program="qsub",
-            directives=(f"#$ -N {NAME}", "#$ -pe orte {hosts}", "#$ -S /bin/bash", "#$ -cwd", "#$ -j y", "#$ -V"),
+            # -pe counts slots; parallel environments have no standard names, so any will do
+            directives=(f"#$ -N {NAME}", "#$ -pe * {hosts}", "#$ -S /bin/bash", "#$ -cwd", "#$ -j y", "#$ -V"),
             hosts='"$PE_HOSTFILE"',
         ),
         "slurm": BatchScheduler(
@@ -55,19 +62,27 @@ BATCH_SCHEDULERS: Mapping[str, BatchScheduler] = MappingProxyType(
         "yarn": BatchScheduler(
             program="yarn",
             arguments=("jar", "{jar}", CLIENT, "-jar", "{jar}", "-appname", NAME, "-num_containers", "{hosts}"),
+            defaults=YARN_DEFAULTS,
         ),
     }
 )
 
 
 def script(
-    scheduler: BatchScheduler, command: Sequence[str], *, launcher: Sequence[str], hosts: int, folder: str
+    scheduler: BatchScheduler,
+    command: Sequence[str],
+    *,
+    launcher: Sequence[str],
+    hosts: int,
+    folder: str,
+    env: Mapping[str, str | None] | None = None,
 ) -> str:
     """Return the text of a job script.
 
     Args:
         launcher: the launch.py command with all flags except the hostfile.
         folder: the working directory on every host.
+        env: variables for YARN's containers, which inherit none from the submitting shell; None values are left out.
     """
     header = [
         "#!/bin/bash",
@@ -75,6 +90,7 @@ def script(
         f"cd {shlex.quote(folder)} || exit",
     ]
     if scheduler.hosts is None:
+        header += [f"export {name}={shlex.quote(value)}" for name, value in (env or {}).items() if value is not None]
         return "\n".join([*header, *_rendezvous_lines(shlex.join(command), hosts), ""])
     return "\n".join([*header, f"exec {shlex.join(launcher)} --hostfile {scheduler.hosts} {shlex.join(command)}", ""])
 
@@ -82,6 +98,8 @@ def script(
 def submission(scheduler: BatchScheduler, *, options: Sequence[str], file: str, hosts: int, jar: str = "") -> list[str]:
     """Return the command that submits a script, including the user's scheduler options."""
     arguments = [argument.format(hosts=hosts, jar=jar) for argument in scheduler.arguments]
+    given = {option.lstrip("-").partition("=")[0] for option in options if option.startswith("-")}
+    arguments += [word for pair in scheduler.defaults if pair[0].lstrip("-") not in given for word in pair]
     return [scheduler.program, *arguments, *options, *(["-shell_script"] if scheduler.hosts is None else []), file]
 
 
