@@ -166,6 +166,10 @@ def test_whoever_does_not_join_is_named_with_its_host(tmp_path: Path) -> None:
         import os
         from pathlib import Path
         from pipeline.cluster.world import join_world, report_failures
+        import time, torch.distributed
+        Path(__file__).with_name(f"ready{os.environ['RANK']}").touch()
+        while len(list(Path(__file__).parent.glob("ready*"))) < 2:  # their imports may end far apart
+            time.sleep(0.05)
         with report_failures():
             join_world("two_hosts_2x2", timeout_s=2, directory=Path(os.environ["ROOT"])).connect()
     """

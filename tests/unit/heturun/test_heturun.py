@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import resource
 import subprocess
 import sys
-import time
 from math import inf
 from pathlib import Path
 
@@ -346,8 +346,8 @@ def test_an_agent_that_goes_away_after_its_ranks_is_no_failure() -> None:
 @pytest.mark.integration
 def test_help_is_instant_and_imports_no_torch() -> None:
     times: list[float] = []
-    while (not times or min(times) >= 0.3) and len(times) < 10:  # other tests may keep the machine busy
-        start = time.monotonic()
+    while (not times or min(times) >= 0.3) and len(times) < 10:  # CPU time, which varies little with the load
+        start = resource.getrusage(resource.RUSAGE_CHILDREN).ru_utime
         done = subprocess.run(
             [sys.executable, "-X", "importtime", "-m", "heturun", "--help"],
             capture_output=True,
@@ -355,7 +355,7 @@ def test_help_is_instant_and_imports_no_torch() -> None:
             env=clean_environment(),
             timeout=30,
         )
-        times.append(time.monotonic() - start)
+        times.append(resource.getrusage(resource.RUSAGE_CHILDREN).ru_utime - start)
         assert done.returncode == 0
         assert "--dry-run" in done.stdout
         assert "torch" not in done.stderr
