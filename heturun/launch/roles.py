@@ -42,6 +42,7 @@ class Role:
         keeps_weights: a parameter server; only started for synchronisers that use them.
         grace_s: time that the workers get to exit by themselves after a ready helper has failed.
         restarts: how often each helper is restarted before its failure ends the job.
+        replacements: a helper that was ready is restarted until this many replacements in a row have failed.
     """
 
     command: tuple[str, ...]
@@ -50,6 +51,7 @@ class Role:
     keeps_weights: bool = False
     grace_s: float = 0.0
     restarts: int = 0
+    replacements: int = 0
 
 
 ROLES: dict[str, Role] = {
